@@ -35,25 +35,27 @@ pub struct CheckResult {
     pub plugin: Option<PluginOutput>,
 }
 
+impl CheckResult {
+    fn new(status: &Status, service: Option<&str>, errors: Errors, plugin: PluginOutput) -> Self {
+        let verdict = verdict(status, service, errors);
+        CheckResult {
+            is_serving: verdict.is_ok(),
+            line: verdict.unwrap_or_else(|line| line),
+            plugin: Some(plugin),
+        }
+    }
+}
+
 impl CheckResults {
     pub fn new(status: &Status, errors: Errors) -> Self {
-        let result = |service, plugin| {
-            let verdict = verdict(status, service, errors);
-            CheckResult {
-                is_serving: verdict.is_ok(),
-                line: verdict.unwrap_or_else(|line| line),
-                plugin: Some(plugin),
-            }
-        };
-        let services = status
-            .services
-            .iter()
-            .zip(PluginOutput::by_service(status))
-            .map(|(service, plugin)| (service.name.clone(), result(Some(&service.name), plugin)));
-        CheckResults {
-            any: result(None, PluginOutput::of(status)),
-            services: services.collect(),
+        let mut services = Vec::new();
+        for (service, plugin) in status.services.iter().zip(PluginOutput::by_service(status)) {
+            let result = CheckResult::new(status, Some(&service.name), errors, plugin);
+            services.push((service.name.clone(), result));
         }
+
+        let any = CheckResult::new(status, None, errors, PluginOutput::of(status));
+        CheckResults { any, services }
     }
 
     /// Returns the result for a service, or for any service if `None`.
@@ -61,74 +63,88 @@ impl CheckResults {
         let Some(wanted) = service else {
             return Ok(&self.any);
         };
-        let found = self.services.iter().find(|(name, _)| name == wanted);
-        found.map(|(_, result)| result).ok_or_else(|| {
-            let known: Vec<&str> = self
-                .services
-                .iter()
-                .map(|(name, _)| name.as_str())
-                .collect();
-            usage!(
-                "unknown service `{wanted}`; the services are {}",
-                known.join(", ")
-            )
-        })
+        if let Some((_, result)) = self.services.iter().find(|(name, _)| name == wanted) {
+            return Ok(result);
+        }
+
+        let known: Vec<&str> = self
+            .services
+            .iter()
+            .map(|(name, _)| name.as_str())
+            .collect();
+        Err(usage!(
+            "unknown service `{wanted}`; the services are {}",
+            known.join(", ")
+        ))
     }
 }
 
 /// Returns a one-line summary of what this host is serving, or the reason why it is not serving.
 fn verdict(
     status: &Status,
-    service: Option<&str>,
+    wanted: Option<&str>,
     errors: Errors,
 ) -> std::result::Result<String, String> {
     let host = &status.host;
-    let selected = || {
-        status
-            .services
-            .iter()
-            .filter(|s| service.is_none_or(|name| s.name == name))
-    };
-    let served: Vec<&Service> = selected().filter(|s| s.owned > 0).collect();
-    let what = service.unwrap_or("anything");
+    let what = wanted.unwrap_or("anything");
+    ensure_active_member(status, what)?;
+
+    let mut selected = status
+        .services
+        .iter()
+        .filter(|service| wanted.is_none_or(|name| service.name == name));
+    let served: Vec<&Service> = selected
+        .clone()
+        .filter(|service| service.owned > 0)
+        .collect();
+    if served.is_empty() {
+        let me = status.hosts.iter().find(|entry| entry.name == *host);
+        let why = selected.find_map(|service| reason(me?.services.get(&service.name)?, errors));
+        let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+        return Err(format!("{host} does not serve {what}{why}"));
+    }
+
+    let mut shares = Vec::new();
+    for service in served {
+        let name = &service.name;
+        if let Some(fallback) = &service.last_resort {
+            return Err(format!(
+                "{host} serves {name}, but too few of its real servers are healthy: new \
+                 connections go to {fallback}"
+            ));
+        }
+        shares.push(format!("{name} {} of {}", service.owned, status.slices));
+    }
+    Ok(format!(
+        "{host} serves {} slices",
+        join_abbreviated(&shares)
+    ))
+}
+
+/// Returns an error unless this host has joined, holds a lease and agrees with the others. `what`
+/// names the service in the message.
+fn ensure_active_member(status: &Status, what: &str) -> std::result::Result<(), String> {
+    let host = &status.host;
     if status.state != State::Serving && status.state != State::Draining {
         return Err(format!(
             "{host} does not serve {what}: it is {}",
             status.state
         ));
     }
+
     if status.lease_ms == 0 {
         return Err(format!(
             "{host} does not serve {what}: its lease has expired"
         ));
     }
+
     if status.view.disagreed_ms > MAX_DISAGREEMENT_EXPIRIES * status.expiry_ms {
         return Err(format!(
             "{host} has not agreed with the other hosts on the membership for {} ms",
             status.view.disagreed_ms
         ));
     }
-    if served.is_empty() {
-        let me = status.hosts.iter().find(|h| h.name == *host);
-        let why = selected().find_map(|s| reason(me?.services.get(&s.name)?, errors));
-        let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-        return Err(format!("{host} does not serve {what}{why}"));
-    }
-    if let Some((name, fallback)) = served
-        .iter()
-        .find_map(|s| Some((&s.name, s.last_resort.as_ref()?)))
-    {
-        return Err(format!(
-            "{host} serves {name}, but too few of its real servers are healthy: new connections \
-             go to {fallback}"
-        ));
-    }
-    let share =
-        |service: &&Service| format!("{} {} of {}", service.name, service.owned, status.slices);
-    Ok(format!(
-        "{host} serves {} slices",
-        join_abbreviated(&served.iter().map(share).collect::<Vec<_>>())
-    ))
+    Ok(())
 }
 
 fn reason(standing: &ServiceEligibility, errors: Errors) -> Option<&str> {

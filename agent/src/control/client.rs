@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
+use hyper::client::conn::http1;
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -30,14 +31,15 @@ pub async fn get<T: DeserializeOwned>(run_dir: &Path, path: &str) -> Result<T> {
 /// Sends a command to the agent that uses this run directory.
 pub async fn post<T: DeserializeOwned>(
     run_dir: &Path,
-    what: &str,
+    path: &str,
     body: &impl Serialize,
 ) -> Result<T> {
     let body = serde_json::to_vec(body).map_err(Failure::failed)?;
-    let gives_up = (clock::now() + RESPONSE_TIMEOUT).0;
-    let request = Request::post(what)
+    let deadline = clock::now() + RESPONSE_TIMEOUT;
+    let request = Request::post(path)
         .header("content-type", "application/json")
-        .header(DEADLINE_HEADER, gives_up);
+        .header(DEADLINE_HEADER, deadline.0);
+
     parse_response(run_dir, send(run_dir, request, body.into())).await
 }
 
@@ -88,6 +90,7 @@ pub(super) async fn parse_response<T: DeserializeOwned>(
             run_dir.display()
         ))
     })??;
+
     serde_json::from_slice(&body).map_err(|e| {
         failed!(
             "cannot parse the agent's response: {e}; the agent and this binary may be different \
@@ -97,37 +100,48 @@ pub(super) async fn parse_response<T: DeserializeOwned>(
 }
 
 async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
-    let _hangup = IgnoreSigpipeGuard::new();
-    let path = socket_path(run_dir);
-    let stream = UnixStream::connect(&path)
-        .await
-        .map_err(|e| match e.kind() {
-            std::io::ErrorKind::PermissionDenied => failed!(
-                "permission denied for the control socket {}: {e}; run this command as root (only \
-                 `onemac status --check` and `--nagios` work for other users)",
-                path.display()
-            ),
-            _ => no_agent(&path, &e),
-        })?;
-    let lost = |e: hyper::Error| {
-        Failure::Unconfirmed(format!("the connection to the agent was lost: {e}"))
-    };
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(lost)?;
+    let _sigpipe_guard = IgnoreSigpipeGuard::new();
+
+    let stream = TokioIo::new(connect(run_dir).await?);
+    let (mut sender, connection) = http1::handshake(stream).await.map_err(connection_lost)?;
     tokio::spawn(connection);
-    let request = request.header("host", "localhost").body(Full::new(body));
+
+    let request = request
+        .header("host", "localhost")
+        .body(Full::new(body))
+        .map_err(Failure::failed)?;
     let response = sender
-        .send_request(request.map_err(Failure::failed)?)
+        .send_request(request)
         .await
-        .map_err(lost)?;
+        .map_err(connection_lost)?;
+
     let status = response.status();
     let body = response
         .into_body()
         .collect()
         .await
-        .map_err(lost)?
-        .to_bytes();
+        .map_err(connection_lost)?;
+    body_or_failure(status, body.to_bytes())
+}
+
+async fn connect(run_dir: &Path) -> Result<UnixStream> {
+    let path = socket_path(run_dir);
+    let stream = UnixStream::connect(&path).await;
+    stream.map_err(|e| match e.kind() {
+        std::io::ErrorKind::PermissionDenied => failed!(
+            "permission denied for the control socket {}: {e}; run this command as root (only \
+             `onemac status --check` and `--nagios` work for other users)",
+            path.display()
+        ),
+        _ => no_agent(&path, &e),
+    })
+}
+
+fn connection_lost(error: hyper::Error) -> Failure {
+    Failure::Unconfirmed(format!("the connection to the agent was lost: {error}"))
+}
+
+fn body_or_failure(status: StatusCode, body: Bytes) -> Result<Bytes> {
     match status {
         StatusCode::OK => Ok(body),
         StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST => {

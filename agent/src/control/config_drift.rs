@@ -35,19 +35,13 @@ pub async fn note(run_dir: &Path, status: &Status) -> Option<Warning> {
     if status.staged.is_some() {
         return None;
     }
-    let (file, active) = (&status.process.config, active_config(run_dir).await.ok()?);
-    let change = compare(
-        &active,
-        setup::load_config(file).ok().as_ref(),
-        &status.host,
-    )?;
-    Some(
-        Condition::ConfigFileChanged {
-            file: file.display().to_string(),
-            change,
-        }
-        .into(),
-    )
+
+    let active = active_config(run_dir).await.ok()?;
+    let on_disk = setup::load_config(&status.process.config).ok();
+    let change = compare(&active, on_disk.as_ref(), &status.host)?;
+
+    let file = status.process.config.display().to_string();
+    Some(Condition::ConfigFileChanged { file, change }.into())
 }
 
 /// Compares the settings, so that comments and layout do not count. `on_disk` is `None` if the file
@@ -60,12 +54,14 @@ fn compare(
     let Some(on_disk) = on_disk else {
         return Some(FileChange::Unusable);
     };
-    (on_disk.to_yaml() != active.to_yaml()).then(|| {
-        match needs_restart(active, on_disk, me).is_empty() {
-            true => FileChange::Reloadable(describe(active, on_disk)),
-            false => FileChange::NeedsRestart,
-        }
-    })
+
+    if on_disk.to_yaml() == active.to_yaml() {
+        None
+    } else if needs_restart(active, on_disk, me).is_empty() {
+        Some(FileChange::Reloadable(describe(active, on_disk)))
+    } else {
+        Some(FileChange::NeedsRestart)
+    }
 }
 
 #[cfg(test)]

@@ -20,14 +20,13 @@ pub use crate::observe::status::*;
 /// take over. Release 0.2 looks for `(protocol 7)` anywhere in the text, while release 0.1 expects
 /// it at the end.
 pub fn version_text() -> String {
-    let (release, xdp) = (
-        env!("CARGO_PKG_VERSION"),
-        if onemac_xdp::BUILT {
-            ""
-        } else {
-            ", built without XDP"
-        },
-    );
+    let release = env!("CARGO_PKG_VERSION");
+    let xdp = if onemac_xdp::BUILT {
+        ""
+    } else {
+        ", built without XDP"
+    };
+
     format!(
         "{release}{xdp}, cluster protocol {PROTOCOL_VERSION}, compatible with the older wire \
          format (protocol {VERSION})"

@@ -46,6 +46,6 @@ pub fn create_run_dir(run_dir: &Path) -> io::Result<()> {
     if run_dir.is_dir() {
         return Ok(());
     }
-    fs::create_dir_all(run_dir)
-        .and_then(|()| fs::set_permissions(run_dir, fs::Permissions::from_mode(0o755)))
+    fs::create_dir_all(run_dir)?;
+    fs::set_permissions(run_dir, fs::Permissions::from_mode(0o755))
 }

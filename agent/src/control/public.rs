@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
+use hyper::body::Bytes;
 use tokio::io::AsyncReadExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep};
@@ -27,7 +28,9 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 /// Answers the clients of the socket until the agent shuts down.
 pub(super) async fn serve(listener: UnixListener, requests: Queue) {
-    let (mut reply, mut expires) = (Vec::new(), Instant::now());
+    let mut reply = Vec::new();
+    let mut expires = Instant::now();
+
     loop {
         if let Ok((stream, _)) = listener.accept().await {
             let began = Instant::now();
@@ -35,11 +38,13 @@ pub(super) async fn serve(listener: UnixListener, requests: Queue) {
                 let Ok(status) = dispatch(requests.clone(), ControlRequest::Status).await else {
                     return;
                 };
-                reply = serde_json::to_vec(&CheckResults::new(&status, Errors::Hidden))
-                    .unwrap_or_default();
-                expires = Instant::now()
-                    + (began.elapsed() * CACHE_FACTOR).clamp(CACHE_TTL, CACHE_TTL * 10);
+                let results = CheckResults::new(&status, Errors::Hidden);
+                reply = serde_json::to_vec(&results).unwrap_or_default();
+
+                let lifetime = (began.elapsed() * CACHE_FACTOR).clamp(CACHE_TTL, CACHE_TTL * 10);
+                expires = Instant::now() + lifetime;
             }
+
             // The socket is non-blocking, and its buffer holds the whole reply.
             let _ =
                 socket2::SockRef::from(&stream).send_with_flags(&reply, nix::libc::MSG_NOSIGNAL);
@@ -50,38 +55,43 @@ pub(super) async fn serve(listener: UnixListener, requests: Queue) {
 
 /// Reads the results from the agent that uses this run directory.
 pub async fn read(run_dir: &Path) -> Result<CheckResults> {
+    client::parse_response(run_dir, read_reply(run_dir)).await
+}
+
+async fn read_reply(run_dir: &Path) -> Result<Bytes> {
     let path = public_socket_path(run_dir);
-    let reply = async {
-        let mut stream = UnixStream::connect(&path)
-            .await
-            .map_err(|error| match error.kind() {
-                ErrorKind::NotFound => failed!(
-                    "{} does not exist, probably because the agent runs an older release; run \
-                     this command as root",
-                    path.display()
-                ),
-                ErrorKind::PermissionDenied => {
-                    failed!(
-                        "permission denied for {}; give {} the mode 0755",
-                        path.display(),
-                        run_dir.display()
-                    )
-                }
-                ErrorKind::WouldBlock => failed!(
-                    "too many clients are waiting on {}; try again",
-                    path.display()
-                ),
-                _ => client::no_agent(&path, &error),
-            })?;
-        let mut reply = Vec::new();
-        stream
-            .read_to_end(&mut reply)
-            .await
-            .map_err(cannot!("read from {}", path.display()))?;
-        match reply.is_empty() {
-            true => Err(failed!("the agent is shutting down")),
-            false => Ok(reply.into()),
+    let mut stream = connect(&path, run_dir).await?;
+
+    let mut reply = Vec::new();
+    stream
+        .read_to_end(&mut reply)
+        .await
+        .map_err(cannot!("read from {}", path.display()))?;
+    if reply.is_empty() {
+        return Err(failed!("the agent is shutting down"));
+    }
+    Ok(reply.into())
+}
+
+async fn connect(path: &Path, run_dir: &Path) -> Result<UnixStream> {
+    let stream = UnixStream::connect(path).await;
+    stream.map_err(|error| match error.kind() {
+        ErrorKind::NotFound => failed!(
+            "{} does not exist, probably because the agent runs an older release; run this \
+             command as root",
+            path.display()
+        ),
+        ErrorKind::PermissionDenied => {
+            failed!(
+                "permission denied for {}; give {} the mode 0755",
+                path.display(),
+                run_dir.display()
+            )
         }
-    };
-    client::parse_response(run_dir, reply).await
+        ErrorKind::WouldBlock => failed!(
+            "too many clients are waiting on {}; try again",
+            path.display()
+        ),
+        _ => client::no_agent(path, &error),
+    })
 }

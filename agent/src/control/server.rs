@@ -1,10 +1,10 @@
 //! Server for the control socket. It forwards requests to the event loop, which handles them.
 
-use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
@@ -62,15 +62,21 @@ const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates a socket with the given file mode.
 fn bind(path: &Path, mode: u32) -> Result<UnixListener> {
-    let cannot = |e: std::io::Error| failed!("cannot open the socket {}: {e}", path.display());
+    replace_socket(path, mode)
+        .map_err(|e| failed!("cannot open the socket {}: {e}", path.display()))
+}
+
+fn replace_socket(path: &Path, mode: u32) -> io::Result<UnixListener> {
     // This process holds the host lock, so any existing socket is a stale one from a previous
     // agent.
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(cannot(e)),
-        _ => {}
+    if let Err(error) = fs::remove_file(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
     }
-    let listener = UnixListener::bind(path).map_err(cannot)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(cannot)?;
+
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     Ok(listener)
 }
 
@@ -78,40 +84,8 @@ fn bind(path: &Path, mode: u32) -> Result<UnixListener> {
 pub fn open(run_dir: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequest>> {
     // A small queue is enough for one operator and a few tools. Additional requests wait.
     let (requests, inbox) = mpsc::channel(16);
-    let reload = |force| {
-        post(move |State(to): Loop| command(to, move |reply| ControlRequest::Reload(force, reply)))
-    };
-    let router = Router::new()
-        .route(
-            "/status",
-            get(|State(to): Loop| handle_query(to, ControlRequest::Status)),
-        )
-        .route(
-            "/slices",
-            get(|State(to): Loop| handle_query(to, ControlRequest::Slices)),
-        )
-        .route(
-            "/config",
-            get(|State(to): Loop| handle_query(to, ControlRequest::Config)),
-        )
-        .route("/owner", get(owner))
-        .route(
-            "/order",
-            post(|State(to): Loop, Json(it)| command(to, |to| ControlRequest::Command(it, to))),
-        )
-        .route(
-            "/backend",
-            post(|State(to): Loop, Json(it)| command(to, |to| ControlRequest::Backend(it, to))),
-        )
-        .route("/reload", reload(false))
-        .route("/reload/force", reload(true))
-        .route(
-            "/restart",
-            post(|State(to): Loop| command(to, ControlRequest::Restart)),
-        )
-        .route_layer(from_fn(reject_expired))
-        .with_state(requests.clone())
-        .route("/events", get(|query| list_events(events, query)));
+    let router = router(requests.clone(), events);
+
     listen(public_socket_path(run_dir), 0o666, move |listener| {
         public::serve(listener, requests.clone())
     })?;
@@ -126,6 +100,22 @@ pub fn open(run_dir: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequ
     Ok(inbox)
 }
 
+fn router(requests: Queue, events: Events) -> Router {
+    Router::new()
+        .route("/status", get(status))
+        .route("/slices", get(slices))
+        .route("/config", get(config))
+        .route("/owner", get(owner))
+        .route("/order", post(admin_command))
+        .route("/backend", post(backend_command))
+        .route("/reload", post(reload))
+        .route("/reload/force", post(force_reload))
+        .route("/restart", post(restart))
+        .route_layer(from_fn(reject_expired))
+        .with_state(requests)
+        .route("/events", get(|query| list_events(events, query)))
+}
+
 /// Creates a socket and serves it in the background. If the socket is deleted, it is recreated,
 /// along with its directory if necessary.
 fn listen<F: Future<Output = ()> + Send>(
@@ -134,27 +124,34 @@ fn listen<F: Future<Output = ()> + Send>(
     serve: impl Fn(UnixListener) -> F + Send + 'static,
 ) -> Result<()> {
     let mut listener = bind(&path, mode)?;
+
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 () = serve(listener) => return,
                 () = removed(&path) => {}
             }
-            listener = loop {
-                let created = path
-                    .parent()
-                    .map_or(Ok(()), create_run_dir)
-                    .map_err(Failure::failed);
-                match created.and_then(|()| bind(&path, mode)) {
-                    Ok(listener) => break listener,
-                    Err(error) => tracing::debug!("{error}"),
-                }
-                sleep(SOCKET_CHECK_INTERVAL).await;
-            };
+
+            listener = rebind(&path, mode).await;
             tracing::warn!("{} was deleted; the agent has recreated it", path.display());
         }
     });
     Ok(())
+}
+
+/// Recreates a socket and its directory, and retries until that succeeds.
+async fn rebind(path: &Path, mode: u32) -> UnixListener {
+    loop {
+        let created = path
+            .parent()
+            .map_or(Ok(()), create_run_dir)
+            .map_err(Failure::failed);
+        match created.and_then(|()| bind(path, mode)) {
+            Ok(listener) => return listener,
+            Err(error) => tracing::debug!("{error}"),
+        }
+        sleep(SOCKET_CHECK_INTERVAL).await;
+    }
 }
 
 async fn removed(path: &Path) {
@@ -164,7 +161,38 @@ async fn removed(path: &Path) {
 }
 
 pub(super) type Queue = mpsc::Sender<ControlRequest>;
-type Loop = State<Queue>;
+
+async fn status(State(queue): State<Queue>) -> Response {
+    handle_query(queue, ControlRequest::Status).await
+}
+
+async fn slices(State(queue): State<Queue>) -> Response {
+    handle_query(queue, ControlRequest::Slices).await
+}
+
+async fn config(State(queue): State<Queue>) -> Response {
+    handle_query(queue, ControlRequest::Config).await
+}
+
+async fn admin_command(State(queue): State<Queue>, Json(body): Json<CommandRequest>) -> Response {
+    command(queue, |reply| ControlRequest::Command(body, reply)).await
+}
+
+async fn backend_command(State(queue): State<Queue>, Json(body): Json<BackendRequest>) -> Response {
+    command(queue, |reply| ControlRequest::Backend(body, reply)).await
+}
+
+async fn reload(State(queue): State<Queue>) -> Response {
+    command(queue, |reply| ControlRequest::Reload(false, reply)).await
+}
+
+async fn force_reload(State(queue): State<Queue>) -> Response {
+    command(queue, |reply| ControlRequest::Reload(true, reply)).await
+}
+
+async fn restart(State(queue): State<Queue>) -> Response {
+    command(queue, ControlRequest::Restart).await
+}
 
 #[derive(Deserialize)]
 struct OwnerQuery {
@@ -173,12 +201,11 @@ struct OwnerQuery {
     service: Option<String>,
 }
 
-async fn owner(State(to): Loop, Query(query): Query<OwnerQuery>) -> Response {
-    match dispatch(to, |reply| {
+async fn owner(State(queue): State<Queue>, Query(query): Query<OwnerQuery>) -> Response {
+    let lookup = dispatch(queue, |reply| {
         ControlRequest::Owner(query.client, query.port, query.service, reply)
-    })
-    .await
-    {
+    });
+    match lookup.await {
         Ok(Ok(owner)) => Json(owner).into_response(),
         Ok(Err(why)) => (StatusCode::NOT_FOUND, why).into_response(),
         Err(_) => shutting_down(),
@@ -206,19 +233,20 @@ async fn list_events(events: Events, Query(query): Query<EventsQuery>) -> Respon
 /// Rejects commands whose client has already timed out. This happens after the agent has stalled,
 /// and the client may have taken other action in the meantime.
 async fn reject_expired(request: Request, next: Next) -> Response {
-    let gives_up = request
+    let deadline = request
         .headers()
         .get(DEADLINE_HEADER)
         .and_then(|at| at.to_str().ok()?.parse().ok().map(Time));
-    if gives_up.is_some_and(|at| clock::now() >= at) {
+    if deadline.is_some_and(|at| clock::now() >= at) {
         tracing::info!("ignored an operator command because the client had already timed out");
         return shutting_down();
     }
+
     next.run(request).await
 }
 
-async fn command(to: Queue, request: impl FnOnce(ReplySender) -> ControlRequest) -> Response {
-    match dispatch(to, request).await {
+async fn command(queue: Queue, request: impl FnOnce(ReplySender) -> ControlRequest) -> Response {
+    match dispatch(queue, request).await {
         Ok(Ok(message)) => Json(CommandResponse { message }).into_response(),
         Ok(Err(Failure::Usage(why) | Failure::File(why))) => {
             (StatusCode::BAD_REQUEST, why).into_response()
@@ -230,21 +258,22 @@ async fn command(to: Queue, request: impl FnOnce(ReplySender) -> ControlRequest)
 }
 
 async fn handle_query<T: Serialize>(
-    to: Queue,
+    queue: Queue,
     request: fn(oneshot::Sender<T>) -> ControlRequest,
 ) -> Response {
-    dispatch(to, request)
-        .await
-        .map_or_else(|_| shutting_down(), |reply| Json(reply).into_response())
+    match dispatch(queue, request).await {
+        Ok(reply) => Json(reply).into_response(),
+        Err(_) => shutting_down(),
+    }
 }
 
 /// Sends a request to the event loop and waits for the reply.
 pub(super) async fn dispatch<T>(
-    to: Queue,
+    queue: Queue,
     request: impl FnOnce(oneshot::Sender<T>) -> ControlRequest,
 ) -> Result<T> {
     let (reply, waiting) = oneshot::channel();
-    let _ = to.send(request(reply)).await;
+    let _ = queue.send(request(reply)).await;
     waiting.await.map_err(Failure::failed)
 }
 

@@ -68,28 +68,13 @@ impl AntiEntropy {
         incoming: mpsc::Receiver<Datagram>,
         bodies: mpsc::UnboundedSender<Vec<u8>>,
     ) -> anyhow::Result<Self> {
-        let config = ChitchatConfig {
-            chitchat_id: ChitchatId::new(me.host.clone(), me.incarnation, me.address),
-            cluster_id: me.cluster,
-            gossip_interval: INTERVAL,
-            listen_addr: me.address,
-            seed_nodes: seeds.iter().map(ToString::to_string).collect(),
-            failure_detector_config: FailureDetectorConfig {
-                phi_threshold: PHI,
-                initial_interval: INTERVAL,
-                max_interval: INTERVAL * 20,
-                dead_node_grace_period: Duration::from_secs(3600),
-                ..FailureDetectorConfig::default()
-            },
-            marked_for_deletion_grace_period: Duration::from_secs(3600),
-            catchup_callback: None,
-            extra_liveness_predicate: None,
-        };
+        let config = chitchat_config(me, seeds);
         let transport = ChitchatTransport {
             socket,
             incoming: Mutex::new(Some(incoming)),
         };
         let handle = spawn_chitchat(config, Vec::new(), &transport).await?;
+
         handle
             .with_chitchat(|chitchat| {
                 let bodies = bodies.clone();
@@ -111,7 +96,7 @@ impl AntiEntropy {
             return;
         }
         self.handle
-            .with_chitchat(|c| c.self_node_state().set(BODY_KEY, value.as_str()))
+            .with_chitchat(|chitchat| chitchat.self_node_state().set(BODY_KEY, value.as_str()))
             .await;
     }
 
@@ -134,14 +119,38 @@ impl AntiEntropy {
         let chitchat = self.handle.chitchat();
         // All users of the lock run on this thread, and none holds it while it waits.
         let chitchat = chitchat.try_lock().ok()?;
+
         let runs = chitchat.live_nodes().filter(|id| *id.node_id == *host);
-        let state = chitchat.node_state(runs.max_by_key(|id| id.generation_id)?)?;
+        let latest_run = runs.max_by_key(|id| id.generation_id)?;
+        let state = chitchat.node_state(latest_run)?;
         serde_json::from_str(state.get(TRAFFIC_KEY)?).ok()
     }
 
     /// Returns a future that completes if the gossip task terminates unexpectedly.
     pub fn terminated(&self) -> impl Future<Output = anyhow::Result<()>> + use<> {
         self.handle.termination_watcher()
+    }
+}
+
+fn chitchat_config(me: Identity, seeds: &[SocketAddr]) -> ChitchatConfig {
+    let failure_detector_config = FailureDetectorConfig {
+        phi_threshold: PHI,
+        initial_interval: INTERVAL,
+        max_interval: INTERVAL * 20,
+        dead_node_grace_period: Duration::from_secs(3600),
+        ..FailureDetectorConfig::default()
+    };
+
+    ChitchatConfig {
+        chitchat_id: ChitchatId::new(me.host, me.incarnation, me.address),
+        cluster_id: me.cluster,
+        gossip_interval: INTERVAL,
+        listen_addr: me.address,
+        seed_nodes: seeds.iter().map(ToString::to_string).collect(),
+        failure_detector_config,
+        marked_for_deletion_grace_period: Duration::from_secs(3600),
+        catchup_callback: None,
+        extra_liveness_predicate: None,
     }
 }
 
@@ -180,11 +189,9 @@ impl Socket for ChitchatSocket {
     // the queue.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
-            let (from, bytes) = self
-                .incoming
-                .recv()
-                .await
-                .ok_or_else(|| anyhow::anyhow!("the gossip socket was closed"))?;
+            let Some((from, bytes)) = self.incoming.recv().await else {
+                anyhow::bail!("the gossip socket was closed");
+            };
             if let Ok(message) = ChitchatMessage::deserialize(&mut bytes.as_slice()) {
                 return Ok((from, message));
             }

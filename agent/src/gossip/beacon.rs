@@ -60,11 +60,12 @@ impl Beacon {
 
     /// Sends a message as one frame per accepted secret. Succeeds if at least one frame was sent.
     pub fn send(&self, frames: &[Vec<u8>]) -> io::Result<()> {
-        let sent = frames
-            .iter()
-            .map(|frame| self.socket.send(frame))
-            .reduce(io::Result::or);
-        sent.unwrap_or_else(|| Err(io::ErrorKind::InvalidInput.into()))
+        let mut result = Err(io::ErrorKind::InvalidInput.into());
+        for frame in frames {
+            let sent = self.socket.send(frame);
+            result = result.or(sent);
+        }
+        result
     }
 
     /// Returns the time of the next read, given the caller's batching delay `pause`. Returns `None`
@@ -81,12 +82,13 @@ impl Beacon {
             self.waiting = None;
             return std::future::pending().await;
         }
-        if let Err(error) = self.frame().await {
+
+        if let Err(error) = self.readable().await {
             self.mark_failed(&error);
         }
     }
 
-    async fn frame(&mut self) -> io::Result<()> {
+    async fn readable(&mut self) -> io::Result<()> {
         if self.waiting.is_none() {
             let readable = Readable(Arc::clone(&self.socket));
             // SAFETY: `Readable` keeps the socket alive and never replaces it, so the descriptor
@@ -95,6 +97,7 @@ impl Beacon {
             // Frames that are already queued also trigger readiness.
             self.waiting = Some(waiting.map_err(io::Error::from)?);
         }
+
         if let Some(waiting) = &self.waiting {
             waiting.readable().await?.clear_ready();
         }
@@ -108,11 +111,12 @@ impl Beacon {
         if self.failed {
             return frames;
         }
-        let has_rested = self.paused_until.take().is_some();
+
+        let was_paused = self.paused_until.take().is_some();
         match read_batch(&self.socket, &mut frames) {
-            Ok(true) if has_rested || pause.is_zero() => {}
-            Ok(true) => self.paused_until = Some(now + pause),
-            Ok(false) => self.paused_until = Some(now + BATCH_DELAY),
+            Ok(BatchEnd::Drained) if was_paused || pause.is_zero() => {}
+            Ok(BatchEnd::Drained) => self.paused_until = Some(now + pause),
+            Ok(BatchEnd::Full) => self.paused_until = Some(now + BATCH_DELAY),
             Err(error) => self.mark_failed(&error),
         }
         frames
@@ -138,14 +142,20 @@ impl AsRawFd for Readable {
     }
 }
 
-/// Reads pending frames up to the batch limit. Returns `true` if the socket was drained.
-fn read_batch(socket: &PacketSocket, frames: &mut Vec<Vec<u8>>) -> io::Result<bool> {
+/// Why a batch has ended.
+enum BatchEnd {
+    Drained,
+    Full,
+}
+
+/// Reads pending frames up to the batch limit.
+fn read_batch(socket: &PacketSocket, frames: &mut Vec<Vec<u8>>) -> io::Result<BatchEnd> {
     let mut frame = [0; FRAME_MAX];
     while frames.len() < BATCH_SIZE {
         let Some(len) = socket.try_receive(&mut frame)? else {
-            return Ok(true);
+            return Ok(BatchEnd::Drained);
         };
         frames.push(frame[..len].to_vec());
     }
-    Ok(false)
+    Ok(BatchEnd::Full)
 }

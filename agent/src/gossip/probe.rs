@@ -34,6 +34,7 @@ pub type Macs = ([u8; 6], [u8; 6]);
 pub fn sign(probe: &Probe, keys: &[Key]) -> Vec<u8> {
     let content =
         postcard::to_extend(&(probe, probe.number, probe.relay), Vec::new()).unwrap_or_default();
+
     let mut bytes = vec![keys.len() as u8];
     for key in keys {
         bytes.extend_from_slice(&authentication(key, &content));
@@ -45,16 +46,18 @@ pub fn sign(probe: &Probe, keys: &[Key]) -> Vec<u8> {
 /// Decodes a probe from a datagram. Returns `None` unless it was signed with one of our secrets.
 pub fn verify(bytes: &[u8], keys: &[Key]) -> Option<Probe> {
     let (count, rest) = bytes.split_first()?;
-    let (found, content) = rest.split_at_checked(usize::from(*count) * size_of::<Mac>())?;
-    let (found, _) = found.as_chunks();
-    let made_with = |key: &Key| {
+    let (tags, content) = rest.split_at_checked(usize::from(*count) * size_of::<Mac>())?;
+    let (tags, _) = tags.as_chunks();
+
+    let is_signed = keys.iter().any(|key| {
         let expected = authentication(key, content);
-        found.iter().any(|&found| is_authentic(expected, found))
-    };
-    let (probe, rest) = keys
-        .iter()
-        .any(made_with)
-        .then(|| postcard::take_from_bytes(content).ok())??;
+        tags.iter().any(|&tag| is_authentic(expected, tag))
+    });
+    if !is_signed {
+        return None;
+    }
+
+    let (probe, rest) = postcard::take_from_bytes(content).ok()?;
     let (number, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     Some(Probe {
         number,
@@ -78,14 +81,16 @@ pub fn frame(macs: Macs, from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Op
     datagram.set_destination(to.port());
     datagram.set_length(length);
     datagram.set_payload(payload);
-    let read = UdpPacket::new(datagram.packet())?;
+
+    let packet = UdpPacket::new(datagram.packet())?;
     let sum = match (from.ip(), to.ip()) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => ipv4_checksum(&read, &from, &to),
-        (IpAddr::V6(from), IpAddr::V6(to)) => ipv6_checksum(&read, &from, &to),
+        (IpAddr::V4(from), IpAddr::V4(to)) => ipv4_checksum(&packet, &from, &to),
+        (IpAddr::V6(from), IpAddr::V6(to)) => ipv6_checksum(&packet, &from, &to),
         _ => return None,
     };
     // A checksum of zero would mean that there is none, which IPv6 forbids (RFC 8200, 8.1).
     datagram.set_checksum(if sum == 0 { u16::MAX } else { sum });
+
     wrap(macs, (from.ip(), to.ip()), IPPROTO_UDP, HOPS, &udp)
 }
 
@@ -107,24 +112,29 @@ pub(super) fn wrap(
         }
         _ => return None,
     };
+
     Some([&destination[..], &source, &ethertype, &header, payload].concat())
 }
 
 /// Returns the source address, protocol and payload of a frame that [`wrap`] has built.
 pub(super) fn contents(frame: &[u8]) -> Option<(IpAddr, u8, &[u8])> {
-    let packet = frame.get(14..).filter(|_| is_probe(frame))?;
-    Some(match packet.first()? >> 4 {
-        4 => (
-            IpAddr::from(*packet.get(12..)?.first_chunk::<4>()?),
-            *packet.get(9)?,
-            packet.get(24..)?,
-        ),
-        _ => (
-            IpAddr::from(*packet.get(8..)?.first_chunk::<16>()?),
-            *packet.get(40)?,
-            packet.get(48..)?,
-        ),
-    })
+    if !is_probe(frame) {
+        return None;
+    }
+
+    let packet = frame.get(14..)?;
+    let ip_version = packet.first()? >> 4;
+    if ip_version == 4 {
+        let (header, payload) = packet.split_at_checked(24)?;
+        let source: [u8; 4] = *header[12..].first_chunk()?;
+        let protocol = header[9];
+        Some((source.into(), protocol, payload))
+    } else {
+        let (header, payload) = packet.split_at_checked(48)?;
+        let source: [u8; 16] = *header[8..].first_chunk()?;
+        let protocol = header[40];
+        Some((source.into(), protocol, payload))
+    }
 }
 
 /// Builds the IPv4 header, padded with four No Operation options (RFC 791, 3.1).
@@ -137,6 +147,7 @@ fn header4(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, hops: u8, length: u16) ->
     header.extend_from_slice(&from.octets());
     header.extend_from_slice(&to.octets());
     header.extend_from_slice(&[1; 4]);
+
     let sum = checksum(&header, 5);
     header[10..12].copy_from_slice(&sum.to_be_bytes());
     header

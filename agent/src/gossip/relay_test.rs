@@ -41,10 +41,9 @@ pub fn frame(
     } else {
         TEST_CLIENT6.into()
     };
-    let (client, server) = (
-        SocketAddr::new(client, request.client_port),
-        SocketAddr::new(vip, request.port),
-    );
+    let client = SocketAddr::new(client, request.client_port);
+    let server = SocketAddr::new(vip, request.port);
+
     let (flags, sequence, acknowledged) = match packet {
         Packet::Datagram => {
             return probe::frame(macs, client, SocketAddr::new(vip, probe_port), &[]);
@@ -58,12 +57,14 @@ pub fn frame(
         Packet::Ack => (TcpFlags::ACK, CLIENT_SEQUENCE + 1, SERVER_SEQUENCE + 1),
         Packet::Reset => (TcpFlags::RST, CLIENT_SEQUENCE + 1, 0),
     };
+
     // The reply is the only packet that is not for a VIP, so no router may forward it.
     let (from, to, hops) = if packet == Packet::SynAck {
         (server, client, 1)
     } else {
         (client, server, HOPS)
     };
+
     let mut bytes = [0; TCP_HEADER];
     let mut segment = MutableTcpPacket::new(&mut bytes)?;
     segment.set_source(from.port());
@@ -73,11 +74,14 @@ pub fn frame(
     segment.set_data_offset(5);
     segment.set_flags(flags);
     segment.set_window(1024);
-    segment.set_checksum(match (from.ip(), to.ip()) {
+
+    let checksum = match (from.ip(), to.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => ipv4_checksum(&segment.to_immutable(), &from, &to),
         (IpAddr::V6(from), IpAddr::V6(to)) => ipv6_checksum(&segment.to_immutable(), &from, &to),
         _ => return None,
-    });
+    };
+    segment.set_checksum(checksum);
+
     probe::wrap(macs, (from.ip(), to.ip()), IPPROTO_TCP, hops, &bytes)
 }
 
@@ -89,19 +93,17 @@ pub fn parse(frame: &[u8]) -> Option<Received> {
         IpAddr::V6(TEST_CLIENT6) => IpVersion::V6,
         _ => return None,
     };
-    let packet = match (
-        protocol,
-        TcpPacket::new(payload).map(|segment| segment.get_flags()),
-    ) {
+
+    let tcp_flags = TcpPacket::new(payload).map(|segment| segment.get_flags());
+    let packet = match (protocol, tcp_flags) {
         (IPPROTO_UDP, _) => Packet::Datagram,
         (IPPROTO_TCP, Some(TcpFlags::SYN)) => Packet::Syn,
         (IPPROTO_TCP, Some(TcpFlags::ACK)) => Packet::Ack,
         _ => return None,
     };
-    let (sender, client_port) = (
-        *frame.get(6..)?.first_chunk()?,
-        u16::from_be_bytes(*payload.first_chunk()?),
-    );
+
+    let sender = *frame.get(6..)?.first_chunk()?;
+    let client_port = u16::from_be_bytes(*payload.first_chunk()?);
     Some(Received {
         sender,
         version,

@@ -21,7 +21,8 @@ pub struct Sealed {
 impl Sealed {
     /// Encrypts a message. Returns `None` if OpenSSL or the system random number generator fails.
     pub fn new(message: &PeerMessage, secret: &[u8; 32]) -> Option<Self> {
-        let (nonce, mut tag): ([u8; 12], _) = (crate::util::random::bytes().ok()?, [0; 16]);
+        let nonce: [u8; 12] = crate::util::random::bytes().ok()?;
+        let mut tag = [0; 16];
         let ciphertext = encrypt_aead(
             Cipher::aes_256_gcm(),
             &key(secret),
@@ -31,6 +32,7 @@ impl Sealed {
             &mut tag,
         )
         .ok()?;
+
         Some(Sealed {
             nonce,
             tag,
@@ -40,20 +42,16 @@ impl Sealed {
 
     /// Decrypts the message. Returns `None` if it was encrypted with a different secret.
     pub fn open(&self, secret: &[u8; 32]) -> Option<PeerMessage> {
-        let Sealed {
-            nonce,
-            tag,
-            ciphertext,
-        } = self;
         let plain = decrypt_aead(
             Cipher::aes_256_gcm(),
             &key(secret),
-            Some(nonce),
+            Some(&self.nonce),
             &[],
-            ciphertext,
-            tag,
+            &self.ciphertext,
+            &self.tag,
         )
         .ok()?;
+
         PeerMessage::decode(&plain).filter(|message| !matches!(message, PeerMessage::Sealed(_)))
     }
 }

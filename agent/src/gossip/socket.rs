@@ -95,6 +95,7 @@ impl Counts {
             unknown,
             unreadable,
         } = self;
+
         let all = [
             ("accepted", accepted),
             ("sent", sent),
@@ -137,18 +138,15 @@ impl GossipSocket {
         // Forcing the buffer size requires a privilege. Without it, keep the default size.
         let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
         let _ = setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER);
-        let authenticator = Mutex::new(Authenticator::new(keys, me, nonce));
-        let peers = RwLock::new(peers);
-        let reported = Mutex::default();
-        let (last_unknown_sender, counts) = (Mutex::default(), Counts::default());
+
         Ok(Arc::new(GossipSocket {
             me,
             socket,
-            authenticator,
-            reported,
-            peers,
-            last_unknown_sender,
-            counts,
+            authenticator: Mutex::new(Authenticator::new(keys, me, nonce)),
+            reported: Mutex::default(),
+            peers: RwLock::new(peers),
+            last_unknown_sender: Mutex::default(),
+            counts: Counts::default(),
         }))
     }
 
@@ -161,6 +159,7 @@ impl GossipSocket {
         if to == self.me {
             return false;
         }
+
         let (greeting, datagram) = self.authenticator.lock().send(to, kind, body);
         if let Some(greeting) = greeting {
             self.try_send(to, &greeting);
@@ -186,13 +185,13 @@ impl GossipSocket {
     /// Sends `body` to one host, or to all hosts if `only` is `None`. Returns whether any datagram
     /// was sent.
     pub fn send_to_hosts(&self, only: Option<&str>, kind: Kind, body: &[u8]) -> bool {
-        let mut left = false;
+        let mut any_sent = false;
         for (&address, host) in &*self.peers.read() {
             if only.is_none_or(|wanted| wanted == host) {
-                left |= self.send(address, kind, body);
+                any_sent |= self.send(address, kind, body);
             }
         }
-        left
+        any_sent
     }
 
     /// Returns the address of the most recent sender that is not a configured host.
@@ -217,13 +216,16 @@ impl GossipSocket {
     pub fn listen(self: &Arc<Self>) -> mpsc::Receiver<Incoming> {
         let (queue, incoming) = mpsc::channel(QUEUE);
         let this = Arc::clone(self);
+
         tokio::spawn(async move {
             let mut buffer = vec![0; DATAGRAM_MAX];
             while !queue.is_closed() {
                 if let Err(error) = this.socket.readable().await {
                     tracing::debug!(%error, "gossip socket");
                 }
-                if !this.read_batch(&mut buffer, &queue) {
+
+                let is_drained = this.read_batch(&mut buffer, &queue);
+                if !is_drained {
                     tokio::time::sleep(BATCH_DELAY).await;
                 }
             }
@@ -259,58 +261,77 @@ impl GossipSocket {
             *self.last_unknown_sender.lock() = Some(from);
             return;
         };
+
         let now = clock::now();
         let (verified, greeting) = self.authenticator.lock().receive(now, from, datagram);
         match verified {
             Verified::New(kind, body) => {
                 self.counts.accepted.fetch_add(1, Ordering::Relaxed);
-                self.deliver((from, host), kind, body, queue);
+                self.deliver(from, host, kind, body, queue);
             }
             Verified::NeedsGreeting => {}
-            Verified::Replay => drop(self.counts.replayed.fetch_add(1, Ordering::Relaxed)),
+            Verified::Replay => {
+                self.counts.replayed.fetch_add(1, Ordering::Relaxed);
+            }
             Verified::Forged => {
                 self.counts.forged.fetch_add(1, Ordering::Relaxed);
-                let mut reported = self.reported.lock();
-                let quiet = reported
-                    .get(&from)
-                    .map_or(Duration::MAX, |at| now.since(*at));
-                if quiet >= UNAUTHENTICATED_LOG_GAP {
-                    tracing::warn!(
-                        "datagrams from {host} ({from}) fail authentication; check that both \
-                         hosts have the same secret file"
-                    );
-                }
-                if quiet >= UNAUTHENTICATED_INTERVAL {
-                    reported.insert(from, now);
-                    let _ = queue.try_send(Incoming::Unauthenticated(host.clone()));
-                }
+                self.report_unauthenticated(now, from, host, queue);
             }
         }
+
         if let Some(greeting) = greeting {
             self.try_send(from, &greeting);
         }
     }
 
+    /// Logs a failed authentication and tells the event loop, each at a limited rate.
+    fn report_unauthenticated(
+        &self,
+        now: Time,
+        from: SocketAddr,
+        host: &str,
+        queue: &mpsc::Sender<Incoming>,
+    ) {
+        let mut reported = self.reported.lock();
+        let since_report = reported
+            .get(&from)
+            .map_or(Duration::MAX, |at| now.since(*at));
+
+        if since_report >= UNAUTHENTICATED_LOG_GAP {
+            tracing::warn!(
+                "datagrams from {host} ({from}) fail authentication; check that both hosts have \
+                 the same secret file"
+            );
+        }
+        if since_report >= UNAUTHENTICATED_INTERVAL {
+            reported.insert(from, now);
+            let _ = queue.try_send(Incoming::Unauthenticated(host.into()));
+        }
+    }
+
     fn deliver(
         &self,
-        (from, host): (SocketAddr, &str),
+        from: SocketAddr,
+        host: &str,
         kind: Kind,
         body: &[u8],
         queue: &mpsc::Sender<Incoming>,
     ) {
         let incoming = match kind {
             Kind::Hello => return,
-            Kind::Chitchat => Some(Incoming::Chitchat((from, body.to_vec()))),
-            Kind::Report => Some(Incoming::Message(host.into(), body.to_vec())),
+            Kind::Chitchat => Incoming::Chitchat((from, body.to_vec())),
+            Kind::Report => Incoming::Message(host.into(), body.to_vec()),
             Kind::PeerMessage => {
-                PeerMessage::decode(body).map(|message| Incoming::PeerMessage(host.into(), message))
+                let Some(message) = PeerMessage::decode(body) else {
+                    self.counts.unreadable.fetch_add(1, Ordering::Relaxed);
+                    return;
+                };
+                Incoming::PeerMessage(host.into(), message)
             }
         };
-        match incoming {
-            // If the queue is full, drop the message. The next heartbeat supersedes it.
-            Some(incoming) => drop(queue.try_send(incoming)),
-            None => drop(self.counts.unreadable.fetch_add(1, Ordering::Relaxed)),
-        }
+
+        // If the queue is full, drop the message. The next heartbeat supersedes it.
+        let _ = queue.try_send(incoming);
     }
 
     /// Sends a datagram without blocking, and drops it if the send buffer is full. Datagrams for
