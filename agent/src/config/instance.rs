@@ -37,13 +37,12 @@ impl Names {
     fn for_instance(name: Option<&str>) -> Self {
         let suffix = name.map(|name| format!("-{name}")).unwrap_or_default();
         let unit = name.map_or("onemac".into(), |name| format!("onemac@{name}"));
-        let [table, vip_interface, gateway] =
-            [TABLE, VIP_INTERFACE, GATEWAY_INTERFACE].map(|it| format!("{it}{suffix}"));
+
         Names {
             unit,
-            table,
-            vip_interface,
-            gateway,
+            table: format!("{TABLE}{suffix}"),
+            vip_interface: format!("{VIP_INTERFACE}{suffix}"),
+            gateway: format!("{GATEWAY_INTERFACE}{suffix}"),
             suffix,
         }
     }
@@ -61,28 +60,43 @@ pub fn names() -> &'static Names {
 
 /// Validates an instance name.
 pub fn parse_name(text: &str) -> std::result::Result<String, String> {
-    let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    match (1..=NAME_MAX).contains(&text.len()) && text.chars().all(fits) {
-        true => Ok(text.into()),
-        false => Err(format!(
+    let has_valid_length = (1..=NAME_MAX).contains(&text.len());
+    let has_valid_chars = text
+        .chars()
+        .all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-'));
+    if !has_valid_length || !has_valid_chars {
+        return Err(format!(
             "an instance name must be 1 to {NAME_MAX} characters from a-z, 0-9 and -"
-        )),
+        ));
     }
+    Ok(text.into())
 }
 
 /// Selects the instance for this process. The run directory must be named `onemac@NAME`, so that a
 /// command cannot combine the files of one instance with the interfaces of another.
 pub fn select(named: Option<&str>, run_dir: Option<&Path>) -> std::result::Result<(), String> {
-    let of_dir = run_dir.map(|dir| dir.file_name()?.to_str()?.strip_prefix("onemac@"));
-    let chosen = of_dir.unwrap_or(named).map(parse_name).transpose()?;
-    match named {
-        Some(named) if chosen.as_deref() != Some(named) => Err(format!(
-            "the run directory of instance {named} must be named onemac@{named}"
-        )),
-        _ => NAMES
-            .set(Names::for_instance(chosen.as_deref()))
-            .map_err(|_| "the instance has already been selected".into()),
+    let chosen = match run_dir {
+        Some(run_dir) => instance_of(run_dir),
+        None => named,
+    };
+    if let Some(chosen) = chosen {
+        parse_name(chosen)?;
     }
+    if let Some(named) = named
+        && chosen != Some(named)
+    {
+        return Err(format!(
+            "the run directory of instance {named} must be named onemac@{named}"
+        ));
+    }
+
+    NAMES
+        .set(Names::for_instance(chosen))
+        .map_err(|_| "the instance has already been selected".into())
+}
+
+fn instance_of(run_dir: &Path) -> Option<&str> {
+    run_dir.file_name()?.to_str()?.strip_prefix("onemac@")
 }
 
 /// Opens a netfilter connection for this instance's tables.
@@ -112,11 +126,11 @@ pub fn other_instances_exist() -> bool {
 /// Returns a message saying which agent owns an interface and how to remove the interface.
 pub fn describe_owner(device: &str) -> String {
     let name = device.split_once('-').map(|(_, name)| name);
-    let (unit, flag) = (
-        Names::for_instance(name).unit,
-        name.map(|name| format!(" --instance {name}"))
-            .unwrap_or_default(),
-    );
+    let unit = Names::for_instance(name).unit;
+    let flag = name
+        .map(|name| format!(" --instance {name}"))
+        .unwrap_or_default();
+
     format!(
         "{device} is in use by the agent {unit} (if that agent has been stopped permanently, run \
          `onemac clean{flag}`)"
@@ -126,12 +140,12 @@ pub fn describe_owner(device: &str) -> String {
 /// Rejects IPVS for named instances, because its firewall marks, timeouts and sync daemons are
 /// global to the host.
 pub fn check_ipvs_allowed(config: &ClusterConfig) -> Result<()> {
-    let mut services = config.services.iter();
-    match services.find(|s| {
-        s.backends
-            .as_ref()
-            .is_some_and(|b| b.effective_engine() == Engine::Ipvs)
-    }) {
+    let needs_ipvs = config.services.iter().find(|service| {
+        let backends = service.backends.as_ref();
+        backends.is_some_and(|backends| backends.effective_engine() == Engine::Ipvs)
+    });
+
+    match needs_ipvs {
         Some(service) if !names().suffix.is_empty() => Err(usage!(
             "service {} needs IPVS, which only the default instance (without --instance) may use; \
              set `engine: nft`, or run this configuration as the default instance",

@@ -7,7 +7,7 @@
 //! secret is removed, because hosts with different seeds would map clients to different slices.
 
 use std::fs::File;
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub use onemac_decisions::auth::{Key, SecretId};
 
 use super::secret_mode;
 use crate::util::durable::{self, OwnerNotKept};
-use crate::util::error::Result;
+use crate::util::error::{Failure, Result};
 use crate::util::random;
 
 const ADD: &str = "onemac keygen --add";
@@ -84,38 +84,14 @@ impl Secrets {
 
     /// Parses the text of a secret file. Errors include the line number.
     pub fn parse(text: &str) -> std::result::Result<Self, String> {
-        let mut secrets: Vec<(usize, Secret)> = Vec::new();
-        let mut seed: Option<(usize, [u8; 32])> = None;
-        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
-            if let Some(digits) = line.strip_prefix("seed") {
-                let bytes = bytes(digits.trim()).ok_or_else(|| {
-                    format!("line {number} must be `seed` followed by 64 hex digits")
-                })?;
-                if let Some((first, _)) = seed.replace((number, bytes)) {
-                    return Err(format!(
-                        "lines {first} and {number} both set the seed; remove one"
-                    ));
-                }
-                continue;
-            }
-            let secret = bytes(line)
-                .map(Secret)
-                .ok_or_else(|| format!("line {number} is not 64 hex digits (32 bytes)"))?;
-            if let Some((first, _)) = secrets.iter().find(|(_, other)| *other == secret) {
-                return Err(format!(
-                    "lines {first} and {number} contain the same secret; remove one"
-                ));
-            }
-            secrets.push((number, secret));
-        }
+        let Entries { secrets, seed } = Entries::parse(text)?;
+
         let mut secrets = secrets.into_iter();
         let (_, first) = secrets.next().ok_or(
             "the file contains no secret; expected 64 hex digits (32 bytes), see `onemac keygen`",
         )?;
         let second = secrets.next();
+
         if let Some((third, _)) = secrets.next() {
             return Err(format!(
                 "line {third} is a third secret, but at most two are allowed; finish the current \
@@ -128,6 +104,7 @@ impl Secrets {
                  file with one secret and run `{ADD}`"
             ));
         }
+
         let hash_key = seed.map_or_else(|| first.hash_key(), |(_, bytes)| bytes);
         Ok(Secrets {
             first,
@@ -139,18 +116,11 @@ impl Secrets {
     /// Reads the secret file, and rejects it if other users of the host can read it.
     pub fn load(path: &Path) -> Result<Self> {
         let shown = path.display();
-        let opened =
-            File::open(path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
-        let (file, metadata) = opened.map_err(|e| {
-            let advice = match e.kind() {
-                ErrorKind::PermissionDenied => {
-                    "run this command as root, and make root the file's owner (`chown root:root \
-                     FILE`)"
-                }
-                _ => "create it with `onemac keygen` and copy the same file to every host",
-            };
-            usage!("cannot read the secret file {shown}: {e}; {advice}")
-        })?;
+        let file = File::open(path).map_err(|error| open_failure(path, &error))?;
+        let metadata = file
+            .metadata()
+            .map_err(|error| open_failure(path, &error))?;
+
         if metadata.is_dir() {
             return Err(usage!(
                 "the secret file {shown} is a directory; set `secret_file` to the file created by \
@@ -164,14 +134,19 @@ impl Secrets {
                  `chmod 600 {shown}`, and consider rotating the secret"
             ));
         }
-        let (mut bytes, limit) = (Vec::new(), MAX_FILE_KIB << 10);
-        let length = file.take(limit + 1).read_to_end(&mut bytes);
-        if length.map_err(|e| usage!("cannot read the secret file {shown}: {e}"))? as u64 > limit {
+
+        let limit = MAX_FILE_KIB << 10;
+        let mut bytes = Vec::new();
+        file.take(limit + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|e| usage!("cannot read the secret file {shown}: {e}"))?;
+        if bytes.len() as u64 > limit {
             return Err(usage!(
                 "the secret file {shown} is larger than {MAX_FILE_KIB} KiB; set `secret_file` to \
                  the file created by `onemac keygen`"
             ));
         }
+
         let text = String::from_utf8_lossy(&bytes);
         Self::parse(&text).map_err(|why| usage!("invalid secret file {shown}: {why}"))
     }
@@ -190,11 +165,11 @@ impl Secrets {
 
     /// Returns the keys of the accepted secrets. This host sends with the first one.
     pub fn keys(&self) -> Vec<Key> {
-        [Some(&self.first), self.second.as_ref()]
-            .into_iter()
-            .flatten()
-            .map(Secret::key)
-            .collect()
+        self.accepted().map(Secret::key).collect()
+    }
+
+    fn accepted(&self) -> impl Iterator<Item = &Secret> {
+        std::iter::once(&self.first).chain(&self.second)
     }
 
     /// Returns the same keys without their IDs, for authenticating frames.
@@ -210,10 +185,12 @@ impl Secrets {
     /// Adds `new` as the first secret. Returns `None` if there are already two secrets.
     #[must_use]
     pub fn with_new_secret(&self, new: Secret) -> Option<Self> {
-        let second = self.second.is_none().then(|| self.first.clone())?;
+        if self.second.is_some() {
+            return None;
+        }
         Some(Secrets {
             first: new,
-            second: Some(second),
+            second: Some(self.first.clone()),
             hash_key: self.hash_key,
         })
     }
@@ -221,7 +198,7 @@ impl Secrets {
     /// Removes the second secret. Returns `None` if there is only one.
     #[must_use]
     pub fn without_second(&self) -> Option<Self> {
-        self.second.as_ref().map(|_| Secrets {
+        self.second.is_some().then(|| Secrets {
             second: None,
             ..self.clone()
         })
@@ -234,6 +211,7 @@ impl Secrets {
                      same when the secret is rotated.\n";
             text += &format!("seed {}\n", hex(&self.hash_key));
         }
+
         if let Some(second) = &self.second {
             text += &format!(
                 "# {} is used with every host that accepts it. {} is still accepted until you run \
@@ -242,10 +220,7 @@ impl Secrets {
                 second.id()
             );
         }
-        for secret in [Some(&self.first), self.second.as_ref()]
-            .into_iter()
-            .flatten()
-        {
+        for secret in self.accepted() {
             text += &format!("{}\n", secret.to_hex());
         }
         text
@@ -256,6 +231,67 @@ impl Secrets {
         durable::replace(path, self.to_text().as_bytes())
             .map_err(cannot!("write {}", path.display()))
     }
+}
+
+/// The values in a secret file, each with its line number.
+#[derive(Default)]
+struct Entries {
+    secrets: Vec<(usize, Secret)>,
+    seed: Option<(usize, [u8; 32])>,
+}
+
+impl Entries {
+    fn parse(text: &str) -> std::result::Result<Self, String> {
+        let mut entries = Entries::default();
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            match line.strip_prefix("seed") {
+                Some(digits) => entries.add_seed(number, digits.trim())?,
+                None => entries.add_secret(number, line)?,
+            }
+        }
+        Ok(entries)
+    }
+
+    fn add_seed(&mut self, number: usize, digits: &str) -> std::result::Result<(), String> {
+        let seed = bytes(digits)
+            .ok_or_else(|| format!("line {number} must be `seed` followed by 64 hex digits"))?;
+        if let Some((first, _)) = self.seed {
+            return Err(format!(
+                "lines {first} and {number} both set the seed; remove one"
+            ));
+        }
+
+        self.seed = Some((number, seed));
+        Ok(())
+    }
+
+    fn add_secret(&mut self, number: usize, digits: &str) -> std::result::Result<(), String> {
+        let secret = bytes(digits)
+            .map(Secret)
+            .ok_or_else(|| format!("line {number} is not 64 hex digits (32 bytes)"))?;
+        if let Some((first, _)) = self.secrets.iter().find(|(_, other)| *other == secret) {
+            return Err(format!(
+                "lines {first} and {number} contain the same secret; remove one"
+            ));
+        }
+
+        self.secrets.push((number, secret));
+        Ok(())
+    }
+}
+
+fn open_failure(path: &Path, error: &io::Error) -> Failure {
+    let advice = match error.kind() {
+        ErrorKind::PermissionDenied => {
+            "run this command as root, and make root the file's owner (`chown root:root FILE`)"
+        }
+        _ => "create it with `onemac keygen` and copy the same file to every host",
+    };
+    let shown = path.display();
+    usage!("cannot read the secret file {shown}: {error}; {advice}")
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use onemac_config::{ClusterConfig, Host, Keyword as _, Method, Protocol, Track};
+use onemac_core::node::ConnectionTracking;
 pub use onemac_decisions::core_config::{
     DEFAULT_SERVICE, connection_tracking, service_at, services, timing,
 };
@@ -31,16 +32,16 @@ pub fn load_config(file: &Path) -> Result<ClusterConfig> {
 /// Validates `text` as [`load_config`] would if `file` contained it.
 pub fn load_config_text(file: &Path, text: &str) -> Result<ClusterConfig> {
     let config = parse(file, text)?;
-    let idle = config.ineffective_keys();
-    let idle: Vec<String> = idle
+
+    let problems: Vec<String> = config
+        .ineffective_keys()
         .iter()
-        .map(|idle| format!("{}: {idle}", file.display()))
+        .map(|key| format!("{}: {key}", file.display()))
         .collect();
-    if idle.is_empty() {
-        Ok(config)
-    } else {
-        Err(Failure::File(idle.join("\n")))
+    if !problems.is_empty() {
+        return Err(Failure::File(problems.join("\n")));
     }
+    Ok(config)
 }
 
 /// Reads and validates a configuration for `check`, which also accepts and reports keys that the
@@ -52,7 +53,8 @@ pub fn read_config(file: &Path) -> Result<ClusterConfig> {
 fn parse(file: &Path, text: &str) -> Result<ClusterConfig> {
     let config = onemac_config::parse(&file.display().to_string(), text)
         .map_err(|e| Failure::File(e.to_string()))?;
-    instance::check_ipvs_allowed(&config).map(|()| config)
+    instance::check_ipvs_allowed(&config)?;
+    Ok(config)
 }
 
 /// Reads and decodes a config file.
@@ -72,19 +74,24 @@ pub fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
 /// agent's memory is locked and a reload must not make it lose its lease.
 fn read_at_most(file: &Path, max: u64) -> io::Result<Vec<u8>> {
     let file = File::open(file)?;
-    let mut bytes = Vec::new();
-    // A pipe does not report its size.
-    let len = match file.metadata()?.len() {
-        len if len > max => len,
-        _ => file.take(max + 1).read_to_end(&mut bytes)? as u64,
-    };
-    match len > max {
-        true => Err(io::Error::other(format!(
-            "it is larger than {} MiB; check that it is the right file",
-            max >> 20
-        ))),
-        false => Ok(bytes),
+    if file.metadata()?.len() > max {
+        return Err(too_large(max));
     }
+
+    // A pipe does not report its size.
+    let mut bytes = Vec::new();
+    file.take(max + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max {
+        return Err(too_large(max));
+    }
+    Ok(bytes)
+}
+
+fn too_large(max: u64) -> io::Error {
+    io::Error::other(format!(
+        "it is larger than {} MiB; check that it is the right file",
+        max >> 20
+    ))
 }
 
 /// Returns the path of the secret file that the configuration refers to.
@@ -97,19 +104,17 @@ pub fn secret_path(file: &Path, config: &ClusterConfig) -> PathBuf {
 /// Returns the host named by `--host`. Without that option, returns the host that matches the
 /// machine's hostname or, failing that, one of its addresses.
 pub fn pick_host<'a>(config: &'a ClusterConfig, wanted: Option<&str>) -> Result<&'a Host> {
-    let machine = nix::unistd::gethostname()
-        .map(|n| n.to_string_lossy().into_owned())
-        .unwrap_or_default();
-    let found = find_host(config, wanted.unwrap_or(&machine));
-    let found = found.or_else(|| by_address(config).filter(|_| wanted.is_none()));
+    if let Some(name) = wanted {
+        return find_host(config, name)
+            .ok_or_else(|| Failure::Usage(unknown_host_message(config, &format!("`{name}`"))));
+    }
+
+    let hostname = nix::unistd::gethostname().unwrap_or_default();
+    let machine = hostname.to_string_lossy();
+    let found = find_host(config, &machine).or_else(|| by_address(config));
     found.ok_or_else(|| {
-        Failure::Usage(match wanted {
-            Some(name) => unknown_host_message(config, &format!("`{name}`")),
-            None => unknown_host_message(
-                config,
-                &format!("has this machine's name `{machine}` (or say --host)"),
-            ),
-        })
+        let description = format!("has this machine's name `{machine}` (or say --host)");
+        Failure::Usage(unknown_host_message(config, &description))
     })
 }
 
@@ -119,11 +124,13 @@ fn by_address(config: &ClusterConfig) -> Option<&Host> {
     let ours: BTreeSet<IpAddr> = addresses::list(None)
         .filter(|ip| !ip.is_loopback())
         .collect();
+
     let mut found = config
         .hosts
         .iter()
         .filter(|host| ours.contains(&host.gossip.ip()));
-    found.next().filter(|_| found.next().is_none())
+    let host = found.next()?;
+    found.next().is_none().then_some(host)
 }
 
 /// Resolves a list of host names such as `--alive ns1,ns2`. `None` selects all hosts.
@@ -139,38 +146,50 @@ pub fn alive_hosts(config: &ClusterConfig, alive: Option<&[String]>) -> Result<V
 
 /// Returns the services for the kernel ruleset, with no slices accepted yet.
 pub fn kernel_services(config: &ClusterConfig) -> Vec<onemac_rules::Service> {
-    let follow = connection_tracking(config);
-    let service = |name: String| {
-        let tracked = follow.services.contains(&name);
-        let written = config.service(&name);
-        onemac_rules::Service {
-            ports: written.filter(|s| !s.ports.is_empty()).map(|s| {
-                if s.matches_all_traffic() {
-                    Vec::new()
-                } else {
-                    ports(s)
-                }
-            }),
-            portless: written
-                .map(|s| {
-                    s.portless
-                        .iter()
-                        .map(|protocol| (protocol.number(), protocol.as_str()))
-                        .collect()
-                })
-                .unwrap_or_default(),
-            vips: written.map(|s| s.vips.clone()).unwrap_or_default(),
-            datagrams_tracked: written.is_some_and(|s| {
-                matches!(s.track, Track::Always | Track::Sessions) || uses_nft_nat(s)
-            }),
-            sessions: follow.sessions.contains(&name),
-            cut: written.is_some_and(|s| s.cut_connections),
-            affinity: affinity(config, &name),
-            routes: (config.link == onemac_config::Link::Relay).then(Default::default),
-            ..onemac_rules::Service::catch_all(&name, tracked)
-        }
+    let tracking = connection_tracking(config);
+    services(config)
+        .iter()
+        .map(|name| kernel_service(config, &tracking, name))
+        .collect()
+}
+
+fn kernel_service(
+    config: &ClusterConfig,
+    tracking: &ConnectionTracking,
+    name: &str,
+) -> onemac_rules::Service {
+    let catch_all = onemac_rules::Service {
+        sessions: tracking.sessions.contains(name),
+        affinity: affinity(config, name),
+        routes: (config.link == onemac_config::Link::Relay).then(Default::default),
+        ..onemac_rules::Service::catch_all(name, tracking.services.contains(name))
     };
-    services(config).into_iter().map(service).collect()
+    let Some(service) = config.service(name) else {
+        return catch_all;
+    };
+
+    let ports = if service.ports.is_empty() {
+        None
+    } else if service.matches_all_traffic() {
+        Some(Vec::new())
+    } else {
+        Some(ports(service))
+    };
+    let portless = service
+        .portless
+        .iter()
+        .map(|protocol| (protocol.number(), protocol.as_str()));
+    let datagrams_tracked =
+        matches!(service.track, Track::Always | Track::Sessions) || uses_nft_nat(service);
+
+    onemac_rules::Service {
+        ports,
+        portless: portless.collect(),
+        vips: service.vips.clone(),
+        datagrams_tracked,
+        cut: service.cut_connections,
+        ..catch_all
+    }
 }
 
 /// Returns the client properties that are hashed to select a slice for `service`.
@@ -265,6 +284,7 @@ pub fn gateway(config: &ClusterConfig) -> Option<Gateway> {
         .iter()
         .filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
     let addresses: BTreeSet<IpAddr> = gateways.clone().map(|gateway| gateway.address).collect();
+
     Some(Gateway {
         // Config validation guarantees that all gateways use the same interface.
         interface: gateways.clone().next()?.interface.clone(),
@@ -286,34 +306,31 @@ pub fn probe_port(config: &ClusterConfig) -> u16 {
         .map(|host| host.gossip.port())
         .min()
         .unwrap_or(7946);
-    let is_free = |port: &u16| {
-        let has =
-            |s: &onemac_config::Service| s.ports.iter().any(|r| (r.first..=r.last).contains(port));
-        !config.services.iter().any(has)
-    };
+
     (gossip..=u16::MAX)
         .chain(1024..gossip)
-        .find(is_free)
+        .find(|port| !is_service_port(config, *port))
         .unwrap_or(gossip)
+}
+
+fn is_service_port(config: &ClusterConfig, port: u16) -> bool {
+    let mut ranges = config.services.iter().flat_map(|service| &service.ports);
+    ranges.any(|range| (range.first..=range.last).contains(&port))
 }
 
 /// Returns every protocol and port combination of a service.
 fn ports(service: &onemac_config::Service) -> Vec<(onemac_rules::Protocol, u16)> {
-    let ports = || {
-        service
-            .ports
-            .iter()
-            .flat_map(|range| range.first..=range.last)
-    };
-    let protocol = |p: &Protocol| match p {
-        Protocol::Tcp => onemac_rules::Protocol::Tcp,
-        Protocol::Udp => onemac_rules::Protocol::Udp,
-    };
-    service
-        .protocols
-        .iter()
-        .flat_map(|p| ports().map(move |port| (protocol(p), port)))
-        .collect()
+    let mut ports = Vec::new();
+    for protocol in &service.protocols {
+        let protocol = match protocol {
+            Protocol::Tcp => onemac_rules::Protocol::Tcp,
+            Protocol::Udp => onemac_rules::Protocol::Udp,
+        };
+        for range in &service.ports {
+            ports.extend((range.first..=range.last).map(|port| (protocol, port)));
+        }
+    }
+    ports
 }
 
 /// Returns the services that have real servers, with their forwarding methods.

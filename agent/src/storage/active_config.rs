@@ -11,5 +11,6 @@ pub const FILE: &str = "definition.json";
 
 /// Returns the active configuration of the running or killed agent.
 pub fn load(run_dir: &Path) -> Option<ClusterConfig> {
-    onemac_config::parse(FILE, &Persisted::<String>::load(run_dir, FILE).ok()?.value).ok()
+    let text = Persisted::<String>::load(run_dir, FILE).ok()?.value;
+    onemac_config::parse(FILE, &text).ok()
 }

@@ -27,25 +27,15 @@ pub fn replace(
     text: &str,
     loaded: &ClusterConfig,
 ) -> Result<(Previous, Vec<String>), Refusal> {
-    let failed = |path: &Path, error: io::Error| Refusal::Failed(describe_error(path, &error));
     let mut warnings = Vec::new();
     let previous = match setup::read_bytes(file) {
         // The operator has edited this file, or the command has arrived twice.
         Ok(bytes) if bytes == text.as_bytes() => {
-            return durable::sync(file)
-                .map(|()| (Previous::Same, warnings))
-                .map_err(|e| failed(file, e));
+            durable::sync(file).map_err(|error| Refusal::Failed(describe_error(file, &error)))?;
+            return Ok((Previous::Same, warnings));
         }
         Ok(bytes) => {
-            let backup = backup_path(file);
-            // The warning about the owner comes with the config file itself.
-            durable::replace_like(&backup, &bytes, file).map_err(|error| failed(&backup, error))?;
-            if !setup::read_config(&backup).is_ok_and(|config| config == *loaded) {
-                warnings.push(format!(
-                    "the config file had local edits that were never loaded; they were saved to {}",
-                    backup.display()
-                ));
-            }
+            warnings.extend(back_up(file, &bytes, loaded)?);
             Previous::Contents(bytes)
         }
         Err(error) if error.kind() == ErrorKind::NotFound => Previous::Missing,
@@ -56,6 +46,7 @@ pub fn replace(
             )));
         }
     };
+
     match durable::replace(file, text.as_bytes()) {
         Ok(warning) => warnings.extend(warning.map(|warning| warning.to_string())),
         // The error may have come after the rename.
@@ -64,10 +55,33 @@ pub fn replace(
     Ok((previous, warnings))
 }
 
+/// Saves the contents of the config file. Returns a warning if they differ from `loaded`.
+fn back_up(
+    file: &Path,
+    contents: &[u8],
+    loaded: &ClusterConfig,
+) -> Result<Option<String>, Refusal> {
+    let backup = backup_path(file);
+    // The warning about the owner comes with the config file itself.
+    durable::replace_like(&backup, contents, file)
+        .map_err(|error| Refusal::Failed(describe_error(&backup, &error)))?;
+
+    if setup::read_config(&backup).is_ok_and(|config| config == *loaded) {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "the config file had local edits that were never loaded; they were saved to {}",
+        backup.display()
+    )))
+}
+
 /// Undoes [`replace`], unless the file has been changed again since.
 pub fn restore(file: &Path, text: &str, previous: &Previous) -> Result<(), String> {
+    if !contains(file, text) {
+        return Ok(());
+    }
+
     let restored = match previous {
-        _ if !contains(file, text) => Ok(()),
         Previous::Same => Ok(()),
         Previous::Missing => durable::remove(file),
         Previous::Contents(bytes) => durable::replace(file, bytes).map(drop),

@@ -58,15 +58,15 @@ impl CheckpointFile {
     /// Creates the handle without writing anything, so the previous agent's checkpoint is
     /// preserved.
     pub fn new(run_dir: &Path, host: &str, config: ConfigId, warnings: Warnings) -> Self {
-        let (boot, host) = (files::boot_id(), host.into());
         let content = FileContent {
             form: FORMAT_VERSION,
-            boot,
-            host,
+            boot: files::boot_id(),
+            host: host.into(),
             config,
             protocol: VERSION,
             core: None,
         };
+
         CheckpointFile {
             path: run_dir.join(FILE),
             content,
@@ -88,15 +88,19 @@ impl CheckpointFile {
 
     fn read(&self) -> Option<FileContent> {
         let mut last: FileContent = files::read(&self.path)?;
-        let FileContent {
-            boot, host, config, ..
-        } = &self.content;
-        let same = (last.form, &last.boot, &last.host, last.config)
-            == (FORMAT_VERSION, boot, host, *config);
+        let ours = &self.content;
+        let is_ours = last.form == FORMAT_VERSION
+            && last.boot == ours.boot
+            && last.host == ours.host
+            && last.config == ours.config;
+        if !is_ours {
+            return None;
+        }
+
         if last.protocol != VERSION {
             last.core = None;
         }
-        same.then_some(last)
+        Some(last)
     }
 
     /// Saves this state for a later agent. Returns whether the write succeeded.
@@ -111,6 +115,7 @@ impl CheckpointFile {
     pub fn save_and_warn_if_slow(&mut self, heartbeat: Duration, core: Option<Box<Checkpoint>>) {
         let began = clock::now();
         self.save(core);
+
         let took = clock::now().since(began);
         if took > heartbeat {
             self.warnings
@@ -140,15 +145,18 @@ impl CheckpointFile {
             self.warnings.clear(&STATE_NOT_SAVED);
             return true;
         };
-        let (file, error) = (self.path.clone(), why.to_string());
-        self.warnings.raise(match fs::remove_file(&self.path) {
+
+        let file = self.path.clone();
+        let error = why.to_string();
+        let fault = match fs::remove_file(&self.path) {
             Err(removal) if removal.kind() != ErrorKind::NotFound => LocalFault::CheckpointStale {
                 file,
                 error,
                 removal_error: removal.to_string(),
             },
             _ => LocalFault::CheckpointNotSaved { file, error },
-        });
+        };
+        self.warnings.raise(fault);
         false
     }
 }

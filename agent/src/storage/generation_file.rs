@@ -33,23 +33,26 @@ pub struct GenerationFile {
 }
 
 impl GenerationFile {
-    /// Reads the file into `kept`. In a read-only directory the generation stays unknown, since a
+    /// Reads the file into `saved`. In a read-only directory the generation stays unknown, since a
     /// stored one could be outdated.
-    pub fn open(config: &Path, in_force: &HashedConfig, kept: &mut SavedState) -> Self {
+    pub fn open(config: &Path, active: &HashedConfig, saved: &mut SavedState) -> Self {
         let path = path_of(config);
         let stored: Contents = files::read(&path).unwrap_or_default();
+
         let is_writable = path
             .parent()
             .is_some_and(|dir| access(dir, AccessFlags::W_OK).is_ok());
-        kept.history = is_writable.then_some(stored.history);
-        if kept.applied == Applied::default() {
+        saved.history = is_writable.then_some(stored.history);
+
+        if saved.applied == Applied::default() {
             let text = setup::read_text(config).unwrap_or_default();
-            let is_in_force =
-                onemac_config::parse("", &text).is_ok_and(|it| it == *in_force.config);
-            if is_in_force {
-                kept.applied = stored.applied.clone().with_text(text, in_force);
+            let is_active =
+                onemac_config::parse("", &text).is_ok_and(|parsed| parsed == *active.config);
+            if is_active {
+                saved.applied = stored.applied.clone().with_text(text, active);
             }
         }
+
         GenerationFile {
             path,
             wanted: Arc::new(Mutex::new(stored)),
@@ -59,23 +62,24 @@ impl GenerationFile {
 
     /// Stores the generation if it has changed. The write runs on another thread so that a slow
     /// disk cannot delay lease renewal.
-    pub fn store(&self, kept: &SavedState) {
-        let Some(history) = kept.history else { return };
+    pub fn store(&self, saved: &SavedState) {
+        let Some(history) = saved.history else { return };
         let contents = Contents {
             history,
-            applied: kept.applied.without_text(),
+            applied: saved.applied.without_text(),
         };
-        if std::mem::replace(&mut *self.wanted.lock(), contents.clone()) == contents {
+        let previous = std::mem::replace(&mut *self.wanted.lock(), contents.clone());
+        if previous == contents {
             return;
         }
-        let (path, wanted, writing) = (
-            self.path.clone(),
-            Arc::clone(&self.wanted),
-            Arc::clone(&self.writing),
-        );
+
+        let path = self.path.clone();
+        let wanted = Arc::clone(&self.wanted);
+        let writing = Arc::clone(&self.writing);
         tokio::task::spawn_blocking(move || {
             let _writing = writing.lock();
             let contents = wanted.lock().clone();
+
             let json = serde_json::to_vec(&contents).map_err(io::Error::from);
             if let Err(error) = json.and_then(|json| durable::replace(&path, &json)) {
                 tracing::warn!(

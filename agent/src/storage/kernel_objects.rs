@@ -38,21 +38,27 @@ impl<T: Default + Serialize + DeserializeOwned> Persisted<T> {
                 value: T::default(),
             });
         };
+
         let written: Written<T> = serde_json::from_slice(&text).map_err(|e| {
             failed!(
                 "{} is corrupt ({e}); undo the changes that it lists by hand, then delete it",
                 file.display()
             )
         })?;
-        let valid = written.origin.is_valid(&file)?;
-        Ok(Persisted {
-            file,
-            value: if valid { written.value } else { T::default() },
-        })
+
+        let value = if written.origin.is_valid(&file)? {
+            written.value
+        } else {
+            T::default()
+        };
+        Ok(Persisted { file, value })
     }
 
     pub fn save(&self) -> Result<()> {
-        self.file.parent().map_or(Ok(()), create_directory)?;
+        if let Some(dir) = self.file.parent() {
+            create_directory(dir)?;
+        }
+
         let written = Written {
             origin: Origin::current(),
             value: &self.value,

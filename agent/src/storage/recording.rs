@@ -83,6 +83,7 @@ impl Recorder {
     fn to_writer(file: impl Write + Send + 'static, path: &Path) -> io::Result<Self> {
         let (entries, queue) = mpsc::sync_channel(QUEUE);
         let (failed, ended) = mpsc::channel();
+
         thread::Builder::new()
             .name("recorder".into())
             .spawn(move || {
@@ -90,6 +91,7 @@ impl Recorder {
                     let _ = failed.send(error);
                 }
             })?;
+
         Ok(Recorder {
             entries: Some(entries),
             ended,
@@ -102,16 +104,16 @@ impl Recorder {
         let Some(entries) = &self.entries else {
             return Ok(());
         };
+
         let cause = match entries.try_send(entry) {
             Ok(()) => return Ok(()),
             Err(TrySendError::Full(_)) => RecordingFailure::SlowDisk,
-            Err(TrySendError::Disconnected(_)) => self
-                .ended
-                .try_recv()
-                .map_or(RecordingFailure::WriterExited, |error| {
-                    RecordingFailure::Io(error.to_string())
-                }),
+            Err(TrySendError::Disconnected(_)) => match self.ended.try_recv() {
+                Ok(error) => RecordingFailure::Io(error.to_string()),
+                Err(_) => RecordingFailure::WriterExited,
+            },
         };
+
         self.entries = None;
         Err(LocalFault::RecordingStopped {
             file: self.path.clone(),
@@ -139,28 +141,30 @@ impl Recorder {
 fn write_all(file: impl Write, entries: &Receiver<Entry>) -> io::Result<()> {
     let mut file = BufWriter::new(file);
     for entry in entries {
-        // Flush after all other entries. These include ticks, which occur several times a second.
-        let flush = !matches!(
-            entry,
-            Entry::Input(
-                _,
-                Input::ReportsReceived(_)
-                    | Input::Sent { .. }
-                    | Input::Frame
-                    | Input::Renewed { .. }
-            )
-        );
-        write(&mut file, &entry, flush)?;
+        write(&mut file, &entry)?;
+        // The other entries include ticks, which occur several times a second.
+        if !is_frequent(&entry) {
+            file.flush()?;
+        }
     }
     file.flush()
 }
 
-fn write(file: &mut impl Write, entry: &Entry, flush: bool) -> io::Result<()> {
+fn is_frequent(entry: &Entry) -> bool {
+    matches!(
+        entry,
+        Entry::Input(
+            _,
+            Input::ReportsReceived(_) | Input::Sent { .. } | Input::Frame | Input::Renewed { .. }
+        )
+    )
+}
+
+fn write(file: &mut impl Write, entry: &Entry) -> io::Result<()> {
     let bytes = postcard::to_stdvec(entry).map_err(io::Error::other)?;
     let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     file.write_all(&len.to_le_bytes())?;
-    file.write_all(&bytes)?;
-    if flush { file.flush() } else { Ok(()) }
+    file.write_all(&bytes)
 }
 
 /// Returns an iterator over a recording's entries, up to the end of the file or the first
@@ -171,26 +175,28 @@ pub fn read(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Entry>>> 
 }
 
 fn next(file: &mut impl Read) -> io::Result<Option<Entry>> {
-    let mut read = |length| {
-        let mut bytes = Vec::new();
-        file.take(length)
-            .read_to_end(&mut bytes)
-            .map(|read| (read as u64 == length).then_some(bytes))
-    };
-    let Some(&[a, b, c, d]) = read(4)?.as_deref() else {
+    let Some(&[a, b, c, d]) = read_exactly(file, 4)?.as_deref() else {
         return Ok(None);
     };
     let len = u32::from_le_bytes([a, b, c, d]);
     if len > ENTRY_MAX {
         return Err(io::Error::other("the file is not a onemac recording"));
     }
-    let Some(bytes) = read(len.into())? else {
+
+    let Some(bytes) = read_exactly(file, len.into())? else {
         return Ok(None);
     };
     let entry = postcard::from_bytes(&bytes);
     entry.map(Some).map_err(|_| {
         io::Error::other("an entry is corrupt or was written by another version of onemac")
     })
+}
+
+/// Reads `length` bytes, or returns `None` if the file ends first.
+fn read_exactly(file: &mut impl Read, length: u64) -> io::Result<Option<Vec<u8>>> {
+    let mut bytes = Vec::new();
+    file.take(length).read_to_end(&mut bytes)?;
+    Ok((bytes.len() as u64 == length).then_some(bytes))
 }
 
 #[cfg(test)]
