@@ -13,65 +13,63 @@ use super::pool::Server;
 /// Returns the jobs for the selector's current servers. `base` is the directory for relative paths
 /// in health checks.
 pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) -> Vec<Job> {
-    let own = selector.hosts.own;
-    let job = |(service, server, check): (&Service, Server, &Check)| {
-        let vips = if service.vips.is_empty() {
-            vips
-        } else {
-            &service.vips
-        };
-        let by_ipvs = service
-            .backends
-            .as_ref()
-            .is_some_and(|b| b.effective_engine() == Engine::Ipvs);
+    let own_address = selector.hosts.own;
+
+    let mut jobs = Vec::new();
+    for (service, server, check) in selector.checks(now) {
         let target = Target {
-            addresses: match server.address {
-                ServerAddress::Ip(address) => vec![address],
-                // IPVS would forward a connection to the VIP to an arbitrary server, so use this
-                // host's own address.
-                ServerAddress::Local if by_ipvs => own.into_iter().collect(),
-                ServerAddress::Local => vips.to_vec(),
-            },
+            addresses: addresses_to_check(service, &server, vips, own_address),
             remote: server.address != ServerAddress::Local,
-            port: check
-                .port
-                .or(server.port)
-                .or(service.probe_port(None))
-                .unwrap_or(0),
+            port: port_to_check(service, &server, check),
             protocols: match &service.protocols[..] {
                 [] => vec![Protocol::Tcp, Protocol::Udp],
-                some => some.to_vec(),
+                listed => listed.to_vec(),
             },
             timeout: check.timeout,
             base: base.to_owned(),
         };
-        Job {
+
+        jobs.push(Job {
             service: format!("{} {}", service.name, server.text()),
             index: 0,
             check: check.clone(),
             target,
-        }
-    };
-    selector.checks(now).into_iter().map(job).collect()
+        });
+    }
+    jobs
 }
 
-/// Passes the result of one of those jobs to the selector.
-pub fn record(
-    selector: &mut Selector,
-    Outcome {
-        service: job,
-        result,
-        at,
-        percentage,
-        ..
-    }: Outcome,
-) {
-    if let Some((service, server)) = job.split_once(' ') {
-        selector.record_check(
-            &(service.to_owned(), server.to_owned()),
-            result,
-            percentage,
-            at,
-        );
+fn addresses_to_check(
+    service: &Service,
+    server: &Server,
+    cluster_vips: &[IpAddr],
+    own_address: Option<IpAddr>,
+) -> Vec<IpAddr> {
+    let uses_ipvs = service
+        .backends
+        .as_ref()
+        .is_some_and(|backends| backends.effective_engine() == Engine::Ipvs);
+
+    match server.address {
+        ServerAddress::Ip(address) => vec![address],
+        // IPVS would forward a connection to the VIP to an arbitrary server, so use this host's own
+        // address.
+        ServerAddress::Local if uses_ipvs => own_address.into_iter().collect(),
+        ServerAddress::Local if service.vips.is_empty() => cluster_vips.to_vec(),
+        ServerAddress::Local => service.vips.clone(),
+    }
+}
+
+fn port_to_check(service: &Service, server: &Server, check: &Check) -> u16 {
+    let explicit = check.port.or(server.port);
+    explicit.or(service.probe_port(None)).unwrap_or(0)
+}
+
+/// Passes the result of one of the [`jobs`] to the selector.
+pub fn record(selector: &mut Selector, outcome: Outcome) {
+    // A job is named after its service and its server.
+    if let Some((service, server)) = outcome.service.split_once(' ') {
+        let key = (service.to_owned(), server.to_owned());
+        selector.record_check(&key, outcome.result, outcome.percentage, outcome.at);
     }
 }

@@ -23,27 +23,25 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns the test client addresses. No machine has them, so servers' replies to them are consumed
 /// by this host.
 pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {
-    let services = config
-        .services
-        .iter()
-        .filter_map(|service| Some((service, service.backends.as_ref()?)));
-    let seen = services.filter(|(service, backends)| {
-        backends.method == Method::Nat && is_probed(service, backends)
-    });
-    seen.flat_map(|(_, backends)| config.vips.iter().map(|vip| client(backends, *vip)))
-        .collect()
+    let mut clients = BTreeSet::new();
+    for service in &config.services {
+        if let Some(backends) = &service.backends
+            && backends.method == Method::Nat
+            && is_probed(service, backends)
+        {
+            clients.extend(config.vips.iter().map(|vip| client(backends, *vip)));
+        }
+    }
+    clients
 }
 
 /// Returns the test client address of the same IP version as `server`.
 fn client(backends: &Backends, server: IpAddr) -> IpAddr {
-    let named = backends
-        .test_client
-        .filter(|client| client.is_ipv4() == server.is_ipv4());
-    named.unwrap_or(if server.is_ipv4() {
-        TEST_CLIENT4.into()
-    } else {
-        TEST_CLIENT6.into()
-    })
+    match backends.test_client {
+        Some(configured) if configured.is_ipv4() == server.is_ipv4() => configured,
+        _ if server.is_ipv4() => TEST_CLIENT4.into(),
+        _ => TEST_CLIENT6.into(),
+    }
 }
 
 /// Builds the probe for one server. Returns `None` if there is nothing to probe or the server's MAC
@@ -55,16 +53,16 @@ pub fn build_probe(
     mac: Option<&MacAddr>,
     hosts: &Hosts,
 ) -> Option<Probe> {
-    let backends = service
-        .backends
-        .as_ref()
-        .filter(|b| is_probed(service, b))?;
+    let backends = service.backends.as_ref()?;
+    if !is_probed(service, backends) {
+        return None;
+    }
     let ServerAddress::Ip(address) = server.address else {
         return None;
     };
-    let port = service.probe_port(
-        health_check_for(service, (server.address, server.port)).and_then(|check| check.port),
-    )?;
+
+    let check = health_check_for(service, (server.address, server.port));
+    let port = service.probe_port(check.and_then(|check| check.port))?;
     let vips = if service.vips.is_empty() {
         vips
     } else {
@@ -72,6 +70,7 @@ pub fn build_probe(
     };
     // A tunnel could carry the other IP version, but the reply must be able to reach this host.
     let vip = vips.iter().find(|vip| vip.is_ipv4() == address.is_ipv4());
+
     let (at, path) = match backends.method {
         Method::Direct => (
             SocketAddr::new(*vip?, port),
@@ -89,6 +88,7 @@ pub fn build_probe(
             (at, ProbePath::Routed(client(backends, address)))
         }
     };
+
     Some(Probe {
         key: server.key(service),
         server: address,
@@ -104,34 +104,38 @@ pub fn send_probes(
     gateway: Option<MacAddr>,
     timeout: Duration,
 ) -> Vec<(Key, bool)> {
-    let on = |(device, probes): (u32, Vec<Probe>)| {
-        match handshake::probe_servers(
-            device,
-            gateway,
-            &probes,
-            timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT),
-        ) {
-            Ok(answered) => probes
-                .into_iter()
-                .map(|q| (q.key.clone(), answered.contains(&q.key)))
-                .collect(),
-            // This is a local error, which says nothing about the servers.
-            Err(error) => {
-                tracing::debug!("cannot probe real servers through the forwarding path: {error}");
-                Vec::new()
-            }
-        }
-    };
+    let timeout = timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+
     std::thread::scope(|scope| {
-        let threads: Vec<_> = probes
-            .into_iter()
-            .map(|one| scope.spawn(move || on(one)))
-            .collect();
+        let mut threads = Vec::new();
+        for (interface, probes) in probes {
+            threads.push(scope.spawn(move || probe_on(interface, probes, gateway, timeout)));
+        }
+
         threads
             .into_iter()
             .flat_map(|thread| thread.join().unwrap_or_default())
             .collect()
     })
+}
+
+fn probe_on(
+    interface: u32,
+    probes: Vec<Probe>,
+    gateway: Option<MacAddr>,
+    timeout: Duration,
+) -> Vec<(Key, bool)> {
+    match handshake::probe_servers(interface, gateway, &probes, timeout) {
+        Ok(replied) => probes
+            .into_iter()
+            .map(|probe| (probe.key.clone(), replied.contains(&probe.key)))
+            .collect(),
+        // This is a local error, which says nothing about the servers.
+        Err(error) => {
+            tracing::debug!("cannot probe real servers through the forwarding path: {error}");
+            Vec::new()
+        }
+    }
 }
 
 #[cfg(test)]

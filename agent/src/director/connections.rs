@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use onemac_config::{Method, ServerAddress, Service};
 use onemac_director::pinned::Entry;
-use onemac_rules::netlink::{Connection, Error, FailedServer};
+use onemac_rules::netlink::{Error, FailedServer, Netfilter};
 use onemac_rules::{Forward, ForwardedConnection, Protocol};
 
 use super::forwards;
@@ -36,24 +36,20 @@ pub fn forwarded_traffic(
 ) -> Result<BTreeMap<Key, Traffic>, Error> {
     let mut traffic = BTreeMap::new();
     for (name, id, sent) in crate::config::instance::open_netfilter()?.server_traffic(forwarded)? {
-        let servers = services
+        let server = services
             .iter()
             .filter(|(service, _)| service.name == name)
-            .flat_map(|(_, servers)| servers);
-        let mut servers =
-            servers.filter(|server| forwards::server_id(server.address, server.port) == id);
-        let connections = Some(sent.connections);
-        let passed = Traffic {
-            connections,
+            .flat_map(|(_, servers)| servers)
+            .find(|server| id_of(server) == id);
+        let Some(server) = server else { continue };
+
+        let server_traffic = Traffic {
+            connections: Some(sent.connections),
             packets_in: sent.packets,
             bytes_in: sent.bytes,
             ..Traffic::default()
         };
-        traffic.extend(
-            servers
-                .next()
-                .map(|server| ((name.to_owned(), server.text()), passed)),
-        );
+        traffic.insert((name.to_owned(), server.text()), server_traffic);
     }
     Ok(traffic)
 }
@@ -65,123 +61,219 @@ pub fn count(
     vips: &[IpAddr],
     slots: &Slots<'_>,
 ) -> Result<ConnectionCounts, Error> {
-    let (mut full_percent, mut pinned) = (0, Vec::new());
-    let mut connections: BTreeMap<Key, u32> = BTreeMap::new();
     let mut rules = crate::config::instance::open_netfilter()?;
-    let with = |method| {
-        let has = move |(service, _): &&(Service, Vec<Server>)| {
-            service
-                .backends
-                .as_ref()
-                .is_some_and(|backends| backends.method == method)
-        };
-        services.iter().filter(has)
-    };
-    for (service, servers) in with(Method::Direct).chain(with(Method::Nat)) {
-        connections.extend(servers.iter().map(|server| (server.key(service), 0)));
+    let mut counter = Counter::new(services, slots);
+
+    if with_method(services, Method::Direct).next().is_some() {
+        counter.count_direct(&mut rules)?;
     }
-    let mut add = |method, kept: ForwardedConnection, lives: bool, is: &dyn Fn(&Server) -> bool| {
-        let port = kept.at.1;
-        let has = |service: &Service| service.ports.iter().any(|range| range.contains(port));
-        // Several services may use the same port on different addresses.
-        let found = with(method).find(|(service, servers)| has(service) && servers.iter().any(is));
-        let found = found.or_else(|| with(method).find(|(service, _)| service.ports.is_empty()));
-        let Some((service, servers)) = found else {
-            return;
-        };
-        if let Some(server) = servers.iter().find(|server| is(server)) {
-            *connections.entry(server.key(service)).or_default() += u32::from(lives);
-            let kept = ForwardedConnection {
-                server: forwards::server_id(server.address, server.port),
-                ..kept
-            };
-            // Only these connections can be continued through another director.
-            let finds_back = method == Method::Direct
-                || service
-                    .backends
-                    .as_ref()
-                    .is_some_and(|backends| backends.gateway.is_some());
-            let moves = finds_back && server.address != ServerAddress::Local;
-            if moves && slots.misdirects_connection(service, &kept) {
-                pinned.push((service.name.clone(), connection_entry(&kept)));
+    if with_method(services, Method::Nat).next().is_some() {
+        counter.count_nat(&mut rules, vips)?;
+    }
+    counter.find_pinned_clients(&mut rules)?;
+
+    Ok(counter.counts)
+}
+
+/// A count in progress.
+struct Counter<'a> {
+    services: &'a [(Service, Vec<Server>)],
+    slots: &'a Slots<'a>,
+    counts: ConnectionCounts,
+}
+
+impl<'a> Counter<'a> {
+    /// Starts with a count of zero for every server.
+    fn new(services: &'a [(Service, Vec<Server>)], slots: &'a Slots<'a>) -> Self {
+        let mut counts = ConnectionCounts::default();
+        let direct = with_method(services, Method::Direct);
+        let nat = with_method(services, Method::Nat);
+        for (service, servers) in direct.chain(nat) {
+            for server in servers {
+                counts.live.insert(server.key(service), 0);
             }
         }
-    };
-    if with(Method::Direct).next().is_some() {
+
+        Counter {
+            services,
+            slots,
+            counts,
+        }
+    }
+
+    /// Counts the connections of method `direct`, which are in the rules' connection maps.
+    fn count_direct(&mut self, rules: &mut Netfilter) -> Result<(), Error> {
         let forwarded = rules.forwarded_connections()?;
-        full_percent = forwarded.full_percent;
-        let current = forwarded.connections.into_iter().map(|kept| (kept, true));
+        self.counts.full_percent = forwarded.full_percent;
+
+        for connection in &forwarded.connections {
+            if let Some((service, server)) = self.direct_server(connection) {
+                *self.counts.live.entry(server.key(service)).or_default() += 1;
+                self.record_if_pinned(service, server, connection);
+            }
+        }
+
         // Other directors also need to know about closing connections, because their servers may
         // still be sending.
-        let ending = forwarded.ending.into_iter().map(|kept| (kept, false));
-        for (kept, lives) in current.chain(ending) {
-            let is_it =
-                |server: &Server| forwards::server_id(server.address, server.port) == kept.server;
-            add(Method::Direct, kept, lives, &is_it);
+        for connection in &forwarded.ending {
+            if let Some((service, server)) = self.direct_server(connection) {
+                self.record_if_pinned(service, server, connection);
+            }
         }
+        Ok(())
     }
-    if with(Method::Nat).next().is_some() {
-        let is_live =
-            |connection: &&Connection| connection.protocol == Protocol::Tcp && connection.is_live();
-        for connection in rules.connections(vips, false)?.iter().filter(is_live) {
-            let (address, port) = connection.server;
-            let kept = ForwardedConnection {
+
+    /// Counts the connections of method `nat`, which are in conntrack.
+    fn count_nat(&mut self, rules: &mut Netfilter, vips: &[IpAddr]) -> Result<(), Error> {
+        for connection in rules.connections(vips, false)? {
+            if connection.protocol != Protocol::Tcp || !connection.is_live() {
+                continue;
+            }
+
+            let destination = self.find_server(Method::Nat, connection.port, |server| {
+                let address = pool::ip(server.address).unwrap_or(connection.vip);
+                let port = server.port.unwrap_or(connection.port);
+                (address, port) == connection.server
+            });
+            let Some((service, server)) = destination else {
+                continue;
+            };
+
+            let forwarded = ForwardedConnection {
                 client: (connection.client, connection.client_port),
                 at: (connection.vip, connection.port),
-                server: 0,
+                server: id_of(server),
             };
-            add(Method::Nat, kept, true, &|server| {
-                let at = pool::ip(server.address).unwrap_or(connection.vip);
-                at == address && server.port.unwrap_or(connection.port) == port
-            });
+            *self.counts.live.entry(server.key(service)).or_default() += 1;
+            self.record_if_pinned(service, server, &forwarded);
+        }
+        Ok(())
+    }
+
+    /// Records the persistent clients that other directors would forward to a different server.
+    fn find_pinned_clients(&mut self, rules: &mut Netfilter) -> Result<(), Error> {
+        for (service, _) in self.services {
+            let forward = self
+                .slots
+                .forwards
+                .iter()
+                .find(|forward| forward.service == service.name);
+            let Some(forward) = forward.filter(|forward| forward.persistence.is_some()) else {
+                continue;
+            };
+
+            for client in rules.persistent_clients(forward)? {
+                if self.slots.misdirects_client(service, &client) {
+                    let entry = client_entry(&client);
+                    self.counts.pinned.push((service.name.clone(), entry));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn direct_server(&self, connection: &ForwardedConnection) -> Option<(&'a Service, &'a Server)> {
+        let (_, port) = connection.at;
+        self.find_server(Method::Direct, port, |server| {
+            id_of(server) == connection.server
+        })
+    }
+
+    /// Finds the matching server in the service for `port`, or else in the service for all ports.
+    fn find_server(
+        &self,
+        method: Method,
+        port: u16,
+        matches: impl Fn(&Server) -> bool,
+    ) -> Option<(&'a Service, &'a Server)> {
+        // Several services may use the same port on different addresses.
+        for (service, servers) in with_method(self.services, method) {
+            if service.ports.iter().any(|range| range.contains(port))
+                && let Some(server) = servers.iter().find(|server| matches(server))
+            {
+                return Some((service, server));
+            }
+        }
+
+        let (catch_all, servers) =
+            with_method(self.services, method).find(|(service, _)| service.ports.is_empty())?;
+        let server = servers.iter().find(|server| matches(server))?;
+        Some((catch_all, server))
+    }
+
+    /// Records a connection if other directors would forward it to a different server.
+    fn record_if_pinned(
+        &mut self,
+        service: &Service,
+        server: &Server,
+        connection: &ForwardedConnection,
+    ) {
+        // Only these connections can be continued through another director.
+        let has_return_path = service.backends.as_ref().is_some_and(|backends| {
+            backends.method == Method::Direct || backends.gateway.is_some()
+        });
+        let can_move = has_return_path && server.address != ServerAddress::Local;
+
+        if can_move && self.slots.misdirects_connection(service, connection) {
+            let entry = connection_entry(connection);
+            self.counts.pinned.push((service.name.clone(), entry));
         }
     }
-    for (service, _) in services {
-        let forward = slots
-            .forwards
-            .iter()
-            .find(|forward| forward.service == service.name);
-        if let Some(forward) = forward.filter(|forward| forward.persistence.is_some()) {
-            let clients = rules.persistent_clients(forward)?.into_iter();
-            let clients = clients.filter(|client| slots.misdirects_client(service, client));
-            pinned.extend(clients.map(|client| (service.name.clone(), client_entry(&client))));
-        }
-    }
-    Ok(ConnectionCounts {
-        live: connections,
-        full_percent,
-        pinned,
-        ..ConnectionCounts::default()
+}
+
+fn with_method(
+    services: &[(Service, Vec<Server>)],
+    method: Method,
+) -> impl Iterator<Item = &(Service, Vec<Server>)> {
+    services.iter().filter(move |(service, _)| {
+        service
+            .backends
+            .as_ref()
+            .is_some_and(|backends| backends.method == method)
     })
+}
+
+fn id_of(server: &Server) -> u32 {
+    forwards::server_id(server.address, server.port)
 }
 
 /// Adds the connections of services forwarded by IPVS. One service may consist of several IPVS
 /// virtual services.
 pub fn add_ipvs_usage(
-    to: &mut ConnectionCounts,
+    counts: &mut ConnectionCounts,
     services: &[(Service, Vec<Server>)],
-    carried: &[ServerUsage],
+    usages: &[ServerUsage],
 ) {
-    let mut counted = ConnectionCounts::default();
-    for one in carried {
-        let is_it = |server: &&Server| match server.address {
-            ServerAddress::Ip(ip) => {
-                ip == one.address && server.port.is_none_or(|port| port == one.port)
-            }
-            ServerAddress::Local => one.address.is_loopback(),
+    let mut totals = ConnectionCounts::default();
+    for usage in usages {
+        let Some(server) = ipvs_server(services, usage) else {
+            continue;
         };
-        let service = services
-            .iter()
-            .find(|(service, _)| service.name == one.service);
-        if let Some(server) = service.and_then(|(_, servers)| servers.iter().find(is_it)) {
-            let key = (one.service.clone(), server.text());
-            *counted.live.entry(key.clone()).or_default() += one.connections;
-            let traffic = counted.traffic.entry(key).or_default();
-            *traffic = traffic.plus(one.traffic);
-        }
+
+        let key = (usage.service.clone(), server.text());
+        *totals.live.entry(key.clone()).or_default() += usage.connections;
+        let traffic = totals.traffic.entry(key).or_default();
+        *traffic = traffic.plus(usage.traffic);
     }
-    to.live.extend(counted.live);
-    to.traffic.extend(counted.traffic);
+
+    counts.live.extend(totals.live);
+    counts.traffic.extend(totals.traffic);
+}
+
+fn ipvs_server<'a>(
+    services: &'a [(Service, Vec<Server>)],
+    usage: &ServerUsage,
+) -> Option<&'a Server> {
+    let (_, servers) = services
+        .iter()
+        .find(|(service, _)| service.name == usage.service)?;
+
+    servers.iter().find(|server| match server.address {
+        ServerAddress::Ip(ip) => {
+            ip == usage.address && server.port.is_none_or(|port| port == usage.port)
+        }
+        ServerAddress::Local => usage.address.is_loopback(),
+    })
 }
 
 /// Deletes the conntrack entries for unhealthy servers. Otherwise conntrack would keep sending a
@@ -191,31 +283,33 @@ pub fn add_ipvs_usage(
 pub fn flush_unhealthy_servers(
     services: &[(Service, Vec<Server>)],
     vips: &[IpAddr],
-    (unhealthy, down): (&BTreeSet<Key>, &BTreeSet<Key>),
+    unhealthy: &BTreeSet<Key>,
+    down: &BTreeSet<Key>,
 ) -> Result<(), Error> {
-    let mut lost = Vec::new();
-    for (service, servers) in services {
-        let nat = service
-            .backends
-            .as_ref()
-            .is_some_and(|backends| backends.method == Method::Nat);
-        let is_unhealthy =
-            |server: &&Server| server.removed || unhealthy.contains(&server.key(service));
+    let mut failed = Vec::new();
+    for (service, servers) in with_method(services, Method::Nat) {
+        let unusable: Vec<&Server> = servers
+            .iter()
+            .filter(|server| server.removed || unhealthy.contains(&server.key(service)))
+            .collect();
         // If all servers are unhealthy, they keep receiving traffic as if they were healthy.
-        if !nat || servers.iter().all(|server| is_unhealthy(&server)) {
+        if unusable.len() == servers.len() {
             continue;
         }
-        lost.extend(servers.iter().filter(is_unhealthy).filter_map(|server| {
-            let all = down.contains(&server.key(service));
-            Some(FailedServer {
-                address: pool::ip(server.address)?,
-                port: server.port,
-                all,
-            })
-        }));
+
+        for server in unusable {
+            if let Some(address) = pool::ip(server.address) {
+                failed.push(FailedServer {
+                    address,
+                    port: server.port,
+                    all: down.contains(&server.key(service)),
+                });
+            }
+        }
     }
-    if !lost.is_empty() {
-        crate::config::instance::open_netfilter()?.delete_server_entries(vips, &lost)?;
+
+    if !failed.is_empty() {
+        crate::config::instance::open_netfilter()?.delete_server_entries(vips, &failed)?;
     }
     Ok(())
 }

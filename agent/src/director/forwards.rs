@@ -21,14 +21,18 @@ pub type Neighbours = BTreeMap<IpAddr, MacAddr>;
 /// Returns whether cluster hosts act as each other's real servers, listed by their own addresses
 /// with method `direct`.
 pub fn hosts_are_real_servers(config: &ClusterConfig) -> bool {
-    let is_host = |address| matches!(address, ServerAddress::Ip(ip) if config.is_host(ip));
     let backends = config
         .services
         .iter()
         .filter_map(|service| service.backends.as_ref());
-    let mut direct =
-        backends.filter(|b| b.method == Method::Direct && b.effective_engine() == Engine::Nft);
-    direct.any(|backends| pool::addresses(backends).any(is_host))
+    let direct = backends.filter(|backends| {
+        backends.method == Method::Direct && backends.effective_engine() == Engine::Nft
+    });
+
+    direct
+        .flat_map(pool::addresses)
+        .filter_map(pool::ip)
+        .any(|address| config.is_host(address))
 }
 
 /// Returns how many TCP connections to track per IP version on a machine with this much memory. At
@@ -43,28 +47,32 @@ pub fn max_connections(memory_kib: u64) -> u32 {
 /// Returns the initial forwarding rules for a configuration, when only some of the servers' MAC
 /// addresses are known.
 pub fn initial(config: &ClusterConfig, hosts: &Hosts, neighbours: &Neighbours) -> Vec<Forward> {
-    let of = |service: &Service| {
-        let backends = service.backends.as_ref()?;
-        let targets = pool::targets(backends, &pool::configured(backends));
-        forward(&config.services, service, &targets, hosts, neighbours)
-    };
-    config.services.iter().filter_map(of).collect()
+    let mut forwards = Vec::new();
+    for service in &config.services {
+        if let Some(backends) = &service.backends {
+            let targets = pool::targets(backends, &pool::configured(backends));
+            forwards.extend(forward(
+                &config.services,
+                service,
+                &targets,
+                hosts,
+                neighbours,
+            ));
+        }
+    }
+    forwards
 }
 
 /// Returns the slots that a service will have once all of these healthy servers are reachable. The
 /// MAC addresses are placeholders, so the result must not be installed as rules.
 pub fn projected(all: &[Service], service: &Service, servers: &[Server]) -> Option<Forward> {
-    let reached = servers
+    let placeholders = servers
         .iter()
         .filter_map(|server| Some((pool::ip(server.address)?, MacAddr([0; 6]))))
         .collect();
-    forward(
-        all,
-        service,
-        &pool::targets(service.backends.as_ref()?, servers),
-        &Hosts::default(),
-        &reached,
-    )
+
+    let targets = pool::targets(service.backends.as_ref()?, servers);
+    forward(all, service, &targets, &Hosts::default(), &placeholders)
 }
 
 /// Returns the forwarding rules for one service, or `None` if nftables is not involved in
@@ -85,44 +93,24 @@ pub fn forward(
         Method::Nat => Forwarding::Nat,
         Method::Tunnel => return None,
     };
-    let place = |target: &Target| match (target.address, method) {
-        (ServerAddress::Local, Forwarding::Nat) => target
-            .port
-            .map_or(ServerLocation::Local, ServerLocation::LocalPort),
-        (ServerAddress::Local, Forwarding::Direct | Forwarding::Ipvs { .. }) => {
-            ServerLocation::Local
-        }
-        (ServerAddress::Ip(address), Forwarding::Direct) if hosts.is_local(address) => {
-            ServerLocation::Local
-        }
-        (ServerAddress::Ip(address), Forwarding::Direct) => match neighbours.get(&address) {
-            Some(mac) if target.down => ServerLocation::Down(*mac),
-            Some(mac) if hosts.is_peer(address) => ServerLocation::Director(*mac),
-            Some(mac) => ServerLocation::Mac(*mac),
-            None => ServerLocation::Unknown,
-        },
-        (ServerAddress::Ip(_), Forwarding::Nat) if target.down => ServerLocation::Unknown,
-        (ServerAddress::Ip(address), Forwarding::Nat | Forwarding::Ipvs { .. }) => {
-            ServerLocation::Address {
-                address,
-                port: target.port,
-                masquerade: backends.snat,
-            }
+
+    let locate = |target: &Target| {
+        if method == Forwarding::Direct {
+            direct_location(target, hosts, neighbours)
+        } else {
+            nat_location(target, backends)
         }
     };
-    let slots = |version| {
-        slots::assign(all, service, targets, version, |t| {
-            place(t) != ServerLocation::Unknown
+    let [slots4, slots6] = IpVersion::BOTH.map(|version| {
+        slots::assign(all, service, targets, version, |target| {
+            locate(target) != ServerLocation::Unknown
         })
-    };
-    let server = |target: &Target| {
-        let name = name(target);
-        RealServer {
-            id: server_id(target.address, target.port),
-            at: place(target),
-            name,
-        }
-    };
+    });
+    let servers = targets
+        .iter()
+        .map(|target| real_server(target, locate(target)))
+        .collect();
+
     Some(Forward {
         service: service.name.clone(),
         method,
@@ -131,9 +119,9 @@ pub fn forward(
             onemac_config::Affinity::Network => Affinity::Network,
             onemac_config::Affinity::ClientPort => Affinity::ClientPort,
         },
-        servers: targets.iter().map(server).collect(),
-        slots4: slots(IpVersion::V4),
-        slots6: slots(IpVersion::V6),
+        servers,
+        slots4,
+        slots6,
         persistence: backends.persistence.map(|time| Persistence {
             time,
             keeping: persistent_server_indices(targets),
@@ -141,55 +129,88 @@ pub fn forward(
     })
 }
 
+fn direct_location(target: &Target, hosts: &Hosts, neighbours: &Neighbours) -> ServerLocation {
+    let address = match target.address {
+        ServerAddress::Ip(address) if !hosts.is_local(address) => address,
+        _ => return ServerLocation::Local,
+    };
+
+    match neighbours.get(&address) {
+        Some(mac) if target.down => ServerLocation::Down(*mac),
+        Some(mac) if hosts.is_peer(address) => ServerLocation::Director(*mac),
+        Some(mac) => ServerLocation::Mac(*mac),
+        None => ServerLocation::Unknown,
+    }
+}
+
+fn nat_location(target: &Target, backends: &Backends) -> ServerLocation {
+    match target.address {
+        ServerAddress::Local => target
+            .port
+            .map_or(ServerLocation::Local, ServerLocation::LocalPort),
+        ServerAddress::Ip(_) if target.down => ServerLocation::Unknown,
+        ServerAddress::Ip(address) => ServerLocation::Address {
+            address,
+            port: target.port,
+            masquerade: backends.snat,
+        },
+    }
+}
+
+fn real_server(target: &Target, at: ServerLocation) -> RealServer {
+    RealServer {
+        name: name(target),
+        id: server_id(target.address, target.port),
+        at,
+    }
+}
+
 /// Returns the services in `new` whose slots map to different servers than in `old`.
 pub fn services_with_changed_slots(old: &[Forward], new: &[Forward]) -> Vec<String> {
-    let same = |new: &Forward, old: &Forward| {
-        let ids = |of: &Forward| {
-            of.servers
-                .iter()
-                .map(|server| server.id)
-                .collect::<Vec<_>>()
-        };
-        old.service == new.service
-            && (&new.slots4, &new.slots6) == (&old.slots4, &old.slots6)
-            && ids(new) == ids(old)
-    };
-    let changed = new
-        .iter()
-        .filter(|new| !old.iter().any(|old| same(new, old)));
-    changed.map(|new| new.service.clone()).collect()
+    new.iter()
+        .filter(|new| !old.iter().any(|old| has_same_slots(old, new)))
+        .map(|new| new.service.clone())
+        .collect()
+}
+
+fn has_same_slots(old: &Forward, new: &Forward) -> bool {
+    let old_ids = old.servers.iter().map(|server| server.id);
+    let new_ids = new.servers.iter().map(|server| server.id);
+    old.service == new.service
+        && old.slots4 == new.slots4
+        && old.slots6 == new.slots6
+        && old_ids.eq(new_ids)
 }
 
 /// Returns the nftables part of forwarding with IPVS, which marks packets and accepts the replies
 /// that arrive through the gateway.
 fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> Option<Forward> {
-    let answering = backends.method == Method::Nat && backends.gateway.is_some();
-    if backends.fwmark.is_none() && !answering {
+    let replies_via_gateway = backends.method == Method::Nat && backends.gateway.is_some();
+    if backends.fwmark.is_none() && !replies_via_gateway {
         return None;
     }
-    let server = |target: &Target| match target.address {
-        ServerAddress::Ip(address) => Some(RealServer {
-            name: name(target),
-            id: server_id(target.address, target.port),
-            at: ServerLocation::Address {
-                address,
-                port: target.port,
-                masquerade: false,
-            },
-        }),
-        ServerAddress::Local => None,
-    };
+
+    let mut servers = Vec::new();
+    if replies_via_gateway {
+        for target in targets {
+            if let ServerAddress::Ip(address) = target.address {
+                let location = ServerLocation::Address {
+                    address,
+                    port: target.port,
+                    masquerade: false,
+                };
+                servers.push(real_server(target, location));
+            }
+        }
+    }
+
     Some(Forward {
         service: service.name.clone(),
         method: Forwarding::Ipvs {
             mark: backends.fwmark,
         },
         by: Affinity::default(),
-        servers: targets
-            .iter()
-            .filter(|_| answering)
-            .filter_map(server)
-            .collect(),
+        servers,
         slots4: Vec::new(),
         slots6: Vec::new(),
         persistence: None,
@@ -199,12 +220,10 @@ fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> O
 /// Returns the indices of the servers that keep their persistent clients: those that accept new
 /// clients, and drained ones.
 fn persistent_server_indices(targets: &[Target]) -> Vec<u16> {
-    let keeps =
-        |target: &Target| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0;
     (0..)
         .zip(targets)
-        .filter(|(_, target)| keeps(target))
-        .map(|(place, _)| place)
+        .filter(|(_, target)| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0)
+        .map(|(index, _)| index)
         .collect()
 }
 

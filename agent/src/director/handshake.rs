@@ -62,16 +62,40 @@ pub fn probe_servers(
     // Replies are not read until all probes have been sent, and the default buffer only holds
     // about 200.
     socket.set_buffers(BUFFER_BYTES_PER_FRAME * (probes.len() + 64));
-    let wire = ProbeSocket {
+    let socket = ProbeSocket {
         socket,
         mac: mac_of(device)?,
     };
+
+    let sent = send_syns(&socket, probes)?;
+    let replied = await_syn_acks(&socket, &sent, gateway, timeout)?;
+
+    // Reset all connections, because a server whose reply did not arrive here may have replied over
+    // another path.
+    for (probe, syn) in &sent {
+        let reset = Segment {
+            sequence: syn.sequence.wrapping_add(1),
+            flags: TcpFlags::RST,
+            ..*syn
+        };
+        let _ = socket.send(probe, &reset);
+    }
+    Ok(replied)
+}
+
+/// Sends a SYN for each probe that has a source address, and returns those probes with their SYNs.
+fn send_syns<'a>(
+    socket: &ProbeSocket,
+    probes: &'a [Probe],
+) -> io::Result<Vec<(&'a Probe, Segment)>> {
     let random = u32::from_le_bytes(random::bytes().map_err(io::Error::other)?);
     // Use ports outside the kernel's ephemeral range, to avoid colliding with a real connection.
     let ports = 1024 + (random % 16_384) as u16..;
-    let mut pending = Vec::new();
+
+    let mut sent = Vec::new();
     for ((probe, port), number) in probes.iter().zip(ports).zip(0..) {
         let Ok(client) = probe.client() else { continue };
+
         // Give each probe a unique sequence number, so that its reply can be matched even if
         // addresses were translated along the way.
         let sequence = random.wrapping_add(number << 16);
@@ -82,47 +106,47 @@ pub fn probe_servers(
             sequence,
             flags: TcpFlags::SYN,
         };
+
         // A send error simply shows up as a missing reply.
-        let _ = wire.send(probe, &segment);
-        pending.push((probe, segment));
+        let _ = socket.send(probe, &segment);
+        sent.push((probe, segment));
     }
-    let (until, mut answered) = (Instant::now() + timeout, BTreeSet::new());
+    Ok(sent)
+}
+
+/// Returns the servers that reply to their SYN within `timeout`.
+fn await_syn_acks(
+    socket: &ProbeSocket,
+    sent: &[(&Probe, Segment)],
+    gateway: Option<MacAddr>,
+    timeout: Duration,
+) -> io::Result<BTreeSet<Key>> {
+    let deadline = Instant::now() + timeout;
+    let mut replied = BTreeSet::new();
     let mut buffer = vec![0u8; 2048];
-    while answered.len() < pending.len() {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+
+    while replied.len() < sent.len() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             break;
         }
-        let Some(length) = wire.socket.receive(&mut buffer, left)? else {
+
+        let Some(length) = socket.socket.receive(&mut buffer, remaining)? else {
             continue;
         };
-        let Some(accepted) = wire
-            .packet(&buffer[..length], gateway)
-            .and_then(segment::parse_syn_ack)
-        else {
+        let packet = socket.packet(&buffer[..length], gateway);
+        let Some(syn_ack) = packet.and_then(segment::parse_syn_ack) else {
             continue;
         };
-        let is_it = |(_, pending): &&(&Probe, Segment)| {
-            (pending.to, pending.sequence.wrapping_add(1)) == (accepted.by, accepted.acknowledged)
-        };
-        answered.extend(
-            pending
-                .iter()
-                .find(is_it)
-                .map(|(probe, _)| probe.key.clone()),
-        );
+
+        let matching = sent.iter().find(|(_, syn)| {
+            syn.to == syn_ack.by && syn.sequence.wrapping_add(1) == syn_ack.acknowledged
+        });
+        if let Some((probe, _)) = matching {
+            replied.insert(probe.key.clone());
+        }
     }
-    // Reset all connections, because a server whose reply did not arrive here may have replied over
-    // another path.
-    for (probe, segment) in &pending {
-        let reset = Segment {
-            sequence: segment.sequence.wrapping_add(1),
-            flags: TcpFlags::RST,
-            ..*segment
-        };
-        let _ = wire.send(probe, &reset);
-    }
-    Ok(answered)
+    Ok(replied)
 }
 
 impl Probe {
@@ -131,6 +155,7 @@ impl Probe {
         if let ProbePath::Routed(client) = self.path {
             return Ok(client);
         }
+
         // Connect a socket to find out which source address the kernel would use for this server.
         let route_probe = socket_for(self.server)?;
         route_probe.connect((self.server, 9))?;
@@ -147,17 +172,16 @@ struct ProbeSocket {
 impl ProbeSocket {
     fn send(&self, probe: &Probe, segment: &Segment) -> io::Result<()> {
         let packet = segment.packet().ok_or(io::ErrorKind::InvalidInput)?;
+
         match probe.path {
             ProbePath::Frame { to, is_director } => {
-                let from = self.mac.map(|own| {
-                    if is_director {
-                        director_source_mac(own)
-                    } else {
-                        own
-                    }
-                });
-                let frame = from.map(|from| segment::frame(from, to, &packet));
-                self.socket.send(&frame.ok_or(io::ErrorKind::InvalidInput)?)
+                let own = self.mac.ok_or(io::ErrorKind::InvalidInput)?;
+                let from = if is_director {
+                    director_source_mac(own)
+                } else {
+                    own
+                };
+                self.socket.send(&segment::frame(from, to, &packet))
             }
             ProbePath::Tunnelled(tunnel) => send_encapsulated(&packet, probe.server, tunnel),
             ProbePath::Routed(_) => send_raw(&packet, probe.server, libc::IPPROTO_RAW),
@@ -169,28 +193,27 @@ impl ProbeSocket {
         let Some(own) = self.mac else {
             return Some(frame);
         };
+
         let to = MacAddr(*frame.first_chunk()?);
-        (to == own || Some(to) == gateway)
-            .then(|| frame.get(ETHERNET..))
-            .flatten()
+        if to != own && Some(to) != gateway {
+            return None;
+        }
+        frame.get(ETHERNET..)
     }
 }
 
 /// Returns the MAC address of an interface, or `None` for a non-Ethernet interface such as a
 /// tunnel.
 fn mac_of(device: u32) -> io::Result<Option<MacAddr>> {
-    let mut addresses = nix::ifaddrs::getifaddrs()?.filter_map(|address| address.address);
-    let found = addresses.find_map(|address| {
-        address
-            .as_link_addr()
-            .filter(|address| address.ifindex() == device as usize)
-            .copied()
-    });
-    let found = found.ok_or_else(|| io::Error::other("the interface no longer exists"))?;
-    Ok(found
-        .addr()
-        .filter(|_| found.hatype() == libc::ARPHRD_ETHER)
-        .map(MacAddr))
+    let link = nix::ifaddrs::getifaddrs()?
+        .filter_map(|entry| entry.address?.as_link_addr().copied())
+        .find(|link| link.ifindex() == device as usize)
+        .ok_or_else(|| io::Error::other("the interface no longer exists"))?;
+
+    if link.hatype() != libc::ARPHRD_ETHER {
+        return Ok(None);
+    }
+    Ok(link.addr().map(MacAddr))
 }
 
 /// Sends a packet with the same encapsulation as IPVS: RFC 2003, RFC 2784, or version 0 of GUE
@@ -201,18 +224,17 @@ fn send_encapsulated(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Resul
     } else {
         libc::IPPROTO_IPV6
     };
+
     match tunnel {
         Tunnel::Ipip => send_raw(packet, server, inner),
-        Tunnel::Gre => send_raw(
-            &[&[0, 0], &segment::ethertype(packet), packet].concat(),
-            server,
-            libc::IPPROTO_GRE,
-        ),
+        Tunnel::Gre => {
+            let gre = [&[0, 0], &segment::ethertype(packet), packet].concat();
+            send_raw(&gre, server, libc::IPPROTO_GRE)
+        }
         Tunnel::Gue { port } => {
-            let socket = socket_for(server)?;
-            socket
-                .send_to(&[&[0, inner as u8, 0, 0], packet].concat(), (server, port))
-                .map(drop)
+            let gue = [&[0, inner as u8, 0, 0], packet].concat();
+            socket_for(server)?.send_to(&gue, (server, port))?;
+            Ok(())
         }
     }
 }
@@ -227,9 +249,9 @@ fn send_raw(bytes: &[u8], to: IpAddr, protocol: i32) -> io::Result<()> {
     };
     let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(protocol)))?;
     socket.set_nonblocking(true)?;
-    socket
-        .send_to(bytes, &SocketAddr::new(to, 0).into())
-        .map(drop)
+
+    socket.send_to(bytes, &SocketAddr::new(to, 0).into())?;
+    Ok(())
 }
 
 #[cfg(test)]

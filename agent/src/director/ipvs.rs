@@ -54,10 +54,13 @@ enum State {
 impl Table {
     /// Sets up the table before clients arrive, adopting any entries left by a previous agent.
     pub fn start(run_dir: &Path, warnings: &Warnings, wanted: &DesiredState) -> Result<Self> {
-        let state = match wanted.services.is_empty() && open(run_dir)?.own.value.is_empty() {
-            true => State::Off,
-            false => State::On(Box::new(Engine::start(run_dir, wanted)?)),
+        let is_unused = wanted.services.is_empty() && open(run_dir)?.own.value.is_empty();
+        let state = if is_unused {
+            State::Off
+        } else {
+            State::On(Box::new(Engine::start(run_dir, wanted)?))
         };
+
         Ok(Table {
             run_dir: run_dir.into(),
             warnings: warnings.clone(),
@@ -69,21 +72,21 @@ impl Table {
     /// longer wanted are only removed once their connections have closed.
     pub fn reconcile(&self, wanted: &DesiredState) {
         let mut state = self.state.lock();
-        let followed = match &mut *state {
+        let result = match &mut *state {
             State::ShutDown => return,
             State::Off if wanted.services.is_empty() => return,
             State::Off => Engine::start(&self.run_dir, wanted)
                 .map(|engine| *state = State::On(Box::new(engine))),
-            State::On(engine) => engine.reconcile(wanted).map(|changes| {
-                changes
-                    .iter()
-                    .for_each(|change| tracing::info!("IPVS: {change}"));
-            }),
+            State::On(engine) => engine
+                .reconcile(wanted)
+                .map(|changes| log_changes(&changes)),
         };
-        let fault = followed.err().map(|error| LocalFault::IpvsUpdateFailed {
+
+        let fault = result.err().map(|error| LocalFault::IpvsUpdateFailed {
             error: error.to_string(),
         });
         self.warnings.set(&codes::IPVS_UPDATE_FAILED, fault);
+
         if let State::On(engine) = &mut *state {
             self.synchronise(engine, wanted);
             self.apply_timeouts(engine, wanted);
@@ -93,18 +96,16 @@ impl Table {
     /// Sets the idle connection timeouts. Services do not depend on them, so errors are only
     /// reported.
     fn apply_timeouts(&self, engine: &mut Engine, wanted: &DesiredState) {
-        let Engine {
-            ipvs,
-            managed,
-            shared,
-        } = engine;
-        let done = managed
+        let timeouts = wanted.general.timeouts.as_ref();
+        let result = engine
+            .managed
             .timeouts
-            .reconcile(ipvs, wanted.general.timeouts.as_ref(), *shared);
-        done.iter()
-            .flatten()
-            .for_each(|what| tracing::info!("IPVS: {what}"));
-        let fault = done.err().map(|error| LocalFault::IpvsTimeoutsNotSet {
+            .reconcile(&mut engine.ipvs, timeouts, engine.shared);
+        if let Ok(change) = &result {
+            log_changes(change.as_slice());
+        }
+
+        let fault = result.err().map(|error| LocalFault::IpvsTimeoutsNotSet {
             error: error.to_string(),
         });
         self.warnings.set(&codes::IPVS_TIMEOUTS_NOT_SET, fault);
@@ -114,20 +115,23 @@ impl Table {
     /// errors are reported and the setup is retried later.
     fn synchronise(&self, engine: &mut Engine, wanted: &DesiredState) {
         let sync = wanted.general.sync.as_ref();
-        let done = engine
+        let result = engine
             .managed
             .synchronisation
             .reconcile(&mut engine.ipvs, sync);
-        done.iter()
-            .flatten()
-            .for_each(|what| tracing::info!("IPVS: {what}"));
-        if let (Ok([_, ..]), Some(ConnectionSync { interface, .. })) = (done.as_deref(), sync) {
+        let changes = result.as_deref().unwrap_or_default();
+        log_changes(changes);
+
+        if !changes.is_empty()
+            && let Some(ConnectionSync { interface, .. }) = sync
+        {
             tracing::warn!(
                 "IPVS connection synchronisation on {interface} is not authenticated: any machine \
                  on that network can misdirect clients"
             );
         }
-        let fault = done.err().map(|error| LocalFault::IpvsSyncFailed {
+
+        let fault = result.err().map(|error| LocalFault::IpvsSyncFailed {
             error: error.to_string(),
         });
         self.warnings.set(&codes::IPVS_SYNC_FAILED, fault);
@@ -136,31 +140,33 @@ impl Table {
     /// Warns when the nftables connection maps are nearly full. Connections that do not fit are
     /// forwarded by hash alone.
     pub fn warn_of_full_maps(&self, full_percent: u64) {
-        let set = |fault| self.warnings.set(&codes::CONNECTION_TABLE_FULL, fault);
-        match full_percent {
-            FULL_PERCENT.. => set(Some(LocalFault::ConnectionTableFull)),
-            0..CLEAR_PERCENT => set(None),
-            _ => {}
-        }
+        let fault = match full_percent {
+            FULL_PERCENT.. => Some(LocalFault::ConnectionTableFull),
+            0..CLEAR_PERCENT => None,
+            _ => return,
+        };
+        self.warnings.set(&codes::CONNECTION_TABLE_FULL, fault);
     }
 
     /// Returns the established connections and the traffic in both directions for each real server
     /// of these services.
-    pub fn connections(&self, of: &[VirtualService]) -> Result<Vec<ServerUsage>> {
+    pub fn connections(&self, services: &[VirtualService]) -> Result<Vec<ServerUsage>> {
         let State::On(engine) = &mut *self.state.lock() else {
             return Ok(Vec::new());
         };
         let table = engine.ipvs.table().map_err(Failure::failed)?;
-        let mut all = Vec::new();
-        for wanted in of {
+
+        let mut usages = Vec::new();
+        for wanted in services {
             let Some(present) = table
                 .iter()
                 .find(|present| present.service.key == wanted.entry.key)
             else {
                 continue;
             };
+
             let servers = present.service.destinations.iter().zip(&present.usage);
-            all.extend(servers.map(|(server, usage)| ServerUsage {
+            usages.extend(servers.map(|(server, usage)| ServerUsage {
                 service: wanted.service.clone(),
                 address: server.address,
                 port: server.port,
@@ -168,7 +174,7 @@ impl Table {
                 traffic: traffic(server, usage),
             }));
         }
-        Ok(all)
+        Ok(usages)
     }
 
     /// Returns whether the table has entries that this agent owns.
@@ -187,6 +193,12 @@ impl Table {
     }
 }
 
+fn log_changes(changes: &[impl std::fmt::Display]) {
+    for change in changes {
+        tracing::info!("IPVS: {change}");
+    }
+}
+
 /// One real server's share of a virtual service's connections and traffic.
 pub struct ServerUsage {
     /// Name of the service in the configuration.
@@ -200,13 +212,13 @@ pub struct ServerUsage {
 /// Converts IPVS counters. Reply counters are only included for NAT, since replies bypass this host
 /// otherwise.
 fn traffic(server: &Destination, Usage { traffic, .. }: &Usage) -> Traffic {
-    let back = |count| Some(count).filter(|_| server.method == Method::Masquerade);
+    let sees_replies = server.method == Method::Masquerade;
     Traffic {
         connections: Some(traffic.connections),
         packets_in: Some(traffic.packets_in),
         bytes_in: Some(traffic.bytes_in),
-        packets_out: back(traffic.packets_out),
-        bytes_out: back(traffic.bytes_out),
+        packets_out: sees_replies.then_some(traffic.packets_out),
+        bytes_out: sees_replies.then_some(traffic.bytes_out),
     }
 }
 
@@ -240,13 +252,14 @@ impl From<&ClusterConfig> for GlobalSettings {
 impl DesiredState {
     /// Creates the desired state, looking up the interfaces that the services need.
     pub async fn new(services: Vec<VirtualService>, general: GlobalSettings) -> Result<Self> {
-        let translated = services
+        let nat_servers = services
             .iter()
-            .flat_map(|service| &service.entry.destinations);
-        let translated = translated.filter(|server| server.method == Method::Masquerade);
-        let devices =
-            route_lookup::egress_interfaces(translated.map(|server| server.address).collect())
-                .await?;
+            .flat_map(|service| &service.entry.destinations)
+            .filter(|server| server.method == Method::Masquerade)
+            .map(|server| server.address)
+            .collect();
+        let devices = route_lookup::egress_interfaces(nat_servers).await?;
+
         Ok(DesiredState {
             services,
             devices,
@@ -296,18 +309,17 @@ impl Engine {
             managed: open(run_dir)?,
             shared: false,
         };
-        let new = engine.managed.own.value.is_empty();
-        match engine.reconcile(wanted) {
-            Ok(_) => Ok(engine),
-            Err(error) => {
-                // Only roll back a fresh table, because a previous agent's entries may have live
-                // connections.
-                if new && let Err(undone) = engine.remove() {
-                    tracing::error!("while cleaning up: {undone}");
-                }
-                Err(error)
+        let is_fresh = engine.managed.own.value.is_empty();
+
+        if let Err(error) = engine.reconcile(wanted) {
+            // Only roll back a fresh table, because a previous agent's entries may have live
+            // connections.
+            if is_fresh && let Err(cleanup_error) = engine.remove() {
+                tracing::error!("while cleaning up: {cleanup_error}");
             }
+            return Err(error);
         }
+        Ok(engine)
     }
 
     /// Reconciles the table with `wanted` and returns the changes. Must be called repeatedly,
@@ -315,16 +327,20 @@ impl Engine {
     /// closed.
     fn reconcile(&mut self, wanted: &DesiredState) -> Result<Vec<Change>> {
         let mut present = self.ipvs.table().map_err(Failure::failed)?;
-        let all = present.iter().map(|present| present.service.key);
-        let foreign: Vec<_> = all
+
+        let foreign: Vec<_> = present
+            .iter()
+            .map(|present| present.service.key)
             .filter(|key| !self.managed.own.value.contains(key))
             .collect();
         self.shared = !foreign.is_empty();
-        let hidden = shadowed_services(foreign.into_iter(), &wanted.services);
-        if !hidden.is_empty() {
-            return Err(conflict_error(&ForeignServices(hidden)));
+        let shadowed = shadowed_services(foreign.into_iter(), &wanted.services);
+        if !shadowed.is_empty() {
+            return Err(conflict_error(&ForeignServices(shadowed)));
         }
-        let (mut services, mut stranded) = (Vec::new(), false);
+
+        let mut services = Vec::new();
+        let mut stranded = false;
         for service in &wanted.services {
             let present = present
                 .iter_mut()
@@ -337,18 +353,27 @@ impl Engine {
         let changes = difference(&present, &services, &self.managed.own.value)
             .map_err(|foreign| conflict_error(&foreign))?;
         self.managed.sysctls.apply(&settings(wanted, stranded))?;
+
         for change in &changes {
-            if let Change::AddService(service) = change {
-                self.managed.own.value.insert(service.key);
-                self.managed.own.save()?;
-            }
-            self.ipvs.apply(change).map_err(Failure::failed)?;
-            if let Change::DeleteService(key) = change {
-                self.managed.own.value.remove(key);
-                self.managed.own.save()?;
-            }
+            self.apply(change)?;
         }
         Ok(changes)
+    }
+
+    /// Applies one change. A service is recorded as owned for the whole time that it exists.
+    fn apply(&mut self, change: &Change) -> Result<()> {
+        if let Change::AddService(service) = change {
+            self.managed.own.value.insert(service.key);
+            self.managed.own.save()?;
+        }
+
+        self.ipvs.apply(change).map_err(Failure::failed)?;
+
+        if let Change::DeleteService(key) = change {
+            self.managed.own.value.remove(key);
+            self.managed.own.save()?;
+        }
+        Ok(())
     }
 
     /// Removes everything that agents have created, even if it is in use, and returns a description
@@ -356,6 +381,7 @@ impl Engine {
     fn remove(&mut self) -> Result<Vec<String>> {
         let own = std::mem::take(&mut self.managed.own.value);
         let settings = self.managed.sysctls.paths();
+
         // Run all steps even if one of them fails, for example because the disk is full.
         let removed = self.ipvs.remove(own).map_err(Failure::failed);
         let saved = if removed.is_ok() {
@@ -366,6 +392,7 @@ impl Engine {
         let synchronisation = self.managed.synchronisation.stop(&mut self.ipvs);
         let timeouts = self.managed.timeouts.restore(&mut self.ipvs);
         self.managed.sysctls.restore()?;
+
         let mut descriptions: Vec<String> = removed?
             .iter()
             .map(|key| format!("IPVS virtual service {key}"))
@@ -377,11 +404,9 @@ impl Engine {
         if timeouts?.is_some() {
             descriptions.push("the change to the IPVS timeouts".into());
         }
-        descriptions.extend(
-            settings
-                .iter()
-                .map(|path| format!("the change to {}", path.replace('/', "."))),
-        );
+        for path in &settings {
+            descriptions.push(format!("the change to {}", path.replace('/', ".")));
+        }
         Ok(descriptions)
     }
 }
@@ -389,16 +414,14 @@ impl Engine {
 /// Removes everything left by a previous agent, and returns a description of each item.
 pub fn clean(run_dir: &Path) -> Result<Vec<String>> {
     let managed = open(run_dir)?;
-    let ManagedState {
-        own,
-        sysctls,
-        synchronisation,
-        timeouts,
-    } = &managed;
-    let nothing = own.value.is_empty() && sysctls.paths().is_empty();
-    if nothing && synchronisation.is_off() && timeouts.is_unchanged() {
+    let is_clean = managed.own.value.is_empty()
+        && managed.sysctls.paths().is_empty()
+        && managed.synchronisation.is_off()
+        && managed.timeouts.is_unchanged();
+    if is_clean {
         return Ok(Vec::new());
     }
+
     Engine {
         ipvs: Ipvs::open().map_err(Failure::failed)?,
         managed,
@@ -413,35 +436,37 @@ fn shadowed_services(
     others: impl Iterator<Item = table::Key>,
     wanted: &[VirtualService],
 ) -> Vec<table::Key> {
-    let is_hidden = |other: &table::Key| {
-        let table::Key::Address {
-            address,
-            protocol,
-            port,
-        } = *other
-        else {
-            return false;
-        };
-        wanted
-            .iter()
-            .flat_map(|service| &service.marked)
-            .any(|marked| {
-                let in_range = (marked.ports.first..=marked.ports.last).contains(&port);
-                marked.address == address && marked.protocol == protocol && in_range
-            })
+    others.filter(|other| is_shadowed(other, wanted)).collect()
+}
+
+fn is_shadowed(other: &table::Key, wanted: &[VirtualService]) -> bool {
+    let table::Key::Address {
+        address,
+        protocol,
+        port,
+    } = *other
+    else {
+        return false;
     };
-    others.filter(is_hidden).collect()
+
+    wanted
+        .iter()
+        .flat_map(|service| &service.marked)
+        .any(|marked| {
+            let in_range = (marked.ports.first..=marked.ports.last).contains(&port);
+            marked.address == address && marked.protocol == protocol && in_range
+        })
 }
 
 fn conflict_error(ForeignServices(keys): &ForeignServices) -> Failure {
-    let line = |key| {
+    let lines = keys.iter().map(|key| {
         format!(
             "IPVS virtual service {key} already exists and was not created by onemac; remove it \
              with `ipvsadm -D {key}` and stop whatever creates it (keepalived, ldirectord or \
              ipvsadm.service)"
         )
-    };
-    Failure::failed(keys.iter().map(line).collect::<Vec<_>>().join("\n"))
+    });
+    Failure::failed(lines.collect::<Vec<_>>().join("\n"))
 }
 
 /// Interval at which active connections are resent to the other directors, in seconds.
@@ -449,15 +474,52 @@ const REFRESH_S: u32 = 10;
 
 /// Returns the IPVS sysctls. `stranded` is true if persistence is keeping clients on an unhealthy
 /// or removed server.
-fn settings(
-    DesiredState {
-        services,
-        devices,
-        general,
-    }: &DesiredState,
-    stranded: bool,
-) -> Vec<Sysctl> {
-    let setting = |name: &str, value, reason| Sysctl {
+fn settings(wanted: &DesiredState, stranded: bool) -> Vec<Sysctl> {
+    let services = &wanted.services;
+    let mut sysctls = vec![
+        ipvs_sysctl(
+            "expire_quiescent_template",
+            stranded.into(),
+            "moves persistent clients off a server that is unhealthy or has been removed",
+        ),
+        ipvs_sysctl(
+            "expire_nodest_conn",
+            1,
+            "closes connections to a removed server instead of silently dropping their packets",
+        ),
+    ];
+
+    if services.iter().any(VirtualService::is_hashed) {
+        sysctls.push(ipvs_sysctl(
+            "sloppy_tcp",
+            1,
+            "lets this director continue a connection that another one started; the hash selects \
+             the same server",
+        ));
+    }
+
+    if wanted.general.sync.is_some() {
+        sysctls.push(ipvs_sysctl(
+            "backup_only",
+            0,
+            "lets every director forward traffic while it also receives the others' connections",
+        ));
+        sysctls.push(ipvs_sysctl(
+            "sync_refresh_period",
+            REFRESH_S,
+            "resends connections periodically so that they do not expire on the other directors",
+        ));
+    }
+
+    let has_ipv4 = services.iter().any(|service| !service.entry.key.is_ipv6());
+    let has_ipv6 = services.iter().any(|service| service.entry.key.is_ipv6());
+    let interfaces = wanted.devices.iter().map(String::as_str);
+    sysctls.extend(forwarding(interfaces, has_ipv4, has_ipv6));
+    sysctls
+}
+
+fn ipvs_sysctl(name: &str, value: u32, reason: &'static str) -> Sysctl {
+    Sysctl {
         path: format!("net/ipv4/vs/{name}"),
         value,
         accepted: match value {
@@ -469,42 +531,7 @@ fn settings(
         combined_with: None,
         optional: false,
         reason,
-    };
-    let persistent = "moves persistent clients off a server that is unhealthy or has been removed";
-    let removed =
-        "closes connections to a removed server instead of silently dropping their packets";
-    let mut table = vec![setting(
-        "expire_quiescent_template",
-        stranded.into(),
-        persistent,
-    )];
-    table.push(setting("expire_nodest_conn", 1, removed));
-    if services.iter().any(VirtualService::is_hashed) {
-        let goes_on = "lets this director continue a connection that another one started; the \
-                       hash selects the same server";
-        table.push(setting("sloppy_tcp", 1, goes_on));
     }
-    if general.sync.is_some() {
-        let both =
-            "lets every director forward traffic while it also receives the others' connections";
-        let again =
-            "resends connections periodically so that they do not expire on the other directors";
-        table.extend([
-            setting("backup_only", 0, both),
-            setting("sync_refresh_period", REFRESH_S, again),
-        ]);
-    }
-    let has = |ipv6: bool| {
-        services
-            .iter()
-            .any(|service| service.entry.key.is_ipv6() == ipv6)
-    };
-    table.extend(forwarding(
-        devices.iter().map(String::as_str),
-        has(false),
-        has(true),
-    ));
-    table
 }
 
 #[cfg(test)]

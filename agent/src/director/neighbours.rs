@@ -69,46 +69,52 @@ impl ServerReachability {
     ) {
         self.silent.retain(|address| watched.all.contains(address));
         for address in &watched.all {
-            let entries = || {
-                table
-                    .iter()
-                    .filter(|one| one.address == *address)
-                    .map(|one| &one.entry)
-            };
-            let is_heard = entries().any(|entry| matches!(entry, Entry::Known { fresh: true, .. }));
-            let has_failed = entries().any(|entry| matches!(entry, Entry::Failed));
-            // A stale entry on another interface, such as the gateway interface, is irrelevant
-            // here.
-            let is_resolving = entries().any(|entry| matches!(entry, Entry::Incomplete));
-            match (is_heard, has_failed, is_resolving) {
-                (false, true, _) => drop(self.silent.insert(*address)),
-                // While packets keep arriving for a machine, the kernel restarts resolution as soon
-                // as it fails.
-                (false, false, true) => {
-                    let since = *self.unresolved_since.entry(*address).or_insert(now);
-                    if now.since(since) >= SILENT {
-                        self.silent.insert(*address);
-                    }
-                }
-                _ => {
-                    self.unresolved_since.remove(address);
-                    if entries().next().is_some() {
-                        self.silent.remove(address);
-                    }
-                }
-            }
+            self.update_silence(now, table, *address);
         }
+
         self.known
             .retain(|address, _| watched.direct.contains(address));
         self.responding
             .retain(|address| watched.direct.contains(address) && !self.silent.contains(address));
-        for one in table
+
+        for neighbour in table {
+            if Some(neighbour.device) == device
+                && watched.direct.contains(&neighbour.address)
+                && let Entry::Known { mac, .. } = neighbour.entry
+            {
+                self.known.insert(neighbour.address, mac);
+                self.responding.insert(neighbour.address);
+            }
+        }
+    }
+
+    /// Decides from a server's entries on all interfaces whether it has stopped responding.
+    fn update_silence(&mut self, now: Time, table: &[Neighbour], address: IpAddr) {
+        let entries: Vec<&Entry> = table
             .iter()
-            .filter(|one| Some(one.device) == device && watched.direct.contains(&one.address))
-        {
-            if let Entry::Known { mac, .. } = one.entry {
-                self.known.insert(one.address, mac);
-                self.responding.insert(one.address);
+            .filter(|neighbour| neighbour.address == address)
+            .map(|neighbour| &neighbour.entry)
+            .collect();
+        let is_fresh = entries.iter().any(|entry| entry.is_fresh());
+        let has_failed = entries.iter().any(|entry| matches!(entry, Entry::Failed));
+        // A stale entry on another interface, such as the gateway interface, is irrelevant here.
+        let is_resolving = entries
+            .iter()
+            .any(|entry| matches!(entry, Entry::Incomplete));
+
+        if has_failed && !is_fresh {
+            self.silent.insert(address);
+        } else if is_resolving && !is_fresh {
+            // While packets keep arriving for a machine, the kernel restarts resolution as soon as
+            // it fails.
+            let since = *self.unresolved_since.entry(address).or_insert(now);
+            if now.since(since) >= SILENT {
+                self.silent.insert(address);
+            }
+        } else {
+            self.unresolved_since.remove(&address);
+            if !entries.is_empty() {
+                self.silent.remove(&address);
             }
         }
     }
@@ -133,34 +139,41 @@ impl NeighbourMonitor {
         if watched.all.is_empty() {
             return;
         }
+
         let table = match table(&self.handle).await {
             Ok(table) => table,
-            Err(error) => return tracing::warn!("{error}"),
+            Err(error) => {
+                tracing::warn!("{error}");
+                return;
+            }
         };
         let device = if_nametoindex(device).ok();
         self.reachability.update(now, &table, device, watched);
+
         // The kernel considers a machine reachable for about 30 seconds, so force a probe of
         // unhealthy ones.
-        let believed = |one: &&Neighbour| matches!(one.entry, Entry::Known { believed: true, .. });
-        for one in table
-            .iter()
-            .filter(believed)
-            .filter(|one| watched.unhealthy.contains(&one.address))
-        {
-            verify(&self.handle, one).await;
+        for neighbour in &table {
+            let is_assumed = matches!(neighbour.entry, Entry::Known { believed: true, .. });
+            if is_assumed && watched.unhealthy.contains(&neighbour.address) {
+                verify(&self.handle, neighbour).await;
+            }
         }
-        let is_fresh = |server: &IpAddr| {
-            let mut entries = table
+
+        for &server in &watched.direct {
+            let is_fresh = table
                 .iter()
-                .filter(|one| Some(one.device) == device && one.address == *server);
-            entries.any(|one| matches!(one.entry, Entry::Known { fresh: true, .. }))
-        };
-        let stale = watched.direct.iter().filter(|server| !is_fresh(server));
+                .filter(|neighbour| Some(neighbour.device) == device && neighbour.address == server)
+                .any(|neighbour| neighbour.entry.is_fresh());
+            if !is_fresh {
+                trigger_resolution(server);
+            }
+        }
+
         // An unresponsive server gets no client traffic, so without a health check nothing else
         // would reveal that it is back.
-        stale
-            .chain(self.reachability.silent.difference(&watched.direct))
-            .for_each(|server| trigger_resolution(*server));
+        for &server in self.reachability.silent.difference(&watched.direct) {
+            trigger_resolution(server);
+        }
     }
 
     /// Returns the index of the outgoing interface for each server. Unreachable and local servers
@@ -169,14 +182,15 @@ impl NeighbourMonitor {
         &self,
         servers: impl IntoIterator<Item = IpAddr>,
     ) -> BTreeMap<IpAddr, u32> {
-        let own = if_nametoindex("lo").unwrap_or_default();
+        let loopback = if_nametoindex("lo").unwrap_or_default();
+
         let mut devices = BTreeMap::new();
         for server in servers {
-            let way = lookup_route(&self.handle, server).await;
-            devices.extend(
-                way.filter(|way| way.device != own)
-                    .map(|way| (server, way.device)),
-            );
+            if let Some(route) = lookup_route(&self.handle, server).await
+                && route.device != loopback
+            {
+                devices.insert(server, route.device);
+            }
         }
         devices
     }
@@ -206,22 +220,28 @@ enum Entry {
     Failed,
 }
 
+impl Entry {
+    fn is_fresh(&self) -> bool {
+        matches!(self, Entry::Known { fresh: true, .. })
+    }
+}
+
 async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
     let all = handle
         .neighbours()
         .get()
         .execute()
-        .try_filter_map(|one| std::future::ready(Ok(read(&one))));
+        .try_filter_map(|neighbour| std::future::ready(Ok(read(&neighbour))));
     all.try_collect()
         .await
         .map_err(cannot!("read the kernel's neighbour table"))
 }
 
 /// Makes the kernel probe a machine that it currently considers reachable.
-async fn verify(handle: &Handle, one: &Neighbour) {
+async fn verify(handle: &Handle, neighbour: &Neighbour) {
     let request = handle
         .neighbours()
-        .add(one.device, one.address)
+        .add(neighbour.device, neighbour.address)
         .replace()
         .state(NeighbourState::Probe);
     // Ignore errors, because the entry may have been removed.
@@ -230,26 +250,25 @@ async fn verify(handle: &Handle, one: &Neighbour) {
 
 fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
     use NeighbourState::{Delay, Failed, Incomplete, Noarp, Permanent, Probe, Reachable, Stale};
+
     let address = match *attribute!(neighbour.attributes, NeighbourAttribute::Destination)? {
         NeighbourAddress::Inet(v4) => v4.into(),
         NeighbourAddress::Inet6(v6) => v6.into(),
         _ => return None,
     };
-    let known = |fresh, believed| {
-        Some(Entry::Known {
+
+    let state = neighbour.header.state;
+    let entry = match state {
+        Reachable | Permanent | Noarp | Stale | Delay | Probe => Entry::Known {
             mac: rtnl::mac(neighbour)?,
-            fresh,
-            believed,
-        })
-    };
-    let entry = match neighbour.header.state {
-        Reachable => known(true, true)?,
-        Permanent | Noarp => known(true, false)?,
-        Stale | Delay | Probe => known(false, false)?,
+            fresh: matches!(state, Reachable | Permanent | Noarp),
+            believed: state == Reachable,
+        },
         Incomplete => Entry::Incomplete,
         Failed => Entry::Failed,
         _ => return None,
     };
+
     Some(Neighbour {
         device: neighbour.header.ifindex,
         address,
@@ -275,12 +294,14 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
     if direct.is_empty() {
         return Ok(Neighbours::new());
     }
+
     let handle = rtnl::connect()?;
     // A missing interface is reported elsewhere.
     let Ok(index) = if_nametoindex(device) else {
         return Ok(Neighbours::new());
     };
-    let own = if_nametoindex("lo").ok();
+    let loopback = if_nametoindex("lo").ok();
+
     for server in &direct {
         let why = match lookup_route(&handle, *server).await {
             Some(Route {
@@ -291,7 +312,7 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
                 continue;
             }
             // The server is this host.
-            Some(Route { device, .. }) if Some(device) == own && config.is_host(*server) => {
+            Some(Route { device, .. }) if Some(device) == loopback && config.is_host(*server) => {
                 continue;
             }
             Some(Route {
@@ -300,6 +321,7 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
             Some(_) => "on another interface's network",
             None => "unreachable (no route)",
         };
+
         // This is not a configuration error, because an address or route may appear shortly, for
         // example during boot.
         return Err(failed!(
@@ -308,13 +330,26 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
              method `nat`"
         ));
     }
-    let mac = |one: Neighbour| match one.entry {
-        Entry::Known { mac, .. } if one.device == index && direct.contains(&one.address) => {
-            Some((one.address, mac))
+
+    known_macs(&handle, index, &direct).await
+}
+
+/// Returns the MAC addresses that the kernel knows for these servers on one interface.
+async fn known_macs(
+    handle: &Handle,
+    interface: u32,
+    servers: &BTreeSet<IpAddr>,
+) -> Result<Neighbours> {
+    let mut macs = Neighbours::new();
+    for neighbour in table(handle).await? {
+        if let Entry::Known { mac, .. } = neighbour.entry
+            && neighbour.device == interface
+            && servers.contains(&neighbour.address)
+        {
+            macs.insert(neighbour.address, mac);
         }
-        _ => None,
-    };
-    Ok(table(&handle).await?.into_iter().filter_map(mac).collect())
+    }
+    Ok(macs)
 }
 
 /// Returns the addresses of all servers that use this forwarding method, including sorry servers.

@@ -27,25 +27,28 @@ impl OverflowReader {
     /// due. Never waits.
     pub async fn poll(&mut self, now: Time, forwards: &[Forward]) -> Option<u64> {
         if let Some(finished) = self.running.take_if(|job| job.is_finished()) {
-            let (packets, worked) = finished.await.ok()?;
-            self.due = now + INTERVAL.max(worked * PAUSE);
+            let (packets, cpu_time) = finished.await.ok()?;
+            self.due = now + INTERVAL.max(cpu_time * PAUSE);
             return packets
                 .inspect_err(|error| tracing::debug!("cannot read the overflow counters: {error}"))
                 .ok();
         }
-        let direct = || {
-            forwards
-                .iter()
-                .filter(|forward| forward.method == Forwarding::Direct)
-        };
-        if self.running.is_none() && now >= self.due && direct().next().is_some() {
-            let direct: Vec<Forward> = direct().cloned().collect();
+
+        if self.running.is_some() || now < self.due {
+            return None;
+        }
+
+        let direct: Vec<Forward> = forwards
+            .iter()
+            .filter(|forward| forward.method == Forwarding::Direct)
+            .cloned()
+            .collect();
+        if !direct.is_empty() {
             self.running = Some(tokio::task::spawn_blocking(move || {
                 let before = clock::thread_cpu_time();
-                (
-                    read(&direct),
-                    clock::thread_cpu_time().saturating_sub(before),
-                )
+                let packets = read(&direct);
+                let cpu_time = clock::thread_cpu_time().saturating_sub(before);
+                (packets, cpu_time)
             }));
         }
         None

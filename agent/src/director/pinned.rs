@@ -25,19 +25,25 @@ pub struct Slots<'a> {
 impl Slots<'_> {
     /// Returns whether the current or future slots map a client to a server other than `server`.
     fn maps_elsewhere(&self, service: &Service, (client, port): Endpoint, server: u32) -> bool {
-        let port = Some(port).filter(|_| !service.ports.is_empty());
+        let port = if service.ports.is_empty() {
+            None
+        } else {
+            Some(port)
+        };
+
         self.for_service(service).any(|forward| {
             let slots = if client.is_ipv4() {
                 &forward.slots4
             } else {
                 &forward.slots6
             };
+
             // The rules use a different hash seed for selecting servers than for slices.
             let slot = forward.by.slice_of(client, port, FORWARD_SLOTS, !self.seed);
-            let found = slots
+            let mapped = slots
                 .get(slot as usize)
-                .and_then(|place| forward.servers.get(usize::from(*place)));
-            found.is_some_and(|found| found.id != server)
+                .and_then(|index| forward.servers.get(usize::from(*index)));
+            mapped.is_some_and(|mapped| mapped.id != server)
         })
     }
 
@@ -50,33 +56,44 @@ impl Slots<'_> {
 
     /// Returns whether the slots map a connection of this service to a server other than its
     /// current one.
-    pub fn misdirects_connection(&self, service: &Service, kept: &ForwardedConnection) -> bool {
-        if kept.client.0.is_ipv4() || !kept.at.0.is_unspecified() {
-            return self.maps_elsewhere(service, kept.client, kept.server);
+    pub fn misdirects_connection(
+        &self,
+        service: &Service,
+        connection: &ForwardedConnection,
+    ) -> bool {
+        let (client, _) = connection.client;
+        let (vip, _) = connection.at;
+        let is_client_known = client.is_ipv4() || !vip.is_unspecified();
+        if is_client_known {
+            return self.maps_elsewhere(service, connection.client, connection.server);
         }
+
+        // The hash cannot be repeated, so any recent or coming change of the slots counts.
         let mut slots = self.for_service(service).map(|forward| &forward.slots6);
-        self.changed.contains(&service.name) || slots.next() != slots.next()
+        let current = slots.next();
+        let coming = slots.next();
+        self.changed.contains(&service.name) || current != coming
     }
 
     /// Returns whether the slots map a persistent client to a server other than its current one.
-    pub fn misdirects_client(&self, service: &Service, kept: &PersistentClient) -> bool {
-        self.maps_elsewhere(service, (kept.client, 0), kept.server)
+    pub fn misdirects_client(&self, service: &Service, persistent: &PersistentClient) -> bool {
+        self.maps_elsewhere(service, (persistent.client, 0), persistent.server)
     }
 }
 
 /// Returns the report entry for a connection.
-pub fn connection_entry(kept: &ForwardedConnection) -> Entry {
-    (kept.client, kept.at, kept.server)
+pub fn connection_entry(connection: &ForwardedConnection) -> Entry {
+    (connection.client, connection.at, connection.server)
 }
 
 /// Returns the report entry for a persistent client.
-pub fn client_entry(kept: &PersistentClient) -> Entry {
-    let none: IpAddr = if kept.client.is_ipv4() {
+pub fn client_entry(persistent: &PersistentClient) -> Entry {
+    let unspecified: IpAddr = if persistent.client.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    ((kept.client, 0), (none, 0), kept.server)
+    ((persistent.client, 0), (unspecified, 0), persistent.server)
 }
 
 /// Splits a report into connections and persistent clients. The clients stay with their servers for
@@ -85,22 +102,23 @@ pub fn split_entries(
     report: &PinnedConnections,
     persistence: Option<Duration>,
 ) -> (Vec<ForwardedConnection>, Vec<PersistentClient>) {
-    let all = report
-        .connections
-        .iter()
-        .map(|&(client, at, server)| ForwardedConnection { client, at, server });
-    let (clients, connections): (Vec<_>, Vec<_>) = all.partition(|kept| kept.client.1 == 0);
-    let client = |kept: ForwardedConnection| {
-        Some(PersistentClient {
-            client: kept.client.0,
-            server: kept.server,
-            left: persistence?,
-        })
-    };
-    (
-        connections,
-        clients.into_iter().filter_map(client).collect(),
-    )
+    let mut connections = Vec::new();
+    let mut clients = Vec::new();
+
+    for &(client, at, server) in &report.connections {
+        // Port 0 marks a persistent client.
+        let (address, port) = client;
+        if port != 0 {
+            connections.push(ForwardedConnection { client, at, server });
+        } else if let Some(left) = persistence {
+            clients.push(PersistentClient {
+                client: address,
+                server,
+                left,
+            });
+        }
+    }
+    (connections, clients)
 }
 
 #[cfg(test)]

@@ -54,6 +54,7 @@ impl SavedState {
             .iter()
             .map(|(address, mac)| (*address, mac.0))
             .collect();
+
         SavedState {
             boot: boot_id(),
             changes,
@@ -82,18 +83,11 @@ impl SavedState {
     }
 
     pub fn previous_run(&self) -> PreviousRun {
-        let SavedState {
-            changes,
-            unhealthy,
-            former,
-            continued,
-            ..
-        } = self.clone();
         PreviousRun {
-            changes,
-            unhealthy,
-            former,
-            continued,
+            changes: self.changes.clone(),
+            unhealthy: self.unhealthy.clone(),
+            former: self.former.clone(),
+            continued: self.continued,
         }
     }
 
@@ -115,9 +109,13 @@ impl SavedState {
 
     /// Returns the initial IPVS virtual services, built from the saved servers.
     pub fn virtual_services(&self, config: &ClusterConfig) -> Vec<VirtualService> {
-        let of =
-            |service| virtual_services::for_service(&config.vips, service, &self.servers(service));
-        config.services.iter().flat_map(of).collect()
+        config
+            .services
+            .iter()
+            .flat_map(|service| {
+                virtual_services::for_service(&config.vips, service, &self.servers(service))
+            })
+            .collect()
     }
 
     /// Returns the initial forwarding rules, which match the previous agent's if nothing has
@@ -130,17 +128,15 @@ impl SavedState {
     ) -> Vec<Forward> {
         let mut neighbours = self.neighbours();
         neighbours.extend(found);
-        let of = |service: &onemac_config::Service| {
-            let backends = service.backends.as_ref()?;
-            forwards::forward(
-                &config.services,
-                service,
-                &pool::targets(backends, &self.servers(service)),
-                hosts,
-                &neighbours,
-            )
-        };
-        config.services.iter().filter_map(of).collect()
+
+        config
+            .services
+            .iter()
+            .filter_map(|service| {
+                let targets = pool::targets(service.backends.as_ref()?, &self.servers(service));
+                forwards::forward(&config.services, service, &targets, hosts, &neighbours)
+            })
+            .collect()
     }
 }
 

@@ -18,6 +18,7 @@ pub const ETHERNET: usize = 14;
 const IPV4: usize = 20;
 const IPV6: usize = 40;
 const TCP: usize = 20;
+const SYN_ACK: u8 = TcpFlags::SYN | TcpFlags::ACK;
 
 /// A TCP segment with no payload.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +36,7 @@ impl Segment {
         let header = if self.to.is_ipv4() { IPV4 } else { IPV6 };
         let mut packet = vec![0; header + TCP];
         let (ip, segment) = packet.split_at_mut(header);
+
         let mut tcp = MutableTcpPacket::new(segment)?;
         tcp.set_source(self.from.port());
         tcp.set_destination(self.to.port());
@@ -42,9 +44,11 @@ impl Segment {
         tcp.set_data_offset(5);
         tcp.set_flags(self.flags);
         tcp.set_window(1024);
+
         match (self.from.ip(), self.to.ip()) {
             (IpAddr::V4(from), IpAddr::V4(to)) => {
                 tcp.set_checksum(tcp::ipv4_checksum(&tcp.to_immutable(), &from, &to));
+
                 let mut ip = MutableIpv4Packet::new(ip)?;
                 ip.set_version(4);
                 ip.set_header_length(5);
@@ -57,6 +61,7 @@ impl Segment {
             }
             (IpAddr::V6(from), IpAddr::V6(to)) => {
                 tcp.set_checksum(tcp::ipv6_checksum(&tcp.to_immutable(), &from, &to));
+
                 let mut ip = MutableIpv6Packet::new(ip)?;
                 ip.set_version(6);
                 ip.set_payload_length(TCP as u16);
@@ -101,17 +106,23 @@ pub struct SynAck {
 pub fn parse_syn_ack(packet: &[u8]) -> Option<SynAck> {
     let (from, segment): (IpAddr, Vec<u8>) = if is_ipv4(packet) {
         let ip = Ipv4Packet::new(packet)?;
-        (ip.get_next_level_protocol() == IpNextHeaderProtocols::Tcp).then_some(())?;
+        if ip.get_next_level_protocol() != IpNextHeaderProtocols::Tcp {
+            return None;
+        }
         (ip.get_source().into(), ip.payload().to_vec())
     } else {
         let ip = Ipv6Packet::new(packet)?;
-        (ip.get_version() == 6 && ip.get_next_header() == IpNextHeaderProtocols::Tcp)
-            .then_some(())?;
+        if ip.get_version() != 6 || ip.get_next_header() != IpNextHeaderProtocols::Tcp {
+            return None;
+        }
         (ip.get_source().into(), ip.payload().to_vec())
     };
+
     let tcp = TcpPacket::new(&segment)?;
-    let accepts = TcpFlags::SYN | TcpFlags::ACK;
-    (tcp.get_flags() & (accepts | TcpFlags::RST) == accepts).then_some(())?;
+    if tcp.get_flags() & (SYN_ACK | TcpFlags::RST) != SYN_ACK {
+        return None;
+    }
+
     Some(SynAck {
         by: SocketAddr::new(from, tcp.get_source()),
         acknowledged: tcp.get_acknowledgement(),
@@ -121,39 +132,41 @@ pub fn parse_syn_ack(packet: &[u8]) -> Option<SynAck> {
 /// Returns a socket filter that passes only the packets that [`parse_syn_ack`] can use, since a
 /// director's interface carries a lot of other traffic. It works on any type of interface.
 pub fn syn_ack_filter() -> [SockFilter; 16] {
-    const ACCEPTS: u32 = 0x12;
-    // Offsets are relative to the IP header.
-    let load = |mode: u32, at: i32| {
-        let at = (libc::SKF_NET_OFF + at) as u32;
-        SockFilter::new((libc::BPF_LD | libc::BPF_B | mode) as u16, 0, 0, at)
-    };
-    let and = |value| {
-        SockFilter::new(
-            (libc::BPF_ALU | libc::BPF_AND | libc::BPF_K) as u16,
-            0,
-            0,
-            value,
-        )
-    };
     let header_length = (libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH) as u16;
+
     [
+        // Load the IP version.
         load(libc::BPF_ABS, 0),
         and(0xf0),
+        // IPv4: require TCP, and load the flags from behind the variable-length header.
         jump_if_equal(0x40, 0, 5),
         load(libc::BPF_ABS, 9),
         jump_if_equal(libc::IPPROTO_TCP as u32, 0, 9),
         SockFilter::new(header_length, 0, 0, libc::SKF_NET_OFF as u32),
         load(libc::BPF_IND, 13),
         SockFilter::new((libc::BPF_JMP | libc::BPF_JA) as u16, 0, 0, 4),
+        // IPv6: require TCP, and load the flags.
         jump_if_equal(0x60, 0, 5),
         load(libc::BPF_ABS, 6),
         jump_if_equal(libc::IPPROTO_TCP as u32, 0, 3),
         load(libc::BPF_ABS, (IPV6 + 13) as i32),
-        and(ACCEPTS),
-        jump_if_equal(ACCEPTS, 1, 0),
+        // Require SYN and ACK.
+        and(SYN_ACK.into()),
+        jump_if_equal(SYN_ACK.into(), 1, 0),
         capture(0),
         capture(u32::MAX),
     ]
+}
+
+/// Loads one byte. The offset is relative to the IP header.
+fn load(mode: u32, offset: i32) -> SockFilter {
+    let opcode = libc::BPF_LD | libc::BPF_B | mode;
+    SockFilter::new(opcode as u16, 0, 0, (libc::SKF_NET_OFF + offset) as u32)
+}
+
+fn and(mask: u32) -> SockFilter {
+    let opcode = libc::BPF_ALU | libc::BPF_AND | libc::BPF_K;
+    SockFilter::new(opcode as u16, 0, 0, mask)
 }
 
 #[cfg(test)]

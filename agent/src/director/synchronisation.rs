@@ -37,17 +37,28 @@ struct OwnedState {
     threshold: Option<String>,
 }
 
+impl OwnedState {
+    /// Returns whether the daemons were started as `wanted`, on the interface with this index.
+    fn matches(&self, wanted: Option<&ConnectionSync>, index: Option<u32>) -> bool {
+        let (Some((interface, id)), Some(wanted)) = (&self.daemons, wanted) else {
+            return false;
+        };
+
+        let is_recreated = self.index.zip(index).is_some_and(|(old, new)| old != new);
+        !is_recreated && wanted.interface == *interface && wanted.id == *id
+    }
+}
+
 pub struct Synchronisation(Persisted<OwnedState>);
 
 /// Returns the master and backup daemons. Every director runs both, because it both sends and
 /// receives connections.
 pub fn daemons(ConnectionSync { interface, id }: &ConnectionSync) -> [SyncDaemon; 2] {
-    let daemon = |role| SyncDaemon {
+    [SyncRole::Master, SyncRole::Backup].map(|role| SyncDaemon {
         role,
         interface: interface.clone(),
         id: *id,
-    };
-    [SyncRole::Master, SyncRole::Backup].map(daemon)
+    })
 }
 
 impl Synchronisation {
@@ -67,47 +78,29 @@ impl Synchronisation {
         ipvs: &mut Ipvs,
         wanted: Option<&ConnectionSync>,
     ) -> Result<Vec<String>> {
-        let wanted_is = |(interface, id): &(String, u8)| {
-            wanted.is_some_and(|wanted| wanted.interface == *interface && wanted.id == *id)
-        };
         let mut actions = Vec::new();
         let index = wanted.and_then(|wanted| if_nametoindex(wanted.interface.as_str()).ok());
-        let is_made_anew = self
-            .0
-            .value
-            .index
-            .zip(index)
-            .is_some_and(|(then, now)| then != now);
-        if !self.is_off() && (is_made_anew || !self.0.value.daemons.as_ref().is_some_and(wanted_is))
-        {
+        if !self.is_off() && !self.0.value.matches(wanted, index) {
             actions = self.stop(ipvs)?;
         }
         let Some(wanted) = wanted else {
             return Ok(actions);
         };
+
         let running = ipvs.sync_daemons().map_err(Failure::failed)?;
-        let own = self.0.value.daemons.is_some();
+        self.ensure_no_foreign_daemon(&running, wanted)?;
+
         let missing: Vec<SyncDaemon> = daemons(wanted)
             .into_iter()
-            .filter(|d| !running.contains(d))
+            .filter(|daemon| !running.contains(daemon))
             .collect();
-        let foreign = running
-            .iter()
-            .find(|daemon| !own || !daemons(wanted).contains(daemon));
-        if let Some(daemon) = foreign {
-            return Err(failed!(
-                "an IPVS sync daemon that onemac did not start is already running; stop it with \
-                 `{}` and disable whatever starts it (keepalived's `lvs_sync_daemon` or \
-                 ipvsadm.service)",
-                stop_command(daemon)
-            ));
-        }
-        let index_is_known = self.0.value.index.is_some() || index.is_none();
-        if !missing.is_empty() || !index_is_known {
-            (self.0.value.daemons, self.0.value.index) =
-                (Some((wanted.interface.clone(), wanted.id)), index);
+        let is_index_unrecorded = self.0.value.index.is_none() && index.is_some();
+        if !missing.is_empty() || is_index_unrecorded {
+            self.0.value.daemons = Some((wanted.interface.clone(), wanted.id));
+            self.0.value.index = index;
             self.0.save()?;
         }
+
         for daemon in &missing {
             ipvs.start_sync_daemon(daemon).map_err(Failure::failed)?;
             actions.push(daemon.to_string());
@@ -116,13 +109,35 @@ impl Synchronisation {
         Ok(actions)
     }
 
+    fn ensure_no_foreign_daemon(
+        &self,
+        running: &[SyncDaemon],
+        wanted: &ConnectionSync,
+    ) -> Result<()> {
+        let has_own_daemons = self.0.value.daemons.is_some();
+        let foreign = running
+            .iter()
+            .find(|daemon| !has_own_daemons || !daemons(wanted).contains(daemon));
+
+        if let Some(daemon) = foreign {
+            return Err(failed!(
+                "an IPVS sync daemon that onemac did not start is already running; stop it with \
+                 `{}` and disable whatever starts it (keepalived's `lvs_sync_daemon` or \
+                 ipvsadm.service)",
+                stop_command(daemon)
+            ));
+        }
+        Ok(())
+    }
+
     fn sync_when_established(&mut self) -> Result<()> {
-        let now = read_threshold()?;
-        if now == WHEN_ESTABLISHED {
+        let current = read_threshold()?;
+        if current == WHEN_ESTABLISHED {
             return Ok(());
         }
+
         if self.0.value.threshold.is_none() {
-            self.0.value.threshold = Some(now);
+            self.0.value.threshold = Some(current);
             self.0.save()?;
         }
         write_threshold(WHEN_ESTABLISHED)
@@ -133,19 +148,19 @@ impl Synchronisation {
         let mut actions = Vec::new();
         if let Some((interface, id)) = self.0.value.daemons.take() {
             let running = ipvs.sync_daemons().map_err(Failure::failed)?;
-            for daemon in daemons(&ConnectionSync { interface, id })
-                .iter()
-                .filter(|d| running.contains(d))
-            {
+            let own = daemons(&ConnectionSync { interface, id });
+            for daemon in own.iter().filter(|daemon| running.contains(daemon)) {
                 ipvs.stop_sync_daemon(daemon).map_err(Failure::failed)?;
                 actions.push(stop_command(daemon));
             }
         }
-        if let Some(was) = self.0.value.threshold.take()
+
+        if let Some(previous) = self.0.value.threshold.take()
             && read_threshold()? == WHEN_ESTABLISHED
         {
-            write_threshold(&was)?;
+            write_threshold(&previous)?;
         }
+
         self.0.save()?;
         Ok(actions)
     }

@@ -25,17 +25,16 @@ struct Change {
 pub struct ManagedTimeouts(Persisted<Option<Change>>);
 
 /// Converts the configured timeouts. A value of 0 leaves that timeout unchanged.
-pub fn from_config(of: &IpvsTimeouts) -> Timeouts {
-    let seconds = |timeout: Option<Duration>| {
-        timeout.map_or(0, |timeout| {
-            u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)
-        })
-    };
+pub fn from_config(config: &IpvsTimeouts) -> Timeouts {
     Timeouts {
-        tcp: seconds(of.tcp),
-        tcp_fin: seconds(of.tcpfin),
-        udp: seconds(of.udp),
+        tcp: seconds(config.tcp),
+        tcp_fin: seconds(config.tcpfin),
+        udp: seconds(config.udp),
     }
+}
+
+fn seconds(timeout: Option<Duration>) -> u32 {
+    u32::try_from(timeout.unwrap_or_default().as_secs()).unwrap_or(u32::MAX)
 }
 
 impl ManagedTimeouts {
@@ -59,10 +58,11 @@ impl ManagedTimeouts {
         let Some(wanted) = wanted else {
             return self.restore(ipvs);
         };
-        let now = ipvs.timeouts().map_err(Failure::failed)?;
-        let from = self.0.value.map_or(now, |change| change.from);
+
+        let current = ipvs.timeouts().map_err(Failure::failed)?;
+        let from = self.0.value.map_or(current, |change| change.from);
         let to = overlay(from, from_config(wanted));
-        if now == to {
+        if current == to {
             return Ok(None);
         }
         if shared {
@@ -71,6 +71,7 @@ impl ManagedTimeouts {
                  here (see `ipvsadm -Ln`)",
             ));
         }
+
         self.0.value = Some(Change { from, to });
         self.0.save()?;
         ipvs.set_timeouts(to).map_err(Failure::failed)?;
@@ -83,24 +84,29 @@ impl ManagedTimeouts {
         let Some(Change { from, to }) = self.0.value else {
             return Ok(None);
         };
-        let ours = ipvs.timeouts().map_err(Failure::failed)? == to;
-        if ours {
+
+        let is_unmodified = ipvs.timeouts().map_err(Failure::failed)? == to;
+        if is_unmodified {
             ipvs.set_timeouts(from).map_err(Failure::failed)?;
         }
+
         self.0.value = None;
         self.0.save()?;
-        Ok(ours.then(|| from.to_string()))
+        Ok(is_unmodified.then(|| from.to_string()))
     }
 }
 
 /// Overlays the configured timeouts on `from`, leaving the unset ones unchanged.
-fn overlay(from: Timeouts, named: Timeouts) -> Timeouts {
-    let one = |from, named| if named == 0 { from } else { named };
+fn overlay(from: Timeouts, configured: Timeouts) -> Timeouts {
     Timeouts {
-        tcp: one(from.tcp, named.tcp),
-        tcp_fin: one(from.tcp_fin, named.tcp_fin),
-        udp: one(from.udp, named.udp),
+        tcp: nonzero_or(configured.tcp, from.tcp),
+        tcp_fin: nonzero_or(configured.tcp_fin, from.tcp_fin),
+        udp: nonzero_or(configured.udp, from.udp),
     }
+}
+
+fn nonzero_or(value: u32, fallback: u32) -> u32 {
+    if value == 0 { fallback } else { value }
 }
 
 #[cfg(test)]

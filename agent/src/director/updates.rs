@@ -43,39 +43,35 @@ pub struct Update {
 }
 
 /// Converts a change into an operator event.
-pub fn health_event(
-    HealthChange {
+pub fn health_event(change: HealthChange) -> events::NewEvent {
+    let HealthChange {
         service,
         unhealthy,
         servers,
-    }: HealthChange,
-) -> events::NewEvent {
-    let (which, are) = if servers.len() == 1 {
-        ("real server", "is")
+    } = change;
+
+    let subject = if servers.len() == 1 {
+        format!("real server of service {service} is")
     } else {
-        ("real servers", "are")
+        format!("real servers of service {service} are")
     };
-    let with_reason = |(server, why): &(String, Option<String>)| match why {
-        Some(why) => format!("{server} ({})", Unhealthy::decode(why)),
+    let list = list_with_reasons(&servers);
+    let event = if unhealthy {
+        let text = format!("{subject} unhealthy: {list}");
+        events::NewEvent::warning(Kind::ServerUnhealthy, text)
+    } else {
+        let text = format!("{subject} healthy again: {list}");
+        events::NewEvent::new(Kind::ServerHealthy, Level::Info, text)
+    };
+
+    let names = servers.into_iter().map(|(server, _)| server).collect();
+    event.service(service).servers(names)
+}
+
+fn list_with_reasons(servers: &[(String, Option<String>)]) -> String {
+    let items = servers.iter().map(|(server, reason)| match reason {
+        Some(reason) => format!("{server} ({})", Unhealthy::decode(reason)),
         None => server.clone(),
-    };
-    let text = format!(
-        "{which} of service {service} {are} {}: {}",
-        if unhealthy {
-            "unhealthy"
-        } else {
-            "healthy again"
-        },
-        servers
-            .iter()
-            .map(with_reason)
-            .collect::<Vec<_>>()
-            .join(", ")
-    );
-    match unhealthy {
-        true => events::NewEvent::warning(Kind::ServerUnhealthy, text),
-        false => events::NewEvent::new(Kind::ServerHealthy, Level::Info, text),
-    }
-    .service(service)
-    .servers(servers.into_iter().map(|(server, _)| server).collect())
+    });
+    items.collect::<Vec<_>>().join(", ")
 }

@@ -51,47 +51,60 @@ impl VirtualService {
     /// in `present` for servers whose connections are lost.
     pub fn next_entry(&self, present: Option<&mut ServiceState>) -> table::Service {
         let mut entry = self.entry.clone();
+
         if self.is_hashed() {
             // Without the fallback flag, the kernel rejects clients that hash to a server with
             // weight 0. Servers are never removed here, because one that is added back would get a
             // different position in the table, and the directors would no longer hash consistently.
-            let there = present
+            let installed = present
                 .iter()
                 .flat_map(|present| &present.service.destinations);
-            if there
+            let needs_fallback = installed
                 .chain(&entry.destinations)
-                .any(|server| server.weight == 0 || !self.takes_clients(server))
-            {
+                .any(|server| server.weight == 0 || !self.takes_clients(server));
+            if needs_fallback {
                 entry.flags = entry.flags.with(Flags::SCHEDULER_1);
             }
-        } else if entry
-            .destinations
-            .iter()
-            .any(|server| server.weight > 0 && !self.down.contains(&server.key()))
-        {
+        } else if self.has_usable_server() {
             // Removing a server from the table makes the kernel drop its connections, so each
             // client's next segment gets a reset.
-            entry
-                .destinations
-                .retain(|server| !self.down.contains(&server.key()));
-            let there = present
-                .into_iter()
-                .flat_map(|it| it.service.destinations.iter().zip(&mut it.usage));
-            there
-                .filter(|(server, _)| self.down.contains(&server.key()))
-                .for_each(|(_, it)| *it = Usage::default());
+            entry.destinations.retain(|server| !self.is_down(server));
+            if let Some(present) = present {
+                self.clear_usage_of_down_servers(present);
+            }
         }
+
         entry
+    }
+
+    fn clear_usage_of_down_servers(&self, present: &mut ServiceState) {
+        for (server, usage) in present.service.destinations.iter().zip(&mut present.usage) {
+            if self.is_down(server) {
+                *usage = Usage::default();
+            }
+        }
+    }
+
+    fn has_usable_server(&self) -> bool {
+        self.entry
+            .destinations
+            .iter()
+            .any(|server| server.weight > 0 && !self.is_down(server))
+    }
+
+    fn is_down(&self, server: &Destination) -> bool {
+        self.down.contains(&server.key())
     }
 
     /// Returns whether persistence is keeping clients on a server that should lose them, meaning
     /// one that is unhealthy or removed rather than drained.
     pub fn has_stranded_clients(&self, present: &ServiceState) -> bool {
-        let keeps = |server: &Destination| {
-            self.takes_clients(server) || self.keeping.contains(&server.key())
-        };
-        let mut there = present.service.destinations.iter().zip(&present.usage);
-        there.any(|(server, usage)| usage.persistent > 0 && !keeps(server))
+        let mut installed = present.service.destinations.iter().zip(&present.usage);
+        installed.any(|(server, usage)| usage.persistent > 0 && !self.keeps_clients(server))
+    }
+
+    fn keeps_clients(&self, server: &Destination) -> bool {
+        self.takes_clients(server) || self.keeping.contains(&server.key())
     }
 
     fn takes_clients(&self, server: &Destination) -> bool {
@@ -104,18 +117,14 @@ impl VirtualService {
 
 /// Returns the virtual services of a configuration, assuming that all servers are healthy.
 pub fn from_config(config: &ClusterConfig) -> Vec<VirtualService> {
-    let servers = |service: &Service| {
-        service
-            .backends
-            .as_ref()
-            .map(pool::configured)
-            .unwrap_or_default()
-    };
-    config
-        .services
-        .iter()
-        .flat_map(|service| for_service(&config.vips, service, &servers(service)))
-        .collect()
+    let mut virtual_services = Vec::new();
+    for service in &config.services {
+        if let Some(backends) = &service.backends {
+            let servers = pool::configured(backends);
+            virtual_services.extend(for_service(&config.vips, service, &servers));
+        }
+    }
+    virtual_services
 }
 
 /// Returns the ipvsadm commands that create this table from scratch.
@@ -144,93 +153,119 @@ pub fn for_targets(vips: &[IpAddr], service: &Service, targets: &[Target]) -> Ve
     let Some(backends) = by_ipvs else {
         return Vec::new();
     };
+
     let vips = if service.vips.is_empty() {
         vips
     } else {
         &service.vips
     };
-    let those = |key: Key, is_it: fn(&&Target) -> bool| {
-        targets
-            .iter()
-            .filter(is_it)
-            .filter_map(|target| Some(destination(target, key, backends)?.key()))
-            .collect()
+    let keys = match backends.fwmark {
+        Some(mark) => mark_keys(vips, mark),
+        None => address_keys(vips, service),
     };
-    let make = |key: Key| VirtualService {
-        service: service.name.clone(),
-        entry: entry(key, backends, targets),
-        flags: backends.flags.clone(),
-        marked: if backends.fwmark.is_some() {
-            marked(vips, service, key.is_ipv6())
-        } else {
-            Vec::new()
-        },
-        keeping: those(key, |target| target.keeps_clients),
-        down: those(key, |target| target.down),
-    };
-    if let Some(mark) = backends.fwmark {
-        let families = [false, true]
-            .into_iter()
-            .filter(|v6| vips.iter().any(|vip| vip.is_ipv6() == *v6));
-        return families
-            .map(|ipv6| make(Key::Mark { mark, ipv6 }))
-            .collect();
+
+    keys.into_iter()
+        .map(|key| VirtualService {
+            service: service.name.clone(),
+            entry: entry(key, backends, targets),
+            flags: backends.flags.clone(),
+            marked: if backends.fwmark.is_some() {
+                marked(vips, service, key.is_ipv6())
+            } else {
+                Vec::new()
+            },
+            keeping: servers_where(key, backends, targets, |target| target.keeps_clients),
+            down: servers_where(key, backends, targets, |target| target.down),
+        })
+        .collect()
+}
+
+/// Returns the addresses and ports of the matching servers of one virtual service.
+fn servers_where(
+    key: Key,
+    backends: &Backends,
+    targets: &[Target],
+    matches: fn(&Target) -> bool,
+) -> BTreeSet<(IpAddr, u16)> {
+    targets
+        .iter()
+        .filter(|target| matches(target))
+        .filter_map(|target| destination(target, key, backends))
+        .map(|server| server.key())
+        .collect()
+}
+
+/// Returns one key for each IP version that has a VIP.
+fn mark_keys(vips: &[IpAddr], mark: u32) -> Vec<Key> {
+    let mut keys = Vec::new();
+    if vips.iter().any(IpAddr::is_ipv4) {
+        keys.push(Key::Mark { mark, ipv6: false });
     }
+    if vips.iter().any(IpAddr::is_ipv6) {
+        keys.push(Key::Mark { mark, ipv6: true });
+    }
+    keys
+}
+
+/// Returns one key for each combination of VIP, protocol and port.
+fn address_keys(vips: &[IpAddr], service: &Service) -> Vec<Key> {
     let protocols = match &service.protocols[..] {
         [] => &[Protocol::Tcp, Protocol::Udp],
-        some => some,
+        listed => listed,
     };
+
     // Port 0 matches all ports, which the kernel only allows with persistence.
     let ports: Vec<u16> = match &service.ports[..] {
         [] => vec![0],
-        some => some
+        listed => listed
             .iter()
             .flat_map(|range| range.first..=range.last)
             .collect(),
     };
-    let mut all = Vec::new();
+
+    let mut keys = Vec::new();
     for &address in vips {
         for protocol in protocols.iter().map(transport) {
-            all.extend(ports.iter().map(|&port| {
-                make(Key::Address {
+            for &port in &ports {
+                keys.push(Key::Address {
                     address,
                     protocol,
                     port,
-                })
-            }));
+                });
+            }
         }
     }
-    all
+    keys
 }
 
 fn entry(key: Key, backends: &Backends, targets: &[Target]) -> table::Service {
-    let bits = |flag: &Flag| match flag {
-        Flag::Ops => Flags::ONE_PACKET,
-        Flag::ShFallback | Flag::MhFallback | Flag::Flag1 => Flags::SCHEDULER_1,
-        Flag::ShPort | Flag::MhPort | Flag::Flag2 => Flags::SCHEDULER_2,
-        Flag::Flag3 => Flags::SCHEDULER_3,
-    };
+    let flags = backends.flags.iter().map(kernel_flag);
+    let destinations = targets
+        .iter()
+        .filter_map(|target| destination(target, key, backends));
+
     table::Service {
         key,
         scheduler: backends.scheduler.as_str().to_owned(),
-        flags: backends
-            .flags
-            .iter()
-            .map(bits)
-            .fold(Flags::default(), Flags::with),
+        flags: flags.fold(Flags::default(), Flags::with),
         persistence_s: backends
             .persistence
-            .map(|p| u32::try_from(p.as_secs()).unwrap_or(u32::MAX)),
+            .map(|timeout| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
         netmask_bits: match (backends.netmask, key.is_ipv6()) {
             (Some(Netmask::V4(bits)), false) | (Some(Netmask::V6(bits)), true) => bits,
             (_, false) => 32,
             (_, true) => 128,
         },
-        destinations: deduplicate(
-            targets
-                .iter()
-                .filter_map(|target| destination(target, key, backends)),
-        ),
+        destinations: deduplicate(destinations),
+    }
+}
+
+fn kernel_flag(flag: &Flag) -> Flags {
+    match flag {
+        Flag::Ops => Flags::ONE_PACKET,
+        Flag::ShFallback | Flag::MhFallback | Flag::Flag1 => Flags::SCHEDULER_1,
+        Flag::ShPort | Flag::MhPort | Flag::Flag2 => Flags::SCHEDULER_2,
+        Flag::Flag3 => Flags::SCHEDULER_3,
     }
 }
 
@@ -276,16 +311,20 @@ fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<MarkMatch> {
 /// except that a tunnel supports both.
 fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destination> {
     let ipv6 = key.is_ipv6();
-    let own: IpAddr = if ipv6 {
+    let loopback: IpAddr = if ipv6 {
         Ipv6Addr::LOCALHOST.into()
     } else {
         Ipv4Addr::LOCALHOST.into()
     };
-    let address = pool::ip(target.address).unwrap_or(own);
+    let address = pool::ip(target.address).unwrap_or(loopback);
+    if address.is_ipv6() != ipv6 && backends.method != Method::Tunnel {
+        return None;
+    }
+
     let method = match (backends.method, backends.tunnel) {
         // Equivalent to `ipvsadm -g` with one of the director's own addresses. The kernel detects
         // that it is local.
-        _ if address == own => table::Method::Route,
+        _ if address == loopback => table::Method::Route,
         (Method::Nat, _) => table::Method::Masquerade,
         (Method::Direct, _) => table::Method::Route,
         (Method::Tunnel, Tunnel::Ipip) => table::Method::Tunnel(table::Tunnel::Ipip),
@@ -294,22 +333,21 @@ fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destina
         }
         (Method::Tunnel, Tunnel::Gre) => table::Method::Tunnel(table::Tunnel::Gre),
     };
-    (address.is_ipv6() == ipv6 || backends.method == Method::Tunnel).then_some(Destination {
+    let service_port = match key {
+        Key::Address { port, .. } => port,
+        Key::Mark { .. } => 0,
+    };
+    let weight = if ipv6 {
+        target.weight.v6
+    } else {
+        target.weight.v4
+    };
+
+    Some(Destination {
         address,
-        port: target
-            .port
-            .unwrap_or(if let Key::Address { port, .. } = key {
-                port
-            } else {
-                0
-            }),
+        port: target.port.unwrap_or(service_port),
         method,
-        weight: if ipv6 {
-            target.weight.v6
-        } else {
-            target.weight.v4
-        }
-        .into(),
+        weight: weight.into(),
         u_threshold: target.u_threshold,
         l_threshold: target.l_threshold,
     })
@@ -329,6 +367,7 @@ impl Serialize for VirtualService {
             }
             Key::Mark { mark, ipv6 } => json!({ "fwmark": mark, "ipv6": ipv6 }),
         };
+
         all["service"] = json!(self.service);
         all["scheduler"] = json!(entry.scheduler);
         all["flags"] = self.flags.iter().map(|flag| flag.as_str()).collect();
@@ -346,13 +385,15 @@ fn as_json(server: &Destination) -> serde_json::Value {
         _ if server.address.is_loopback() => "local",
         _ => "route",
     };
+
     let mut all = json!({
         "address": server.address, "port": server.port, "method": method, "weight": server.weight,
         "u_threshold": server.u_threshold, "l_threshold": server.l_threshold,
     });
+
     match server.method {
         table::Method::Tunnel(table::Tunnel::Gue { port }) => {
-            all["tunnel"] = json!(format!("gue:{port}"))
+            all["tunnel"] = json!(format!("gue:{port}"));
         }
         table::Method::Tunnel(table::Tunnel::Gre) => all["tunnel"] = json!("gre"),
         _ => {}

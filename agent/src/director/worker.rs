@@ -16,7 +16,8 @@ use onemac_config::{ClusterConfig, Service};
 use onemac_core::time::Time;
 use onemac_director::pinned::{PinnedConnections, ReportSchedule};
 use onemac_director::selector::{Machines, Selection, Selector};
-use onemac_rules::{Forward, MacAddr};
+use onemac_rules::netlink::Error as NetlinkError;
+use onemac_rules::{Forward, ForwardedConnection, MacAddr, PersistentClient};
 use tokio::sync::mpsc::{
     Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
 };
@@ -26,9 +27,9 @@ use super::ipvs::{self, Table};
 use super::neighbours::{NeighbourMonitor, WatchedServers};
 use super::overflow::OverflowReader;
 use super::pinned::{self, Slots};
-use super::pool::{self, Key, health_check_for};
+use super::pool::{self, Key, Server, health_check_for};
 use super::saved::SavedState;
-use super::updates::{HealthChange, Instruction, Update};
+use super::updates::{HealthChange, Instruction, Servers, Update};
 use super::virtual_services::{self, VirtualService};
 use super::{changes, checks, client_probe, connections, forwards};
 use crate::config::setup;
@@ -42,9 +43,14 @@ const TICK: Duration = Duration::from_millis(200);
 /// minimum below which the pause is skipped.
 const EVALUATION_PAUSE: u32 = 8;
 const REST_MIN: Duration = Duration::from_millis(5);
-/// Interval between MAC address lookups once all are known, and interval between connection counts.
+/// Interval between MAC address lookups once all are known.
 const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-const COUNT: Duration = Duration::from_secs(2);
+/// Interval at which the IPVS table is reconciled even if its desired state has not changed.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// Time after which a round of client probes that has delivered no results is given up.
+const PROBE_ROUND_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Minimum interval between regular connection counts.
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after counting connections, as a multiple of the CPU time that it took. The second value
 /// applies if servers have changed since the last count.
 const COUNT_PAUSE: u32 = 20;
@@ -62,6 +68,7 @@ struct Worker {
     base: PathBuf,
     /// The MAC address of the servers' gateway.
     gateway: Option<MacAddr>,
+
     selector: Selector,
     /// Result of the last evaluation.
     selection: Selection,
@@ -69,8 +76,21 @@ struct Worker {
     virtual_services: Vec<VirtualService>,
     /// Health changes that have not been reported yet.
     health_changes: Vec<HealthChange>,
-    watch: NeighbourMonitor,
+    /// The state that was last sent to the event loop.
+    reported: Option<ReportedState>,
+    /// End of the pause after the last evaluation.
+    rests_until: Time,
+
+    neighbours: NeighbourMonitor,
+    neighbours_refreshed_at: Time,
     runner: Runner,
+    probe_round: ProbeRound,
+
+    count_schedule: CountSchedule,
+    overflow: OverflowReader,
+    /// Utilisation of the kernel's connection maps at the last count.
+    full_percent: u64,
+
     /// The forwarding state last sent to the rules.
     forwarded: Vec<Forward>,
     seed: u32,
@@ -80,17 +100,37 @@ struct Worker {
     /// be sent.
     pinned_reports: ReportSchedule,
     outbox: Vec<PinnedConnections>,
+
     saved: Option<SavedState>,
     update_rules: Box<dyn Fn(Vec<Forward>) + Send>,
+
     table: Table,
     /// Global IPVS settings from the configuration.
     general: ipvs::GlobalSettings,
     /// The most recently requested state of the IPVS table.
     wanted: ipvs::DesiredState,
+    reconciled_at: Time,
 }
 
-/// Starts the worker thread. `forwarded` is the initial forwarding state of the rules, and `tell`
-/// is called to update it.
+/// What has woken the worker.
+enum Event {
+    Instruction(Instruction),
+    CheckOutcome(Outcome),
+    Counted(CountResult),
+    Probed(Vec<(Key, bool)>),
+    Tick,
+    DaemonExited,
+    CheckThreadExited,
+}
+
+/// The parts of an [`Update`] that describe a state rather than a change.
+struct ReportedState {
+    servers: BTreeMap<String, Servers>,
+    unhealthy: BTreeMap<String, Option<String>>,
+}
+
+/// Starts the worker thread. `forwarded` is the initial forwarding state of the rules, and
+/// `update_rules` is called to update it.
 pub fn start(
     run_dir: PathBuf,
     saved: SavedState,
@@ -102,10 +142,11 @@ pub fn start(
     let seed = u64::from_le_bytes(random::bytes()?);
     let (runner, outcomes) = Runner::start(Vec::new(), seed, clock::now)
         .map_err(cannot!("start the real server health checks"))?;
-    let watch = {
+    let neighbours = {
         let _inside = runtime.enter();
         NeighbourMonitor::open(saved.neighbours())?
     };
+
     let worker = Worker {
         run_dir,
         interface: String::new(),
@@ -116,8 +157,17 @@ pub fn start(
         selection: Selection::default(),
         virtual_services: Vec::new(),
         health_changes: Vec::new(),
-        watch,
+        reported: None,
+        rests_until: Time::default(),
+        neighbours,
+        neighbours_refreshed_at: Time::default(),
         runner,
+        probe_round: ProbeRound::Finished {
+            at: Time::default(),
+        },
+        count_schedule: CountSchedule::default(),
+        overflow: OverflowReader::default(),
+        full_percent: 0,
         forwarded,
         seed: 0,
         slots_changed: BTreeMap::new(),
@@ -128,18 +178,19 @@ pub fn start(
         table,
         general: ipvs::GlobalSettings::default(),
         wanted: ipvs::DesiredState::default(),
+        reconciled_at: Time::default(),
     };
-    let (instructions, ordered) = unbounded_channel();
+
+    let (instructions, instruction_receiver) = unbounded_channel();
     let (updates, update_receiver) = channel(UPDATES);
-    let serve = move || {
+    crate::util::runtime::thread("director", move || {
         if let Err(error) = onemac_checks::drop_realtime_priority() {
             tracing::warn!(
                 "cannot lower the priority of the real server monitoring thread: {error}"
             );
         }
-        runtime.block_on(worker.serve(ordered, outcomes, updates));
-    };
-    crate::util::runtime::thread("director", serve)?;
+        runtime.block_on(worker.serve(instruction_receiver, outcomes, updates));
+    })?;
     Ok((instructions, update_receiver))
 }
 
@@ -150,198 +201,254 @@ impl Worker {
         mut outcomes: Receiver<Outcome>,
         updates: Sender<Update>,
     ) {
-        let (mut looked, mut followed) = (Time::default(), Time::default());
-        // When the last count finished and how much CPU time it took, or `None` while a count is
-        // running.
-        let mut counted = Some((Time::default(), Duration::ZERO));
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (counts, mut found) = unbounded_channel::<(ConnectionCounts, Time, Duration)>();
-        let (mut overflow, mut full_percent) = (OverflowReader::default(), 0);
-        let (mut last, mut counts_at_once) = (None, false);
-        let (tests, mut tested) = unbounded_channel::<Vec<(Key, bool)>>();
-        let (mut last_probed, mut rests_until) = (Time::default(), Time::default());
+        let (count_sender, mut count_results) = unbounded_channel();
+        let (probe_sender, mut probe_results) = unbounded_channel();
+
         loop {
-            tokio::select! {
-                instruction = instructions.recv() => match instruction {
-                    Some(instruction) => {
-                        // Changing the servers affects the future slots, even if the current ones
-                        // stay the same.
-                        counts_at_once |= !matches!(instruction, Instruction::Pinned(_));
-                        self.handle_instruction(instruction);
-                        looked = Time::default();
-                    }
-                    None => return,
-                },
-                outcome = outcomes.recv() => match outcome {
-                    Some(outcome) => {
-                        // Every evaluation covers all servers, so batch the results that arrive
-                        // shortly after one.
-                        let rest = rests_until.since(clock::now());
-                        if rest >= REST_MIN {
-                            tokio::time::sleep(rest).await;
-                        }
-                        let others = std::iter::from_fn(|| outcomes.try_recv().ok());
-                        [outcome].into_iter().chain(others).for_each(|outcome| checks::record(&mut self.selector, outcome));
-                    }
-                    None => return tracing::error!("the health check thread exited; real servers are no longer being checked"),
-                },
-                Some((found, at, worked)) = found.recv() => {
-                    self.selector.meters.update(at, &found.traffic);
-                    full_percent = found.full_percent;
-                    self.warn_of_full_maps(full_percent);
-                    self.outbox.extend(self.pinned_reports.messages(clock::now(), found.pinned));
-                    (self.selector.connections, counted) = (found.live, Some((clock::now(), worked)));
+            let event = tokio::select! {
+                instruction = instructions.recv() => {
+                    instruction.map_or(Event::DaemonExited, Event::Instruction)
                 }
-                Some(answers) = tested.recv() => {
-                    self.selector.record_probe_results(&answers, clock::now());
-                    last_probed = clock::now();
+                outcome = outcomes.recv() => {
+                    outcome.map_or(Event::CheckThreadExited, Event::CheckOutcome)
                 }
-                _ = tick.tick() => {}
-            }
-            let now = clock::now();
-            if let Some(packets) = overflow.poll(now, &self.forwarded).await {
-                self.selector.overflow.record(now, packets);
-                self.warn_of_full_maps(full_percent);
-            }
-            let direct = self.selector.on_segment();
-            if now >= looked + NEIGHBOUR_REFRESH_INTERVAL
-                || !direct.is_subset(&self.watch.reachability.responding)
-            {
-                let unhealthy = self.selection.unhealthy_servers.iter();
-                let unhealthy =
-                    unhealthy.filter_map(|(_, server)| pool::ip(changes::parse(server)?.0));
-                let all = self.selector.addresses().union(&direct).copied().collect();
-                let watched = WatchedServers {
-                    direct,
-                    all,
-                    unhealthy: unhealthy.collect(),
-                };
-                self.watch.refresh(now, &self.interface, &watched).await;
-                looked = now;
-            }
-            if now >= last_probed + client_probe::INTERVAL {
-                // Do not probe again until the results have arrived.
-                last_probed = now + Duration::from_secs(3600);
-                self.send_client_probes(tests.clone()).await;
-            }
-            // Count immediately if a server has become unhealthy or slots have changed. Neither the
-            // clients connecting to that server nor the directors that would take over from this
-            // one should have to wait for the next regular count.
-            let began = clock::now();
-            counts_at_once |= self.decide(now);
-            rests_until = clock::now() + (clock::now().since(began) * EVALUATION_PAUSE).min(TICK);
-            let pause = |worked: Duration| match counts_at_once {
-                // Skip the pause if counting is cheap, because even a short pause would last until
-                // the next tick.
-                true if worked * COUNT_PAUSE <= COUNT => Duration::ZERO,
-                true => worked * COUNT_PAUSE_URGENT,
-                false => COUNT.max(worked * COUNT_PAUSE),
+                Some(result) = count_results.recv() => Event::Counted(result),
+                Some(results) = probe_results.recv() => Event::Probed(results),
+                _ = tick.tick() => Event::Tick,
             };
-            if counted.is_some_and(|(at, worked)| now >= at + pause(worked))
-                && !self.selector.services.is_empty()
-            {
-                (counts_at_once, counted) = (false, None);
-                self.count(counts.clone());
+
+            match event {
+                Event::Instruction(instruction) => self.handle_instruction(instruction),
+                Event::CheckOutcome(first) => self.record_checks(first, &mut outcomes).await,
+                Event::Counted(result) => self.record_count(result),
+                Event::Probed(results) => self.record_probes(&results),
+                Event::Tick => {}
+                Event::DaemonExited => return,
+                Event::CheckThreadExited => {
+                    tracing::error!(
+                        "the health check thread exited; real servers are no longer being checked"
+                    );
+                    return;
+                }
             }
-            // Do not touch the table until the first configuration has arrived.
-            if !self.interface.is_empty()
-                && (self.update_desired_ipvs().await || now >= followed + COUNT)
-            {
-                self.table.reconcile(&self.wanted);
-                followed = now;
+
+            let now = clock::now();
+            self.poll_overflow(now).await;
+            self.refresh_neighbours_if_due(now).await;
+            if self.probe_round.is_next_due(now) {
+                self.probe_round = ProbeRound::InFlight { since: now };
+                self.send_client_probes(probe_sender.clone()).await;
             }
-            let current = (&self.selection.servers, &self.selection.unhealthy);
-            let is_new = last
-                .as_ref()
-                .is_none_or(|(servers, unhealthy)| current != (servers, unhealthy));
-            if is_new || !self.health_changes.is_empty() || !self.outbox.is_empty() {
-                let Ok(place) = updates.try_reserve() else {
-                    continue;
-                };
-                let (servers, unhealthy) = (current.0.clone(), current.1.clone());
-                last = Some((servers.clone(), unhealthy.clone()));
-                let (health_changes, pinned) =
-                    (take(&mut self.health_changes), take(&mut self.outbox));
-                place.send(Update {
-                    servers,
-                    unhealthy,
-                    health_changes,
-                    pinned,
-                });
+
+            self.evaluate_servers(now);
+
+            if self.count_schedule.is_due(now) && !self.selector.services.is_empty() {
+                self.start_count(count_sender.clone());
             }
+            self.reconcile_ipvs_if_due(now).await;
+            self.report_changes(&updates);
         }
     }
 
-    fn warn_of_full_maps(&self, counted_percent: u64) {
-        let is_full = self.selector.overflow.is_full(clock::now());
-        self.table
-            .warn_of_full_maps(if is_full { 100 } else { counted_percent });
+    /// Records a health check result and those that are queued behind it.
+    async fn record_checks(&mut self, first: Outcome, queued: &mut Receiver<Outcome>) {
+        // Every evaluation covers all servers, so batch the results that arrive shortly after one.
+        let rest = self.rests_until.since(clock::now());
+        if rest >= REST_MIN {
+            tokio::time::sleep(rest).await;
+        }
+
+        checks::record(&mut self.selector, first);
+        while let Ok(outcome) = queued.try_recv() {
+            checks::record(&mut self.selector, outcome);
+        }
     }
 
-    /// Evaluates the servers and updates the rules. Returns whether a server has become unhealthy
-    /// or any slots have changed.
-    fn decide(&mut self, now: Time) -> bool {
-        let reachability = &self.watch.reachability;
+    fn record_count(&mut self, result: CountResult) {
+        let counts = result.counts;
+        self.selector
+            .meters
+            .update(result.started_at, &counts.traffic);
+
+        self.full_percent = counts.full_percent;
+        self.warn_of_full_maps();
+
+        let reports = self.pinned_reports.messages(clock::now(), counts.pinned);
+        self.outbox.extend(reports);
+
+        self.count_schedule.finish(clock::now(), result.cpu_time);
+        self.selector.connections = counts.live;
+    }
+
+    fn record_probes(&mut self, results: &[(Key, bool)]) {
+        self.selector.record_probe_results(results, clock::now());
+        self.probe_round = ProbeRound::Finished { at: clock::now() };
+    }
+
+    async fn poll_overflow(&mut self, now: Time) {
+        if let Some(packets) = self.overflow.poll(now, &self.forwarded).await {
+            self.selector.overflow.record(now, packets);
+            self.warn_of_full_maps();
+        }
+    }
+
+    fn warn_of_full_maps(&self) {
+        let is_full = self.selector.overflow.is_full(clock::now());
+        let percent = if is_full { 100 } else { self.full_percent };
+        self.table.warn_of_full_maps(percent);
+    }
+
+    /// Reads the neighbour table periodically, and on every call while a server is unresolved.
+    async fn refresh_neighbours_if_due(&mut self, now: Time) {
+        let direct = self.selector.on_segment();
+        let is_recent = now < self.neighbours_refreshed_at + NEIGHBOUR_REFRESH_INTERVAL;
+        if is_recent && direct.is_subset(&self.neighbours.reachability.responding) {
+            return;
+        }
+
+        let all = self.selector.addresses().union(&direct).copied().collect();
+        let unhealthy = self
+            .selection
+            .unhealthy_servers
+            .iter()
+            .filter_map(|(_, server)| pool::ip(changes::parse(server)?.0))
+            .collect();
+        let watched = WatchedServers {
+            direct,
+            all,
+            unhealthy,
+        };
+
+        self.neighbours
+            .refresh(now, &self.interface, &watched)
+            .await;
+        self.neighbours_refreshed_at = now;
+    }
+
+    /// Sends an update to the event loop if there is anything new. If the channel is full, a later
+    /// call sends it.
+    fn report_changes(&mut self, updates: &Sender<Update>) {
+        let Selection {
+            servers, unhealthy, ..
+        } = &self.selection;
+        let is_reported = self
+            .reported
+            .as_ref()
+            .is_some_and(|last| last.servers == *servers && last.unhealthy == *unhealthy);
+        if is_reported && self.health_changes.is_empty() && self.outbox.is_empty() {
+            return;
+        }
+        let Ok(permit) = updates.try_reserve() else {
+            return;
+        };
+
+        self.reported = Some(ReportedState {
+            servers: servers.clone(),
+            unhealthy: unhealthy.clone(),
+        });
+        permit.send(Update {
+            servers: servers.clone(),
+            unhealthy: unhealthy.clone(),
+            health_changes: take(&mut self.health_changes),
+            pinned: take(&mut self.outbox),
+        });
+    }
+
+    /// Decides which servers get new clients, and updates the rules.
+    fn evaluate_servers(&mut self, now: Time) {
+        let started_at = clock::now();
+        let reachability = &self.neighbours.reachability;
         let machines = Machines {
             responding: &reachability.responding,
             silent: &reachability.silent,
         };
         let selection = self.selector.evaluate(machines, now);
-        let Selector {
-            services, hosts, ..
-        } = &self.selector;
-        let targets = || {
-            services
-                .iter()
-                .filter_map(|it| Some((it, selection.targets.get(&it.name)?)))
-        };
-        let forwards: Vec<Forward> = targets()
-            .filter_map(|(service, targets)| {
-                forwards::forward(services, service, targets, hosts, &reachability.known)
-            })
-            .collect();
-        self.virtual_services = targets()
-            .flat_map(|(service, targets)| {
-                virtual_services::for_targets(&self.vips, service, targets)
-            })
-            .collect();
-        let mut is_urgent = selection
+        let has_new_failure = !selection
             .unhealthy_servers
-            .difference(&self.selection.unhealthy_servers)
-            .next()
-            .is_some();
+            .is_subset(&self.selection.unhealthy_servers);
         self.selection = selection;
         self.health_changes
             .append(&mut self.selection.health_changes);
+
+        let (forwards, virtual_services) = self.forwarding_for_selection();
+        self.virtual_services = virtual_services;
+        let have_slots_changed = self.install_forwards(now, forwards);
+        self.save_state();
+
+        // Neither the clients connecting to a failed server nor the directors that would take over
+        // from this one should have to wait for the next regular count.
+        if has_new_failure || have_slots_changed {
+            self.count_schedule.is_urgent = true;
+        }
+
+        let elapsed = clock::now().since(started_at);
+        self.rests_until = clock::now() + (elapsed * EVALUATION_PAUSE).min(TICK);
+    }
+
+    /// Converts the selected servers into nftables rules and IPVS entries.
+    fn forwarding_for_selection(&self) -> (Vec<Forward>, Vec<VirtualService>) {
+        let services = &self.selector.services;
+        let hosts = &self.selector.hosts;
+        let macs = &self.neighbours.reachability.known;
+
+        let mut rules = Vec::new();
+        let mut entries = Vec::new();
+        for service in services {
+            if let Some(targets) = self.selection.targets.get(&service.name) {
+                rules.extend(forwards::forward(services, service, targets, hosts, macs));
+                entries.extend(virtual_services::for_targets(&self.vips, service, targets));
+            }
+        }
+        (rules, entries)
+    }
+
+    /// Updates the rules if they differ from `forwards`. Returns whether any slots have changed.
+    fn install_forwards(&mut self, now: Time, forwards: Vec<Forward>) -> bool {
         self.slots_changed
             .retain(|_, at| now.since(*at) < MAX_CONNECTION_AGE);
-        if forwards != self.forwarded {
-            (self.update_rules)(forwards.clone());
-            let changed = forwards::services_with_changed_slots(&self.forwarded, &forwards);
-            is_urgent |= !changed.is_empty();
-            self.slots_changed
-                .extend(changed.into_iter().map(|service| (service, now)));
-            self.forwarded = forwards;
+        if forwards == self.forwarded {
+            return false;
         }
-        let Selector {
-            changes,
-            former,
-            services,
-            ..
-        } = &self.selector;
-        let unhealthy = self.selection.unhealthy_servers.clone();
-        let saved = SavedState::new(
-            changes.clone(),
-            unhealthy,
-            former.clone(),
-            &self.watch.reachability.known,
+
+        (self.update_rules)(forwards.clone());
+
+        let changed = forwards::services_with_changed_slots(&self.forwarded, &forwards);
+        let have_slots_changed = !changed.is_empty();
+        for service in changed {
+            self.slots_changed.insert(service, now);
+        }
+        self.forwarded = forwards;
+        have_slots_changed
+    }
+
+    /// Stores the state that the next agent needs, if it has changed.
+    fn save_state(&mut self) {
+        let state = SavedState::new(
+            self.selector.changes.clone(),
+            self.selection.unhealthy_servers.clone(),
+            self.selector.former.clone(),
+            &self.neighbours.reachability.known,
         );
-        if self.saved.as_ref() != Some(&saved) && !services.is_empty() {
-            saved.store(&self.run_dir);
-            self.saved = Some(saved);
+
+        if self.saved.as_ref() != Some(&state) && !self.selector.services.is_empty() {
+            state.store(&self.run_dir);
+            self.saved = Some(state);
         }
-        is_urgent
+    }
+
+    async fn reconcile_ipvs_if_due(&mut self, now: Time) {
+        // Do not touch the table until the first configuration has arrived.
+        if self.interface.is_empty() {
+            return;
+        }
+
+        let has_changed = self.update_desired_ipvs().await;
+        if has_changed || now >= self.reconciled_at + RECONCILE_INTERVAL {
+            self.table.reconcile(&self.wanted);
+            self.reconciled_at = now;
+        }
     }
 
     /// Updates the desired IPVS state, looking up the interfaces that the virtual services need.
@@ -350,6 +457,7 @@ impl Worker {
         if self.virtual_services == self.wanted.services && self.general == self.wanted.general {
             return false;
         }
+
         match ipvs::DesiredState::new(self.virtual_services.clone(), self.general.clone()).await {
             Ok(wanted) => self.wanted = wanted,
             Err(error) => tracing::warn!("{error}; the existing IPVS table stays in effect"),
@@ -359,8 +467,14 @@ impl Worker {
 
     fn handle_instruction(&mut self, instruction: Instruction) {
         let now = clock::now();
+        // Make a refresh of the neighbour table due.
+        self.neighbours_refreshed_at = Time::default();
+
         match instruction {
-            Instruction::Pinned(report) => return self.import_pinned(report),
+            Instruction::Pinned(report) => {
+                self.import_pinned(report);
+                return;
+            }
             Instruction::Reconfigure {
                 config,
                 hosts,
@@ -370,62 +484,70 @@ impl Worker {
             } => {
                 self.gateway = setup::gateway(&config).map(|gateway| gateway.mac);
                 self.general = ipvs::GlobalSettings::from(&*config);
+
                 let ClusterConfig { services, vips, .. } = *config;
                 let services = services
                     .into_iter()
                     .filter(|service| service.backends.is_some())
                     .collect();
                 self.selector.reconfigure(services, now);
-                (self.base, self.vips, self.selector.hosts) = (base, vips, hosts);
-                (self.interface, self.seed) = (device, seed);
+                self.selector.hosts = hosts;
+
+                self.base = base;
+                self.vips = vips;
+                self.interface = device;
+                self.seed = seed;
             }
             Instruction::Changes(changes) => self.selector.changes = changes,
         }
-        self.runner.replace(checks::jobs(
-            &mut self.selector,
-            &self.vips,
-            &self.base,
-            now,
-        ));
+
+        // Changing the servers affects the future slots, even if the current ones stay the same.
+        self.count_schedule.is_urgent = true;
+        let jobs = checks::jobs(&mut self.selector, &self.vips, &self.base, now);
+        self.runner.replace(jobs);
     }
 
     /// Sends client probes to the servers from background threads.
     async fn send_client_probes(&self, done: UnboundedSender<Vec<(Key, bool)>>) {
-        let (mut probes, mut answers) = (Vec::new(), Vec::new());
+        let mut probes = Vec::new();
+        let mut results = Vec::new();
         let mut timeout = Duration::ZERO;
         let selector = &self.selector;
         for service in &selector.services {
             for server in selector.servers(service) {
                 let key = server.key(service);
-                let check = health_check_for(service, (server.address, server.port));
-                timeout = timeout.max(check.map_or(Duration::ZERO, |check| check.timeout));
-                let mac =
-                    pool::ip(server.address).and_then(|ip| self.watch.reachability.known.get(&ip));
-                let has_probe = selector.has_client_probe(&key);
-                match client_probe::build_probe(service, &self.vips, &server, mac, &selector.hosts)
-                    .filter(|_| has_probe)
-                {
-                    Some(probe) => probes.push(probe),
+                if let Some(check) = health_check_for(service, (server.address, server.port)) {
+                    timeout = timeout.max(check.timeout);
+                }
+
+                let macs = &self.neighbours.reachability.known;
+                let mac = pool::ip(server.address).and_then(|ip| macs.get(&ip));
+                let probe =
+                    client_probe::build_probe(service, &self.vips, &server, mac, &selector.hosts);
+                match probe {
+                    Some(probe) if selector.has_client_probe(&key) => probes.push(probe),
                     // A server that cannot be probed is treated as responding.
-                    None => answers.push((key, true)),
+                    _ => results.push((key, true)),
                 }
             }
         }
+
         let devices = self
-            .watch
+            .neighbours
             .egress_interfaces(probes.iter().map(|probe| probe.server))
             .await;
         let mut by_device: BTreeMap<u32, Vec<_>> = BTreeMap::new();
         for probe in probes {
             match devices.get(&probe.server) {
                 Some(device) => by_device.entry(*device).or_default().push(probe),
-                None => answers.push((probe.key, true)),
+                None => results.push((probe.key, true)),
             }
         }
+
         let gateway = self.gateway;
         tokio::task::spawn_blocking(move || {
-            answers.extend(client_probe::send_probes(by_device, gateway, timeout));
-            let _ = done.send(answers);
+            results.extend(client_probe::send_probes(by_device, gateway, timeout));
+            let _ = done.send(results);
         });
     }
 
@@ -438,6 +560,7 @@ impl Worker {
             .iter()
             .find(|service| service.name == report.service);
         let persistence = service.and_then(|service| service.backends.as_ref()?.persistence);
+
         let forward = self
             .forwarded
             .iter()
@@ -445,82 +568,198 @@ impl Worker {
         let Some(forward) = forward.cloned() else {
             return;
         };
+
         let (connections, clients) = pinned::split_entries(&report, persistence);
         tokio::task::spawn_blocking(move || {
-            let keep = || {
-                let mut rules = crate::config::instance::open_netfilter()?;
-                rules.import_connections(&forward, &connections)?;
-                rules.import_clients(&forward, &clients)
-            };
-            if let Err(error) = keep() {
+            if let Err(error) = import_into_rules(&forward, &connections, &clients) {
                 tracing::debug!("cannot import another director's connections: {error}");
             }
         });
     }
 
-    /// Counts each server's connections on another thread. The result includes the start time and
-    /// the CPU time used.
-    fn count(&self, done: UnboundedSender<(ConnectionCounts, Time, Duration)>) {
-        let vips = self.vips.clone();
-        let all = self.selector.services.clone();
-        let with_servers = |service: &Service| (service.clone(), self.selector.servers(service));
-        let services: Vec<_> = self.selector.services.iter().map(with_servers).collect();
-        let (unhealthy, down) = (
-            self.selection.unhealthy_servers.clone(),
-            self.selection.down.clone(),
-        );
-        let (table, virtual_services) = (self.table.clone(), self.virtual_services.clone());
-        let (forwarded, seed) = (self.forwarded.clone(), self.seed);
-        let changed = self
-            .slots_changed
-            .keys()
-            .cloned()
-            .collect::<BTreeSet<String>>();
-        // Servers whose connections cannot be counted keep their previous counts.
-        let before = self.selector.connections.clone();
-        tokio::task::spawn_blocking(move || {
-            let (began, worked) = (clock::now(), clock::thread_cpu_time());
-            if let Err(error) =
-                connections::flush_unhealthy_servers(&services, &vips, (&unhealthy, &down))
-            {
-                tracing::debug!("cannot move clients off unhealthy real servers: {error}");
-            }
-            let failed = |error: &dyn Display| {
-                tracing::debug!("cannot count the connections to real servers: {error}");
-            };
-            let coming = services
+    /// Counts each server's connections on another thread.
+    fn start_count(&mut self, done: UnboundedSender<CountResult>) {
+        self.count_schedule.start();
+
+        let services = &self.selector.services;
+        let job = CountJob {
+            vips: self.vips.clone(),
+            services: services.clone(),
+            servers: services
                 .iter()
-                .filter_map(|(service, servers)| forwards::projected(&all, service, servers));
-            let slots = Slots {
-                seed,
-                forwards: &forwarded,
-                coming: &coming.collect::<Vec<_>>(),
-                changed: &changed,
-            };
-            let counted =
-                connections::count(&services, &vips, &slots).inspect_err(|error| failed(error));
-            let traffic = connections::forwarded_traffic(&services, &forwarded)
-                .inspect_err(|error| failed(error));
-            let mut counted = counted.unwrap_or_else(|_| ConnectionCounts {
-                live: before.clone(),
-                ..ConnectionCounts::default()
-            });
-            counted.traffic = traffic.unwrap_or_default();
-            match table.connections(&virtual_services) {
-                Ok(carried) => connections::add_ipvs_usage(&mut counted, &services, &carried),
-                Err(error) => {
-                    failed(&error);
-                    for (server, count) in before {
-                        let known = counted.live.entry(server).or_default();
-                        *known = count.max(*known);
-                    }
-                }
-            }
-            let _ = done.send((
-                counted,
-                began,
-                clock::thread_cpu_time().saturating_sub(worked),
-            ));
+                .map(|service| (service.clone(), self.selector.servers(service)))
+                .collect(),
+            unhealthy: self.selection.unhealthy_servers.clone(),
+            down: self.selection.down.clone(),
+            table: self.table.clone(),
+            virtual_services: self.virtual_services.clone(),
+            forwarded: self.forwarded.clone(),
+            seed: self.seed,
+            slots_changed: self.slots_changed.keys().cloned().collect(),
+            previous_counts: self.selector.connections.clone(),
+        };
+
+        tokio::task::spawn_blocking(move || {
+            let _ = done.send(job.run());
         });
     }
+}
+
+fn import_into_rules(
+    forward: &Forward,
+    connections: &[ForwardedConnection],
+    clients: &[PersistentClient],
+) -> std::result::Result<(), NetlinkError> {
+    let mut rules = crate::config::instance::open_netfilter()?;
+    rules.import_connections(forward, connections)?;
+    rules.import_clients(forward, clients)
+}
+
+/// State of the latest round of client probes. The next one waits for its results.
+enum ProbeRound {
+    InFlight { since: Time },
+    Finished { at: Time },
+}
+
+impl ProbeRound {
+    fn is_next_due(&self, now: Time) -> bool {
+        let end = match *self {
+            ProbeRound::InFlight { since } => since + PROBE_ROUND_TIMEOUT,
+            ProbeRound::Finished { at } => at,
+        };
+        now >= end + client_probe::INTERVAL
+    }
+}
+
+/// Spaces the connection counts according to their cost.
+#[derive(Default)]
+struct CountSchedule {
+    is_running: bool,
+    /// Whether servers or slots have changed since the last count started.
+    is_urgent: bool,
+    /// When the last count finished, and how much CPU time it took.
+    finished_at: Time,
+    cpu_time: Duration,
+}
+
+impl CountSchedule {
+    fn is_due(&self, now: Time) -> bool {
+        !self.is_running && now >= self.finished_at + self.pause()
+    }
+
+    fn pause(&self) -> Duration {
+        let regular_pause = self.cpu_time * COUNT_PAUSE;
+        if !self.is_urgent {
+            regular_pause.max(COUNT_INTERVAL)
+        } else if regular_pause <= COUNT_INTERVAL {
+            // Skip the pause if counting is cheap, because even a short pause would last until the
+            // next tick.
+            Duration::ZERO
+        } else {
+            self.cpu_time * COUNT_PAUSE_URGENT
+        }
+    }
+
+    fn start(&mut self) {
+        self.is_running = true;
+        self.is_urgent = false;
+    }
+
+    fn finish(&mut self, now: Time, cpu_time: Duration) {
+        self.is_running = false;
+        self.finished_at = now;
+        self.cpu_time = cpu_time;
+    }
+}
+
+/// A copy of the worker's state, for counting connections on another thread.
+struct CountJob {
+    vips: Vec<IpAddr>,
+    services: Vec<Service>,
+    servers: Vec<(Service, Vec<Server>)>,
+    unhealthy: BTreeSet<Key>,
+    down: BTreeSet<Key>,
+    table: Table,
+    virtual_services: Vec<VirtualService>,
+    forwarded: Vec<Forward>,
+    seed: u32,
+    slots_changed: BTreeSet<String>,
+    /// Servers whose connections cannot be counted keep their previous counts.
+    previous_counts: BTreeMap<Key, u32>,
+}
+
+struct CountResult {
+    counts: ConnectionCounts,
+    started_at: Time,
+    cpu_time: Duration,
+}
+
+impl CountJob {
+    /// Moves clients off unhealthy servers, and then counts the connections.
+    fn run(&self) -> CountResult {
+        let started_at = clock::now();
+        let cpu_time_before = clock::thread_cpu_time();
+
+        let flushed = connections::flush_unhealthy_servers(
+            &self.servers,
+            &self.vips,
+            &self.unhealthy,
+            &self.down,
+        );
+        if let Err(error) = flushed {
+            tracing::debug!("cannot move clients off unhealthy real servers: {error}");
+        }
+
+        let mut counts = self.count_nftables();
+        self.add_ipvs_counts(&mut counts);
+
+        CountResult {
+            counts,
+            started_at,
+            cpu_time: clock::thread_cpu_time().saturating_sub(cpu_time_before),
+        }
+    }
+
+    fn count_nftables(&self) -> ConnectionCounts {
+        let projected: Vec<Forward> = self
+            .servers
+            .iter()
+            .filter_map(|(service, servers)| forwards::projected(&self.services, service, servers))
+            .collect();
+        let slots = Slots {
+            seed: self.seed,
+            forwards: &self.forwarded,
+            coming: &projected,
+            changed: &self.slots_changed,
+        };
+
+        let mut counts = connections::count(&self.servers, &self.vips, &slots)
+            .inspect_err(log_count_error)
+            .unwrap_or_else(|_| ConnectionCounts {
+                live: self.previous_counts.clone(),
+                ..ConnectionCounts::default()
+            });
+
+        counts.traffic = connections::forwarded_traffic(&self.servers, &self.forwarded)
+            .inspect_err(log_count_error)
+            .unwrap_or_default();
+        counts
+    }
+
+    fn add_ipvs_counts(&self, counts: &mut ConnectionCounts) {
+        match self.table.connections(&self.virtual_services) {
+            Ok(usages) => connections::add_ipvs_usage(counts, &self.servers, &usages),
+            Err(error) => {
+                log_count_error(&error);
+                for (server, &previous) in &self.previous_counts {
+                    let count = counts.live.entry(server.clone()).or_default();
+                    *count = previous.max(*count);
+                }
+            }
+        }
+    }
+}
+
+fn log_count_error(error: &impl Display) {
+    tracing::debug!("cannot count the connections to real servers: {error}");
 }
