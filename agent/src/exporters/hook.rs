@@ -39,23 +39,25 @@ pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, report: imp
             continue;
         };
         let Some(last) = events.last() else { continue };
+
         // Skip events that the agent has already discarded or that exceed the backlog limit.
-        let first = events[events.len().saturating_sub(MAX_BACKLOG)].id;
-        let left_out = first.saturating_sub(after + 1);
-        if left_out > 0 {
-            report(Delivery::Skipped(left_out));
+        let first_id = events[events.len().saturating_sub(MAX_BACKLOG)].id;
+        let skipped = first_id.saturating_sub(after + 1);
+        if skipped > 0 {
+            report(Delivery::Skipped(skipped));
         }
+
         after = last.id;
-        for event in events.iter().filter(|event| event.id >= first) {
+        for event in events.iter().filter(|event| event.id >= first_id) {
             let Ok(mut json) = serde_json::to_vec(event) else {
                 continue;
             };
             json.push(b'\n');
-            report(
-                hook.run(&json, LIMIT)
-                    .await
-                    .map_or_else(Delivery::Failed, |()| Delivery::Done),
-            );
+
+            match hook.run(&json, LIMIT).await {
+                Ok(()) => report(Delivery::Done),
+                Err(error) => report(Delivery::Failed(error)),
+            }
         }
     }
 }
@@ -86,11 +88,14 @@ impl Deliveries {
 
     /// Raises a warning while the command is failing, and clears it otherwise.
     pub fn update_warning(&self, warnings: &Warnings) {
-        let fault = |error| LocalFault::EventHookFailed {
-            error,
-            undelivered: self.undelivered,
-        };
-        warnings.set(&EVENT_HOOK_FAILED, self.failure.clone().map(fault));
+        let fault = self
+            .failure
+            .clone()
+            .map(|error| LocalFault::EventHookFailed {
+                error,
+                undelivered: self.undelivered,
+            });
+        warnings.set(&EVENT_HOOK_FAILED, fault);
     }
 
     /// Clears the failure warning after the command has been removed from the configuration.

@@ -37,6 +37,8 @@ const REQUEST: usize = 8192;
 const RETRY: Duration = Duration::from_secs(5);
 /// Delay after a listener error that is not specific to one connection.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
+/// Number of quick attempts to bind an address that is in use, before that is reported.
+const QUICK_RETRIES: u32 = 10;
 
 /// Runs the HTTP server forever. Calls `report` with the result whenever it starts listening or
 /// fails to.
@@ -46,21 +48,9 @@ pub async fn serve(
     source: AgentCache,
     report: impl Fn(Result<(), String>),
 ) {
-    let mut before = 0;
-    let listener = loop {
-        match TcpListener::bind(listen).await {
-            Ok(listener) => break listener,
-            // The listener for the previous configuration may still be shutting down.
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && before < 10 => {
-                before += 1;
-                tokio::time::sleep(ERROR_DELAY).await;
-                continue;
-            }
-            Err(error) => report(Err(format!("cannot listen on {listen}: {error}"))),
-        }
-        tokio::time::sleep(RETRY).await;
-    };
+    let listener = bind(listen, &report).await;
     report(Ok(()));
+
     let mut connections = JoinSet::new();
     let mut handles: VecDeque<AbortHandle> = VecDeque::new();
     loop {
@@ -69,6 +59,7 @@ pub async fn serve(
             tokio::time::sleep(ERROR_DELAY).await;
             continue;
         };
+
         // A wildcard listener also matches the VIPs, but VIP clients must not reach this endpoint.
         if stream
             .local_addr()
@@ -76,6 +67,8 @@ pub async fn serve(
         {
             continue;
         }
+
+        // Forget the finished connections, and close the oldest if there are still too many.
         while connections.try_join_next().is_some() {}
         handles.retain(|handle| !handle.is_finished());
         if handles.len() >= CONNECTIONS
@@ -83,11 +76,32 @@ pub async fn serve(
         {
             oldest.abort();
         }
+
         let source = source.clone();
         handles.push_back(connections.spawn(async move {
             // Ignore errors. A client that disconnected or was too slow already knows.
             let _ = timeout(LIMIT, serve_connection(stream, source)).await;
         }));
+    }
+}
+
+/// Binds the listener, retrying until that succeeds. Calls `report` with the failures.
+async fn bind(listen: SocketAddr, report: impl Fn(Result<(), String>)) -> TcpListener {
+    let mut quick_retries = 0;
+    loop {
+        let error = match TcpListener::bind(listen).await {
+            Ok(listener) => return listener,
+            Err(error) => error,
+        };
+
+        // The listener for the previous configuration may still be shutting down.
+        if error.kind() == std::io::ErrorKind::AddrInUse && quick_retries < QUICK_RETRIES {
+            quick_retries += 1;
+            tokio::time::sleep(ERROR_DELAY).await;
+        } else {
+            report(Err(format!("cannot listen on {listen}: {error}")));
+            tokio::time::sleep(RETRY).await;
+        }
     }
 }
 
@@ -114,7 +128,8 @@ async fn respond(request: &Request<Incoming>, source: &AgentCache) -> Response<F
             .insert(ALLOW, hyper::header::HeaderValue::from_static("GET, HEAD"));
         return refusal;
     }
-    let answered = match request.uri().path() {
+
+    let content = match request.uri().path() {
         "/" => page(source)
             .await
             .map(|page| ("text/html; charset=utf-8", page)),
@@ -132,7 +147,8 @@ async fn respond(request: &Request<Incoming>, source: &AgentCache) -> Response<F
             return plain(StatusCode::NOT_FOUND, known);
         }
     };
-    match answered {
+
+    match content {
         Ok((media_type, body)) => response(StatusCode::OK, media_type, body),
         Err(why) => plain(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -142,7 +158,8 @@ async fn respond(request: &Request<Incoming>, source: &AgentCache) -> Response<F
 }
 
 async fn page(source: &AgentCache) -> Result<String, String> {
-    let (status, events) = (source.status().await?, source.events().await?);
+    let status = source.status().await?;
+    let events = source.events().await?;
     let rates = source.rates(&status).await;
     Ok(page::html(&status, rates, &events))
 }
@@ -159,7 +176,8 @@ fn plain(status: StatusCode, text: impl Into<String>) -> Response<Full<Bytes>> {
 fn response(status: StatusCode, media_type: &'static str, body: String) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::from(body));
     *response.status_mut() = status;
-    let fixed: [(HeaderName, &str); 4] = [
+
+    let headers: [(HeaderName, &str); 4] = [
         (CONTENT_TYPE, media_type),
         (CACHE_CONTROL, "no-store"),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -169,7 +187,8 @@ fn response(status: StatusCode, media_type: &'static str, body: String) -> Respo
              data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
         ),
     ];
-    for (name, value) in fixed {
+
+    for (name, value) in headers {
         if let Ok(value) = value.parse() {
             response.headers_mut().insert(name, value);
         }

@@ -37,14 +37,23 @@ pub struct Exporters {
 
 struct Running {
     /// The configuration that the thread was started with.
-    by: ClusterConfig,
-    messages: mpsc::Receiver<ObserverMessage>,
+    config: ClusterConfig,
+    messages: mpsc::Receiver<ExporterMessage>,
     /// The thread exits when this is dropped.
     _end: oneshot::Sender<()>,
 }
 
+impl Running {
+    /// Returns whether the settings that the exporters use are the same in `config`.
+    fn is_up_to_date(&self, config: &ClusterConfig) -> bool {
+        self.config.on_event == config.on_event
+            && self.config.metrics == config.metrics
+            && self.config.vips == config.vips
+    }
+}
+
 /// A message from the exporter thread to the event loop.
-enum ObserverMessage {
+enum ExporterMessage {
     Event(Delivery),
     /// Whether the metrics endpoint is listening, or the error if it is not.
     Listening(Result<(), String>),
@@ -54,45 +63,34 @@ impl Exporters {
     /// Starts serving with this configuration. The command receives the events with an ID greater
     /// than `after`.
     pub fn start(&mut self, config: &ClusterConfig, run_dir: PathBuf, after: u64) {
-        let of = |d: &ClusterConfig| (d.on_event.clone(), d.metrics, d.vips.clone());
-        if self
-            .running
-            .as_ref()
-            .is_some_and(|running| of(&running.by) == of(config))
+        if let Some(running) = &self.running
+            && running.is_up_to_date(config)
         {
             return;
         }
+
         self.running = None;
         if config.on_event.is_empty() && config.metrics.is_none() {
             return;
         }
+
         let (sender, messages) = mpsc::channel(QUEUE);
         let (end, ended) = oneshot::channel();
         let serving = serve(config.clone(), run_dir, after, sender.clone());
-        let run = move || -> Result<(), String> {
-            drop_realtime_priority().map_err(|error| error.to_string())?;
-            let runtime = runtime().map_err(|error| error.to_string())?;
-            runtime.block_on(async {
-                tokio::select! {
-                    () = serving => {}
-                    _ = ended => {}
-                }
-            });
-            Ok(())
-        };
-        let failed = sender.clone();
+        let error_sender = sender.clone();
         let started = thread::Builder::new()
             .name("exporters".into())
             .spawn(move || {
-                if let Err(why) = run() {
-                    let _ = failed.try_send(ObserverMessage::Listening(Err(why)));
+                if let Err(why) = run_until(ended, serving) {
+                    let _ = error_sender.try_send(ExporterMessage::Listening(Err(why)));
                 }
             });
         if let Err(why) = started {
-            let _ = sender.try_send(ObserverMessage::Listening(Err(why.to_string())));
+            let _ = sender.try_send(ExporterMessage::Listening(Err(why.to_string())));
         }
+
         self.running = Some(Running {
-            by: config.clone(),
+            config: config.clone(),
             messages,
             _end: end,
         });
@@ -102,21 +100,42 @@ impl Exporters {
     pub fn check(&mut self, warnings: &Warnings) {
         let Some(running) = &mut self.running else {
             warnings.clear(&METRICS_UNAVAILABLE);
-            return self.deliveries.clear_warning(warnings);
+            self.deliveries.clear_warning(warnings);
+            return;
         };
+
         while let Ok(message) = running.messages.try_recv() {
             match message {
-                ObserverMessage::Event(delivery) => self.deliveries.count(delivery),
-                ObserverMessage::Listening(listens) => {
-                    let fault = listens
+                ExporterMessage::Event(delivery) => self.deliveries.count(delivery),
+                ExporterMessage::Listening(result) => {
+                    let fault = result
                         .err()
                         .map(|error| LocalFault::MetricsUnavailable { error });
                     warnings.set(&METRICS_UNAVAILABLE, fault);
                 }
             }
         }
+
         self.deliveries.update_warning(warnings);
     }
+}
+
+/// Runs `serving` on the current thread, at normal priority, until the sender of `ended` is
+/// dropped.
+fn run_until(
+    ended: oneshot::Receiver<()>,
+    serving: impl Future<Output = ()>,
+) -> Result<(), String> {
+    drop_realtime_priority().map_err(|error| error.to_string())?;
+    let runtime = runtime().map_err(|error| error.to_string())?;
+
+    runtime.block_on(async {
+        tokio::select! {
+            () = serving => {}
+            _ = ended => {}
+        }
+    });
+    Ok(())
 }
 
 /// Serves the configured exporters forever.
@@ -124,33 +143,32 @@ async fn serve(
     config: ClusterConfig,
     run_dir: PathBuf,
     after: u64,
-    sender: mpsc::Sender<ObserverMessage>,
+    sender: mpsc::Sender<ExporterMessage>,
 ) {
     // Use `try_send` so that this thread never waits for the event loop.
     let listen = async {
         let Some(metrics) = &config.metrics else {
             return;
         };
-        let report = |listening| drop(sender.try_send(ObserverMessage::Listening(listening)));
-        http::serve(
-            metrics.listen,
-            &config.vips,
-            AgentCache::new(run_dir.clone()),
-            report,
-        )
+        let cache = AgentCache::new(run_dir.clone());
+        http::serve(metrics.listen, &config.vips, cache, |result| {
+            let _ = sender.try_send(ExporterMessage::Listening(result));
+        })
         .await;
     };
+
     let deliver = async {
         if config.on_event.is_empty() {
             return;
         }
         let hook = Hook::new(config.on_event.clone());
         hook::deliver(hook, &run_dir, after, |delivery| {
-            drop(sender.try_send(ObserverMessage::Event(delivery)))
+            let _ = sender.try_send(ExporterMessage::Event(delivery));
         })
         .await;
     };
+
     tokio::join!(listen, deliver);
     // Unreachable, because at least one exporter is configured and it runs forever.
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }

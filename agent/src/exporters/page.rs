@@ -46,15 +46,26 @@ impl<T: Display> Display for Text<T> {
 
 /// Renders the complete page.
 pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
-    let s = status;
-    let warnings = group_warnings(s);
-    let verdict = Verdict::of(s);
+    let warnings = group_warnings(status);
+    let verdict = Verdict::of(status);
     let (level, mark) = match verdict.level {
         overview::Level::Ok => ("ok", "✓"),
         overview::Level::Warning => ("warning", "!"),
         overview::Level::Critical => ("critical", "✕"),
         overview::Level::Unknown => ("unknown", "?"),
     };
+
+    let problems: String = warnings.iter().map(problem).collect();
+    let rings: String = overview::main_services(status)
+        .map(|service| ring(status, service))
+        .collect();
+    let hosts: String = status
+        .hosts
+        .iter()
+        .enumerate()
+        .map(|(index, host)| row(status, index, host))
+        .collect();
+
     format!(
         r#"<!doctype html>
 <html lang="en">
@@ -101,44 +112,35 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
 </body>
 </html>
 "#,
-        cluster = Text(&s.cluster),
-        host = Text(&s.host),
-        vips = Text(s.describe_vips().join(" ")),
-        link = Text(s.describe_link()),
+        cluster = Text(&status.cluster),
+        host = Text(&status.host),
+        vips = Text(status.describe_vips().join(" ")),
+        link = Text(status.describe_link()),
         verdict = Text(verdict),
-        notes = notes(s),
-        problems = warnings.iter().map(problem).collect::<String>(),
-        rings = overview::main_services(s)
-            .map(|service| ring(s, service))
-            .collect::<String>(),
-        hosts = s
-            .hosts
-            .iter()
-            .enumerate()
-            .map(|(i, h)| row(s, i, h))
-            .collect::<String>(),
-        here = local_details(s, rates),
+        notes = notes(status),
+        here = local_details(status, rates),
         events = list(events),
     )
 }
 
 /// Renders what is worth knowing but is not a fault.
-fn notes(s: &Status) -> String {
-    let infos = overview::infos(s)
-        .into_iter()
-        .map(|info| (info.what, info.advice.unwrap_or_default()));
-    let notes = s
-        .notes
-        .iter()
-        .map(|note| (with_code(&note.what, &note.code), note.advice.clone()));
-    let note = |(what, advice)| {
-        format!(
-            r#"<div class="problem note"><b>{}</b><p>{}</p></div>"#,
-            Text(what),
-            Text(advice)
-        )
-    };
-    infos.chain(notes).map(note).collect()
+fn notes(status: &Status) -> String {
+    let mut html = String::new();
+    for info in overview::infos(status) {
+        html += &note_box(&info.what, &info.advice.unwrap_or_default());
+    }
+    for note in &status.notes {
+        html += &note_box(&with_code(&note.what, &note.code), &note.advice);
+    }
+    html
+}
+
+fn note_box(what: &str, advice: &str) -> String {
+    format!(
+        r#"<div class="problem note"><b>{}</b><p>{}</p></div>"#,
+        Text(what),
+        Text(advice)
+    )
 }
 
 fn problem(group: &WarningGroup) -> String {
@@ -154,39 +156,34 @@ fn problem(group: &WarningGroup) -> String {
 }
 
 /// Renders a ring chart of each host's current share of a service.
-fn ring(s: &Status, service: &Service) -> String {
-    let all = f64::from(s.slices.max(1));
-    let (mut arcs, mut legend, mut shares) = (String::new(), String::new(), Vec::new());
-    let (mut from, mut has_healthy_host) = (0.0, false);
-    for (i, host) in s.hosts.iter().enumerate() {
-        let slices =
-            f64::from(host.slices.get(&service.name).copied().unwrap_or(0)).min(all - from);
+fn ring(status: &Status, service: &Service) -> String {
+    let total = f64::from(status.slices.max(1));
+    let mut arcs = String::new();
+    let mut legend = String::new();
+    let mut shares = Vec::new();
+    let mut served = 0.0;
+    let mut has_healthy_host = false;
+
+    for (index, host) in status.hosts.iter().enumerate() {
+        let claimed = host.slices.get(&service.name).copied().unwrap_or(0);
+        let slices = f64::from(claimed).min(total - served);
         if slices <= 0.0 {
             continue;
         }
-        let share = slices * 100.0 / all;
+
         let is_healthy = host
             .services
             .get(&service.name)
             .is_none_or(|standing| standing.healthy);
         has_healthy_host |= is_healthy;
         let colour = if is_healthy {
-            format!("c{}", i % COLOURS)
+            format!("c{}", index % COLOURS)
         } else {
             "bad".into()
         };
-        // Leave a gap between neighbouring arcs, unless one host has all the slices.
-        let arc = if slices < all {
-            (slices - all / 250.0).max(all / 500.0)
-        } else {
-            all
-        };
-        let _ = write!(
-            arcs,
-            r#"<circle class="{colour}" r="{BAND}" pathLength="{all}" stroke-dasharray="{arc:.1} {:.1}" stroke-dashoffset="{:.1}"/>"#,
-            all - arc,
-            -from
-        );
+        arcs += &arc(&colour, served, slices, total);
+
+        let share = slices * 100.0 / total;
         if share >= 4.0 {
             let _ = write!(
                 legend,
@@ -195,20 +192,23 @@ fn ring(s: &Status, service: &Service) -> String {
             );
         }
         shares.push(format!("{} {share:.0} %", host.name));
-        from += slices;
+        served += slices;
     }
-    if from < all {
+
+    if served < total {
         shares.push(match service.mode {
             ServiceMode::Off => "off".into(),
-            _ => format!("not served {:.0} %", (all - from) * 100.0 / all),
+            _ => format!("not served {:.0} %", (total - served) * 100.0 / total),
         });
     }
+
     let ports = Text(join_abbreviated(&service.ports));
-    let outage = match from {
+    let outage = match served {
         0.0 => "not served",
         _ if !has_healthy_host => "no healthy host",
         _ => "",
     };
+
     format!(
         r#"<figure><p><b>{name}</b> {ports}</p>
 <svg viewBox="-90 -90 180 180" role="img" aria-label="{name}: {}">
@@ -222,10 +222,51 @@ fn ring(s: &Status, service: &Service) -> String {
     )
 }
 
+/// Renders the arc for `slices` out of `total` slices, beginning at the slice `start`.
+fn arc(colour: &str, start: f64, slices: f64, total: f64) -> String {
+    // Leave a gap between neighbouring arcs, unless one host has all the slices.
+    let length = if slices < total {
+        (slices - total / 250.0).max(total / 500.0)
+    } else {
+        total
+    };
+    let rest = total - length;
+    let offset = -start;
+
+    let dashes =
+        format!(r#"stroke-dasharray="{length:.1} {rest:.1}" stroke-dashoffset="{offset:.1}""#);
+    format!(r#"<circle class="{colour}" r="{BAND}" pathLength="{total}" {dashes}/>"#)
+}
+
 /// Renders one row of the hosts table.
-fn row(s: &Status, i: usize, h: &Host) -> String {
-    let role = overview::host_role(s, h);
-    let mark = match role {
+fn row(status: &Status, index: usize, host: &Host) -> String {
+    let role = overview::host_role(status, host);
+    let share = status.share(host) * 100.0;
+    let services = Vec::from_iter(overview::main_services(status));
+
+    format!(
+        concat!(
+            r#"<tr class="{state}"><th scope="row"><i class="c{colour}"></i>{name}"#,
+            "<td>{mark} {role}",
+            "<td>{last_seen}",
+            r#"<td><meter max="100" value="{share:.1}">{share:.0} %</meter> {share:.1} %"#,
+            r#"<td class="rate">{rate}"#,
+            "<td>{standings}\n",
+        ),
+        state = host.state,
+        colour = index % COLOURS,
+        name = Text(&host.name),
+        mark = role_mark(role),
+        role = role,
+        last_seen = last_seen(status, host),
+        share = share,
+        rate = overview::packet_rate(&[host], &services),
+        standings = standings(status, host),
+    )
+}
+
+fn role_mark(role: Role) -> &'static str {
+    match role {
         Role::Active => "●",
         Role::Standby | Role::WeightZero | Role::Unused => "○",
         Role::Drained | Role::Leaving | Role::Stopped => "▼",
@@ -236,128 +277,121 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
         | Role::Down
         | Role::Unreachable
         | Role::NeverSeen => "✕",
-    };
-    let heard = match h.heard_ms {
-        _ if h.name == s.host => "this host".into(),
+    }
+}
+
+fn last_seen(status: &Status, host: &Host) -> String {
+    match host.heard_ms {
+        _ if host.name == status.host => "this host".into(),
         None => "never".into(),
         Some(ms) if ms < 10_000 => format!("{ms} ms ago"),
         Some(ms) => format!("{} ago", format_age(ms / 1000)),
-    };
-    let share = s.share(h) * 100.0;
-    let rate = overview::packet_rate(&[h], &Vec::from_iter(overview::main_services(s)));
-    let standings = overview::main_services(s).filter(|_| h.alive);
-    let standings = standings.filter_map(|service| Some((Standing::of(s, service, h)?, service)));
-    // Health check errors are omitted here because they are shown above the table.
-    let describe = |(standing, services): (Standing, Vec<&Service>)| {
-        let class = if standing.check == Some(CheckState::Failing) {
-            r#" class="bad""#
-        } else {
-            ""
-        };
-        let names = join_abbreviated(
-            &services
-                .iter()
-                .map(|service| &service.name)
-                .collect::<Vec<_>>(),
-        );
-        let text = format!(
-            "{names}: {}",
-            standing.describe(&overview::packet_rate(&[h], &services))
-        );
-        format!("<span{class}>{}</span>", Text(text))
-    };
-    let services: Vec<String> = overview::group_by(standings)
+    }
+}
+
+/// Renders the state of a host's services, with one line for those that are in the same state.
+fn standings(status: &Status, host: &Host) -> String {
+    if !host.alive {
+        return String::new();
+    }
+
+    let standings = overview::main_services(status)
+        .filter_map(|service| Some((Standing::of(status, service, host)?, service)));
+    let lines: Vec<String> = overview::group_by(standings)
         .into_iter()
-        .map(describe)
+        .map(|(standing, services)| standing_line(host, standing, &services))
         .collect();
-    format!(
-        r#"<tr class="{}"><th scope="row"><i class="c{}"></i>{}<td>{mark} {}<td>{heard}<td><meter max="100" value="{share:.1}">{share:.0} %</meter> {share:.1} %<td class="rate">{rate}<td>{}
-"#,
-        h.state,
-        i % COLOURS,
-        Text(&h.name),
-        role,
-        services.join("<br>"),
-    )
+    lines.join("<br>")
+}
+
+/// Health check errors are omitted here because they are shown above the table.
+fn standing_line(host: &Host, standing: Standing, services: &[&Service]) -> String {
+    let class = if standing.check == Some(CheckState::Failing) {
+        r#" class="bad""#
+    } else {
+        ""
+    };
+
+    let names: Vec<_> = services.iter().map(|service| &service.name).collect();
+    let rate = overview::packet_rate(&[host], services);
+    let text = format!("{}: {}", join_abbreviated(&names), standing.describe(&rate));
+    format!("<span{class}>{}</span>", Text(text))
 }
 
 /// Renders the details of the local host.
-fn local_details(s: &Status, rates: Option<Rates>) -> String {
-    let view = match (&s.view.id, s.view.agreed) {
+fn local_details(status: &Status, rates: Option<Rates>) -> String {
+    let view = match (&status.view.id, status.view.agreed) {
         (None, _) => "none yet".into(),
         (Some(id), true) => format!("{id}, agreed"),
         (Some(id), false) => format!(
             "{id}, not agreed for {:.1} s",
-            s.view.disagreed_ms as f64 / 1000.0
+            status.view.disagreed_ms as f64 / 1000.0
         ),
     };
-    let expiries = s.counters.leases_expired;
-    let mut items = vec![
-        (
-            "Lease",
-            format!(
-                "{} ms remaining; expired {expiries} times since the agent started",
-                s.lease_ms
-            ),
-        ),
-        ("Membership view", view),
-    ];
+    let expiries = status.counters.leases_expired;
+    let lease = format!(
+        "{} ms remaining; expired {expiries} times since the agent started",
+        status.lease_ms
+    );
+    let mut items = vec![("Lease", lease), ("Membership view", view)];
+
     if let Some(rates) = rates {
-        items.push(("Traffic", format!("{}: {rates}", s.interface)));
+        items.push(("Traffic", format!("{}: {rates}", status.interface)));
     }
-    if let Some(table) = s.conntrack {
+    if let Some(table) = status.conntrack {
         items.push((
             "Connections",
             format!("{} of {} conntrack entries in use", table.count, table.max),
         ));
     }
-    let up = crate::util::clock::unix_ns() / 1_000_000_000;
-    items.push((
-        "Agent",
-        format!(
-            "{}, up {}",
-            env!("CARGO_PKG_VERSION"),
-            format_age(up.saturating_sub(s.counters.started_s))
-        ),
-    ));
+
+    let now_s = crate::util::clock::unix_ns() / 1_000_000_000;
+    let uptime = format_age(now_s.saturating_sub(status.counters.started_s));
+    let version = env!("CARGO_PKG_VERSION");
+    items.push(("Agent", format!("{version}, up {uptime}")));
+
     items
         .iter()
-        .map(|(what, is)| format!("<dt>{what}<dd>{}\n", Text(is)))
+        .map(|(label, value)| format!("<dt>{label}<dd>{}\n", Text(value)))
         .collect()
 }
 
 /// Renders the list of events, newest first.
 fn list(events: &[Event]) -> String {
-    let item = |event: &Event| {
-        let (class, mark) = match event.level {
-            Level::Warning => ("warning", "!"),
-            Level::Info => ("", ""),
-        };
-        let short = event
-            .time
-            .get(5..19)
-            .unwrap_or(&event.time)
-            .replace('T', " ");
-        format!(
-            r#"<li class="{class}"><time datetime="{}">{}</time><b>{mark}</b><span>{}{}</span>
-"#,
-            Text(&event.time),
-            Text(short),
-            subject(event),
-            Text(&event.text),
-        )
-    };
-    match events.is_empty() {
-        true => "<li>No events yet.\n".into(),
-        false => events.iter().rev().take(EVENTS).map(item).collect(),
+    if events.is_empty() {
+        return "<li>No events yet.\n".into();
     }
+    events.iter().rev().take(EVENTS).map(list_item).collect()
+}
+
+fn list_item(event: &Event) -> String {
+    let (class, mark) = match event.level {
+        Level::Warning => ("warning", "!"),
+        Level::Info => ("", ""),
+    };
+    // Leave out the year and everything after the seconds.
+    let short_time = event
+        .time
+        .get(5..19)
+        .unwrap_or(&event.time)
+        .replace('T', " ");
+
+    format!(
+        r#"<li class="{class}"><time datetime="{}">{}</time><b>{mark}</b><span>{}{}</span>
+"#,
+        Text(&event.time),
+        Text(short_time),
+        subject(event),
+        Text(&event.text),
+    )
 }
 
 /// Renders the host's name, unless the event's text already contains it.
 fn subject(event: &Event) -> String {
-    match event.text.contains(&event.host) {
-        true => String::new(),
-        false => format!("<em>{}</em> ", Text(&event.host)),
+    if event.text.contains(&event.host) {
+        String::new()
+    } else {
+        format!("<em>{}</em> ", Text(&event.host))
     }
 }
 

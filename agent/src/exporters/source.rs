@@ -23,8 +23,8 @@ pub struct AgentCache(Arc<CacheState>);
 
 struct CacheState {
     run_dir: PathBuf,
-    status: Copy<Status>,
-    events: Copy<Vec<Event>>,
+    status: Cached<Status>,
+    events: Cached<Vec<Event>>,
     traffic: Mutex<Traffic>,
     counters: Mutex<Counters>,
 }
@@ -32,43 +32,41 @@ struct CacheState {
 type QueryResult<T> = Result<Arc<T>, String>;
 
 /// The latest response and the time it was requested. Concurrent readers wait for the same request.
-type Copy<T> = Mutex<Option<(Instant, QueryResult<T>)>>;
+type Cached<T> = Mutex<Option<(Instant, QueryResult<T>)>>;
 
 impl AgentCache {
     /// Creates a cache for the agent that uses this run directory.
     pub fn new(run_dir: PathBuf) -> Self {
-        let (status, events, traffic, counters) = Default::default();
         AgentCache(Arc::new(CacheState {
             run_dir,
-            status,
-            events,
-            traffic,
-            counters,
+            status: Mutex::default(),
+            events: Mutex::default(),
+            traffic: Mutex::default(),
+            counters: Mutex::default(),
         }))
     }
 
     pub async fn status(&self) -> QueryResult<Status> {
-        let copies = Arc::clone(&self.0);
-        finish(async move {
-            let mut counters = copies.counters.lock().await;
-            let complete = |status: &mut Status| {
+        let cache = Arc::clone(&self.0);
+        run_to_completion(async move {
+            let mut counters = cache.counters.lock().await;
+            cached_query(&cache.run_dir, &cache.status, "/status", |status| {
                 status.counters.packets = counters.read();
                 // Anyone who can reach the metrics port can read this status.
-                status
-                    .moving
-                    .iter_mut()
-                    .for_each(|slice| slice.clients.clear());
-            };
-            cached_query(&copies.run_dir, &copies.status, "/status", complete).await
+                for slice in &mut status.moving {
+                    slice.clients.clear();
+                }
+            })
+            .await
         })
         .await
     }
 
     pub async fn events(&self) -> QueryResult<Vec<Event>> {
-        let copies = Arc::clone(&self.0);
-        finish(
-            async move { cached_query(&copies.run_dir, &copies.events, "/events", |_| ()).await },
-        )
+        let cache = Arc::clone(&self.0);
+        run_to_completion(async move {
+            cached_query(&cache.run_dir, &cache.events, "/events", |_| ()).await
+        })
         .await
     }
 
@@ -79,7 +77,7 @@ impl AgentCache {
 }
 
 /// Runs a request to completion even if the client that triggered it disconnects.
-async fn finish<T: Send + Sync + 'static>(
+async fn run_to_completion<T: Send + Sync + 'static>(
     request: impl Future<Output = QueryResult<T>> + Send + 'static,
 ) -> QueryResult<T> {
     tokio::spawn(request)
@@ -91,22 +89,26 @@ async fn finish<T: Send + Sync + 'static>(
 /// that the agent does not provide.
 async fn cached_query<T: DeserializeOwned>(
     run_dir: &std::path::Path,
-    copy: &Copy<T>,
+    cached: &Cached<T>,
     url_path: &str,
     complete: impl FnOnce(&mut T),
 ) -> QueryResult<T> {
-    let mut copy = copy.lock().await;
-    if let Some((at, answer)) = &*copy
-        && at.elapsed() < CACHE_TTL
+    let mut cached = cached.lock().await;
+    if let Some((requested_at, response)) = &*cached
+        && requested_at.elapsed() < CACHE_TTL
     {
-        return answer.clone();
+        return response.clone();
     }
-    let at = Instant::now();
-    let answer = client::get(run_dir, url_path).await.map(|mut answer| {
-        complete(&mut answer);
-        Arc::new(answer)
-    });
-    let answer = answer.map_err(|failure| failure.to_string());
-    *copy = Some((at, answer.clone()));
-    answer
+
+    let requested_at = Instant::now();
+    let response = match client::get(run_dir, url_path).await {
+        Ok(mut body) => {
+            complete(&mut body);
+            Ok(Arc::new(body))
+        }
+        Err(failure) => Err(failure.to_string()),
+    };
+
+    *cached = Some((requested_at, response.clone()));
+    response
 }
