@@ -17,24 +17,28 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// Schedule of the remaining announcements.
 #[derive(Default)]
 pub struct Announcements {
-    serves: bool,
-    left: u8,
+    is_serving: bool,
+    remaining: u8,
     due: Time,
 }
 
 impl Announcements {
     /// Announces the VIPs when this host starts serving. All hosts send identical announcements, so
     /// it is safe for several to do so. Never blocks.
-    pub fn tick(&mut self, now: Time, serves: bool, scope: Announce, kernel: &Arc<Kernel>) {
-        if serves && !self.serves {
-            (self.left, self.due) = (ANNOUNCEMENT_COUNT, now);
+    pub fn tick(&mut self, now: Time, is_serving: bool, scope: Announce, kernel: &Arc<Kernel>) {
+        if is_serving && !self.is_serving {
+            self.remaining = ANNOUNCEMENT_COUNT;
+            self.due = now;
         }
-        self.serves = serves;
-        if !serves || self.left == 0 || now < self.due {
+        self.is_serving = is_serving;
+        if !is_serving || self.remaining == 0 || now < self.due {
             return;
         }
-        let is_repeat = self.left < ANNOUNCEMENT_COUNT;
-        (self.left, self.due) = (self.left - 1, now + PAUSE);
+
+        let is_repeat = self.remaining < ANNOUNCEMENT_COUNT;
+        self.remaining -= 1;
+        self.due = now + PAUSE;
+
         let kernel = Arc::clone(kernel);
         kernel.links.runtime.clone().spawn(async move {
             if let Err(error) = kernel.announce(scope, is_repeat).await {

@@ -16,8 +16,14 @@ use crate::util::random;
 pub struct Checks {
     /// The thread and its result channel, or `None` until a configuration defines a check.
     thread: Option<(Runner, Receiver<Outcome>)>,
-    /// Every configured check, and whether the thread runs it.
-    jobs: Vec<(Job, bool)>,
+    /// Every configured check.
+    jobs: Vec<ConfiguredJob>,
+}
+
+struct ConfiguredJob {
+    job: Job,
+    /// Whether the thread runs the job.
+    is_running: bool,
 }
 
 impl Checks {
@@ -29,15 +35,19 @@ impl Checks {
             .iter()
             .filter(|service| check_applies_to_host(service));
         let jobs = services.flat_map(|service| Job::for_service(config, service, base));
-        let runs = |job: &Job| {
-            !job.check.active_only || self.jobs.iter().any(|(old, runs)| *runs && old == job)
-        };
-        self.jobs = jobs.map(|job| (job.clone(), runs(&job))).collect();
+        self.jobs = jobs
+            .map(|job| ConfiguredJob {
+                is_running: !job.check.active_only || self.running_jobs().any(|old| *old == job),
+                job,
+            })
+            .collect();
+
         if self.thread.is_none() && !self.jobs.is_empty() {
-            let started =
-                Runner::start(Vec::new(), u64::from_le_bytes(random::bytes()?), clock::now);
+            let seed = u64::from_le_bytes(random::bytes()?);
+            let started = Runner::start(Vec::new(), seed, clock::now);
             self.thread = Some(started.map_err(cannot!("start the health checks"))?);
         }
+
         self.send_jobs();
         Ok(())
     }
@@ -45,14 +55,14 @@ impl Checks {
     /// Starts and stops the checks that run only on the active host.
     pub fn follow_roles(&mut self, healths: &HealthTracker) {
         let mut has_changed = false;
-        for (job, runs) in self
-            .jobs
-            .iter_mut()
-            .filter(|(job, _)| job.check.active_only)
-        {
-            let is_scheduled = healths.is_scheduled(&job.service, job.index);
-            has_changed |= std::mem::replace(runs, is_scheduled) != is_scheduled;
+        for ConfiguredJob { job, is_running } in &mut self.jobs {
+            if job.check.active_only {
+                let is_scheduled = healths.is_scheduled(&job.service, job.index);
+                has_changed |= *is_running != is_scheduled;
+                *is_running = is_scheduled;
+            }
         }
+
         if has_changed {
             self.send_jobs();
         }
@@ -60,14 +70,15 @@ impl Checks {
 
     fn send_jobs(&self) {
         if let Some((runner, _)) = &self.thread {
-            runner.replace(
-                self.jobs
-                    .iter()
-                    .filter(|(_, runs)| *runs)
-                    .map(|(job, _)| job.clone())
-                    .collect(),
-            );
+            runner.replace(self.running_jobs().cloned().collect());
         }
+    }
+
+    fn running_jobs(&self) -> impl Iterator<Item = &Job> {
+        self.jobs
+            .iter()
+            .filter(|entry| entry.is_running)
+            .map(|entry| &entry.job)
     }
 
     /// Waits for the next result. Never completes if there are no checks.

@@ -54,22 +54,21 @@ impl Connections {
         node: &Node,
         (scan, clients): (ConntrackScan, Option<(ConfigId, Clients)>),
     ) -> (ConntrackScan, Vec<(String, PeerMessage)>) {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         match clients {
             Some((config, clients)) if config == node.config() => {
                 for (host, round, slices) in self.lists.take_requests(node, scan.at) {
-                    answers.extend(
-                        messages(round, &slices, &clients)
-                            .into_iter()
-                            .map(|list| (host.clone(), list)),
-                    );
+                    for message in messages(round, &slices, &clients) {
+                        replies.push((host.clone(), message));
+                    }
                 }
             }
             // The request arrived while this scan was already running.
             None if self.lists.has_pending_requests() => self.scanner.expedite(),
             _ => {}
         }
-        (scan, answers)
+
+        (scan, replies)
     }
 
     /// Processes a connection list from another host. Returns an input for the core if the list was
@@ -84,6 +83,7 @@ impl Connections {
         let list = by_slice(listing, |service, client, port| {
             context.slice_of(service, client, Some(port))
         });
+
         match self.lists.handle_list(node, from, list) {
             StoreOutcome::Stored(input) => Some(input),
             StoreOutcome::Late => None,
@@ -112,13 +112,13 @@ fn by_slice(
         slices,
         clients,
     } = listing;
+
     let mut connections: BTreeMap<u32, Vec<(IpAddr, u16)>> = BTreeMap::new();
     for (client, port) in clients {
-        connections
-            .entry(slice_of(&service, client, port))
-            .or_default()
-            .push((client, port));
+        let slice = slice_of(&service, client, port);
+        connections.entry(slice).or_default().push((client, port));
     }
+
     List {
         round,
         service,
@@ -131,32 +131,29 @@ fn by_slice(
 fn messages(round: Stamp, slices: &Claims, clients: &Clients) -> Vec<PeerMessage> {
     let mut messages = Vec::new();
     for (service, slices) in slices {
-        let mut next = ConnectionList {
+        let empty = ConnectionList {
             round,
             service: service.clone(),
             ..ConnectionList::default()
         };
+        let mut next = empty.clone();
+
         for slice in slices.iter() {
-            let of_slice = clients
+            let slice_clients = clients
                 .get(&(service.clone(), slice))
                 .map_or(&[][..], Vec::as_slice);
-            if of_slice.len() > CLIENTS_MAX {
+            if slice_clients.len() > CLIENTS_MAX {
                 continue;
             }
-            if !next.slices.is_empty() && next.clients.len() + of_slice.len() > CLIENTS {
-                let full = std::mem::replace(
-                    &mut next,
-                    ConnectionList {
-                        round,
-                        service: service.clone(),
-                        ..ConnectionList::default()
-                    },
-                );
-                messages.push(PeerMessage::Connections(full));
+
+            if !next.slices.is_empty() && next.clients.len() + slice_clients.len() > CLIENTS {
+                messages.push(PeerMessage::Connections(next));
+                next = empty.clone();
             }
             next.slices.insert(slice);
-            next.clients.extend(of_slice);
+            next.clients.extend(slice_clients);
         }
+
         if !next.slices.is_empty() {
             messages.push(PeerMessage::Connections(next));
         }

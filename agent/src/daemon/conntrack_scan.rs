@@ -13,7 +13,7 @@ use onemac_core::report::{Claims, RemainingConnections};
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 use onemac_rules::Protocol;
-use onemac_rules::netlink::{Connection, Netfilter as Rules};
+use onemac_rules::netlink::{Connection, Error as NetlinkError, Netfilter as Rules};
 use tokio::sync::mpsc;
 
 use self::stranded::Stranded;
@@ -26,9 +26,9 @@ use crate::util::names::NAMED_CONNECTIONS;
 
 /// Delay between a handover and the first scan, minimum interval between scans, and minimum pause
 /// as a multiple of the last scan's duration. Each scan has to list all of the host's connections.
-const FIRST: Duration = Duration::from_millis(50);
-const NEXT: Duration = Duration::from_secs(1);
-const PAUSE: u32 = 10;
+const FIRST_SCAN_DELAY: Duration = Duration::from_millis(50);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const PAUSE_FACTOR: u32 = 10;
 
 /// Summary of the live connections in one or more slices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,10 +46,9 @@ impl LiveConnections {
 
     pub fn merge(&mut self, other: &Self) {
         self.count += other.count;
-        other
-            .oldest
-            .iter()
-            .for_each(|(age, client)| self.keep_if_oldest(*age, *client));
+        for &(age, client) in &other.oldest {
+            self.keep_if_oldest(age, client);
+        }
     }
 
     pub fn oldest_age(&self) -> Option<Duration> {
@@ -74,12 +73,11 @@ type LiveConnectionsBySlice = BTreeMap<(String, u32), LiveConnections>;
 /// All clients with their ports, by service and slice, including those with closed connections.
 pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 
-/// Start time of a scan and its result, which is `None` if the scan failed. Clients are included
-/// only if they were requested.
-type ScanResult = (
-    Time,
-    Option<(LiveConnectionsBySlice, Option<(ConfigId, Clients)>)>,
-);
+/// What a scan has found. Clients are included only if they were requested.
+type Findings = (LiveConnectionsBySlice, Option<(ConfigId, Clients)>);
+
+/// Start time of a scan and its findings, which are `None` if the scan failed.
+type ScanResult = (Time, Option<Findings>);
 
 /// Parameters of a scan.
 struct Scan {
@@ -111,21 +109,21 @@ impl ConntrackScanner {
         let (done, results) = mpsc::unbounded_channel();
         let (scans, inbox) = std::sync::mpsc::channel();
         crate::util::runtime::thread("scanner", move || scan_all(&inbox, &done))?;
-        let (due, not_before, live, stranded_vips) = (None, Time(0), None, BTreeSet::new());
+
         Ok(ConntrackScanner {
             scans,
             results,
-            due,
-            not_before,
+            due: None,
+            not_before: Time(0),
             running: false,
-            live,
+            live: None,
             failed: false,
-            stranded_vips,
+            stranded_vips: BTreeSet::new(),
         })
     }
 
     pub fn due(&self) -> Option<Time> {
-        self.due.filter(|_| !self.running)
+        if self.running { None } else { self.due }
     }
 
     /// Schedules a scan if handed-over slices may still have connections.
@@ -134,7 +132,7 @@ impl ConntrackScanner {
             self.due = None;
             self.live = None;
         } else if self.due.is_none() && !self.running {
-            self.due = Some(clock::now() + FIRST);
+            self.due = Some(clock::now() + FIRST_SCAN_DELAY);
         }
     }
 
@@ -164,19 +162,14 @@ impl ConntrackScanner {
     ) {
         self.running = true;
         self.due = None;
-        let (config, seed, id) = (
-            context.config.clone(),
-            context.secrets.hash_seed(),
-            node.config(),
-        );
-        let stranded = Stranded::new(&self.stranded_vips, node);
+
         let _ = self.scans.send(Scan {
-            config,
-            seed,
-            id,
+            config: context.config.clone(),
+            seed: context.secrets.hash_seed(),
+            id: node.config(),
             with_clients,
             abandoned,
-            stranded,
+            stranded: Stranded::new(&self.stranded_vips, node),
         });
     }
 
@@ -190,16 +183,8 @@ impl ConntrackScanner {
             return std::future::pending().await;
         };
         self.running = false;
-        let took = clock::now().since(at);
-        // The scan does not cover slices that were handed over after it started.
-        let missed = node
-            .moving_slices()
-            .values()
-            .flat_map(BTreeMap::values)
-            .any(|&since| since >= at);
-        let pause = if missed { FIRST } else { NEXT };
-        self.not_before = clock::now() + took * PAUSE;
-        self.due = Some(self.not_before.max(clock::now() + pause));
+        self.schedule_next(at, node);
+
         if found.is_none() && !self.failed {
             tracing::warn!(
                 "cannot list this host's connections (is the nf_conntrack_netlink module \
@@ -207,10 +192,28 @@ impl ConntrackScanner {
             );
         }
         self.failed = found.is_none();
+
         let (live, clients) = found?;
         let scan = for_core(at, &live, node);
         self.live = Some(live);
         Some((scan, clients))
+    }
+
+    /// Schedules the scan after the one that has just finished.
+    fn schedule_next(&mut self, started_at: Time, node: &Node) {
+        let took = clock::now().since(started_at);
+
+        // The scan does not cover slices that were handed over after it started.
+        let mut handovers = node.moving_slices().values().flat_map(BTreeMap::values);
+        let has_missed_slices = handovers.any(|&since| since >= started_at);
+        let pause = if has_missed_slices {
+            FIRST_SCAN_DELAY
+        } else {
+            SCAN_INTERVAL
+        };
+
+        self.not_before = clock::now() + took * PAUSE_FACTOR;
+        self.due = Some(self.not_before.max(clock::now() + pause));
     }
 }
 
@@ -219,16 +222,18 @@ impl ConntrackScanner {
 /// for days and hold up every later stop and drain. The sockets are left open, because an idle
 /// client can still continue if its slice returns.
 pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
-    let (config, seed) = (&context.config, context.secrets.hash_seed());
-    let is_given_up = |c: &Connection| {
-        c.protocol == Protocol::Tcp
-            && config.vips.contains(&c.vip)
-            && !config.vips.contains(&c.client)
-            && slices.contains(&service_and_slice(config, seed, c))
-    };
-    if let Err(error) =
-        Rules::open().and_then(|mut rules| rules.delete_connections(&config.vips, &is_given_up))
-    {
+    let config = &context.config;
+    let seed = context.secrets.hash_seed();
+
+    let result = Rules::open().and_then(|mut rules| {
+        rules.delete_connections(&config.vips, &|connection| {
+            connection.protocol == Protocol::Tcp
+                && config.vips.contains(&connection.vip)
+                && !config.vips.contains(&connection.client)
+                && slices.contains(&service_and_slice(config, seed, connection))
+        })
+    });
+    if let Err(error) = result {
         tracing::warn!("{error}");
     }
 }
@@ -238,72 +243,109 @@ pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
 /// transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
     let mut socket = None;
-    while let Ok(Scan {
-        config,
-        seed,
-        id,
-        with_clients,
-        abandoned,
-        stranded,
-    }) = inbox.recv()
-    {
-        let at = clock::now();
-        let connections = socket
-            .take()
-            .map_or_else(Rules::open, Ok)
-            .and_then(|mut rules| {
-                let connections = rules.connections(&config.vips, config.router)?;
-                socket = Some(rules);
-                Ok(connections)
-            });
-        let found = connections
+    while let Ok(scan) = inbox.recv() {
+        let started_at = clock::now();
+        let findings = scan
+            .run(&mut socket)
             .inspect_err(|error| tracing::debug!("{error}"))
             .ok();
-        let found = found.map(|mut connections| {
-            let own = if config.router {
-                addresses::list(None).collect()
-            } else {
-                BTreeSet::new()
-            };
-            let sessions = setup::connection_tracking(&config).sessions;
-            let needs_slice = |c: &Connection| {
-                let stays = || c.is_live() && sessions.contains(service_of(&config, c));
-                (config.router || config.vips.contains(&c.vip))
-                    && is_from_outside(&config.vips, &own, (c.client, c.vip))
-                    && (c.protocol == Protocol::Tcp || stays())
-            };
-            connections.retain(needs_slice);
-            let is_abandoned = |c: &Connection| {
-                !abandoned.is_empty()
-                    && abandoned.contains(service_of(&config, c))
-                    && needs_slice(c)
-            };
-            // With the entries left in place, this host would accept those sessions again when
-            // their slices return, although another host has them by then.
-            if let Some(rules) = socket
-                .as_mut()
-                .filter(|_| connections.iter().any(is_abandoned))
-            {
-                match rules.delete_connections(&config.vips, &is_abandoned) {
-                    Ok(count) => {
-                        tracing::info!(
-                            "gave up {count} connections because this host has lost a link or an \
-                             address that they need"
-                        )
-                    }
-                    Err(error) => tracing::warn!("{error}"),
-                }
-                connections.retain(|c| !is_abandoned(c));
-            }
-            let slice = |c: &Connection| service_and_slice(&config, seed, c);
-            if let Some(rules) = &mut socket {
-                stranded.reset(rules, &config.vips, &mut connections, slice);
-            }
-            let clients = with_clients.then(|| (id, clients(&connections, slice)));
-            (live(&connections, slice), clients)
-        });
-        if done.send((at, found)).is_err() {
+
+        if done.send((started_at, findings)).is_err() {
             return;
+        }
+    }
+}
+
+impl Scan {
+    /// Runs the scan, opening the socket if necessary. If the listing fails, the socket is closed.
+    fn run(&self, socket: &mut Option<Rules>) -> std::result::Result<Findings, NetlinkError> {
+        let config = &self.config;
+        let mut rules = socket.take().map_or_else(Rules::open, Ok)?;
+        let mut connections = rules.connections(&config.vips, config.router)?;
+        let rules = socket.insert(rules);
+
+        let filter = ConnectionFilter::new(config);
+        connections.retain(|connection| filter.needs_slice(connection));
+        self.delete_abandoned(rules, &filter, &mut connections);
+
+        let slice_of = |connection: &Connection| service_and_slice(config, self.seed, connection);
+        self.stranded
+            .reset(rules, &config.vips, &mut connections, slice_of);
+
+        let clients = self
+            .with_clients
+            .then(|| (self.id, clients(&connections, slice_of)));
+        Ok((live(&connections, slice_of), clients))
+    }
+
+    /// Deletes the connections of abandoned services from conntrack and from `connections`. With
+    /// the entries left in place, this host would accept those sessions again when their slices
+    /// return, although another host has them by then.
+    fn delete_abandoned(
+        &self,
+        rules: &mut Rules,
+        filter: &ConnectionFilter<'_>,
+        connections: &mut Vec<Connection>,
+    ) {
+        let is_abandoned = |connection: &Connection| {
+            let service = service_of(&self.config, connection);
+            self.abandoned.contains(service) && filter.needs_slice(connection)
+        };
+        if self.abandoned.is_empty() || !connections.iter().any(is_abandoned) {
+            return;
+        }
+
+        match rules.delete_connections(&self.config.vips, &is_abandoned) {
+            Ok(count) => tracing::info!(
+                "gave up {count} connections because this host has lost a link or an address that \
+                 they need"
+            ),
+            Err(error) => tracing::warn!("{error}"),
+        }
+        connections.retain(|connection| !is_abandoned(connection));
+    }
+}
+
+/// Selects the connections that work only while this host accepts their slice.
+struct ConnectionFilter<'a> {
+    config: &'a ClusterConfig,
+    /// This host's addresses, if it is a router.
+    own_addresses: BTreeSet<IpAddr>,
+    /// The services whose UDP sessions stay on a host, as TCP connections do.
+    session_services: BTreeSet<String>,
+}
+
+impl<'a> ConnectionFilter<'a> {
+    fn new(config: &'a ClusterConfig) -> Self {
+        let own_addresses = if config.router {
+            addresses::list(None).collect()
+        } else {
+            BTreeSet::new()
+        };
+
+        ConnectionFilter {
+            config,
+            own_addresses,
+            session_services: setup::connection_tracking(config).sessions,
+        }
+    }
+
+    fn needs_slice(&self, connection: &Connection) -> bool {
+        let config = self.config;
+        let is_served = config.router || config.vips.contains(&connection.vip);
+        let endpoints = (connection.client, connection.vip);
+        if !is_served || !is_from_outside(&config.vips, &self.own_addresses, endpoints) {
+            return false;
+        }
+
+        match connection.protocol {
+            Protocol::Tcp => true,
+            Protocol::Udp => {
+                connection.is_live()
+                    && self
+                        .session_services
+                        .contains(service_of(config, connection))
+            }
         }
     }
 }
@@ -316,30 +358,29 @@ fn is_from_outside(
     own: &BTreeSet<IpAddr>,
     (client, to): (IpAddr, IpAddr),
 ) -> bool {
-    !vips.contains(&client) && (vips.contains(&to) || !own.contains(&client) && !own.contains(&to))
+    let is_routed = !own.contains(&client) && !own.contains(&to);
+    !vips.contains(&client) && (vips.contains(&to) || is_routed)
 }
 
 /// Aggregates the live connections by service and slice.
 fn live(
     connections: &[Connection],
-    place: impl Fn(&Connection) -> (String, u32),
+    slice_of: impl Fn(&Connection) -> (String, u32),
 ) -> LiveConnectionsBySlice {
     let mut live = LiveConnectionsBySlice::new();
-    for connection in connections.iter().filter(|c| c.is_live()) {
-        let found = live.entry(place(connection)).or_default();
-        found.add(
-            connection.age,
-            SocketAddr::new(connection.client, connection.client_port),
-        );
+    for connection in connections.iter().filter(|connection| connection.is_live()) {
+        let client = SocketAddr::new(connection.client, connection.client_port);
+        let summary = live.entry(slice_of(connection)).or_default();
+        summary.add(connection.age, client);
     }
     live
 }
 
-fn clients(connections: &[Connection], place: impl Fn(&Connection) -> (String, u32)) -> Clients {
+fn clients(connections: &[Connection], slice_of: impl Fn(&Connection) -> (String, u32)) -> Clients {
     let mut clients = Clients::new();
     for connection in connections {
         clients
-            .entry(place(connection))
+            .entry(slice_of(connection))
             .or_default()
             .push((connection.client, connection.client_port));
     }
@@ -357,26 +398,27 @@ fn service_of<'a>(config: &'a ClusterConfig, connection: &Connection) -> &'a str
 /// Returns the service and slice of a connection.
 fn service_and_slice(config: &ClusterConfig, seed: u32, connection: &Connection) -> (String, u32) {
     let service = service_of(config, connection);
-    let (client, port) = (connection.client, Some(connection.client_port));
-    let slice = setup::affinity(config, service).slice_of(client, port, config.slices, seed);
+    let affinity = setup::affinity(config, service);
+    let port = Some(connection.client_port);
+    let slice = affinity.slice_of(connection.client, port, config.slices, seed);
     (service.to_owned(), slice)
 }
 
 fn for_core(at: Time, live: &LiveConnectionsBySlice, node: &Node) -> ConntrackScan {
     let mut alive = Claims::new();
     let mut left = RemainingConnections::default();
+
     for ((service, slice), found) in live {
         alive.entry(service.clone()).or_default().insert(*slice);
-        if node
-            .moving_slices()
-            .get(service)
-            .is_some_and(|slices| slices.contains_key(slice))
-        {
+
+        let moving = node.moving_slices().get(service);
+        if moving.is_some_and(|slices| slices.contains_key(slice)) {
             left.connections += found.count;
             let age = found.oldest_age().map_or(0, |age| age.as_secs());
             left.oldest_s = left.oldest_s.max(u32::try_from(age).unwrap_or(u32::MAX));
         }
     }
+
     ConntrackScan { at, alive, left }
 }
 

@@ -29,6 +29,7 @@ impl DrainFile {
         let mut path = config.as_os_str().to_owned();
         path.push(".drain.json");
         let path = PathBuf::from(path);
+
         let stored = files::read(&path);
         if stored.is_none() && path.exists() {
             tracing::warn!(
@@ -36,6 +37,7 @@ impl DrainFile {
                 path.display()
             );
         }
+
         DrainFile {
             path,
             stored: stored.unwrap_or_default(),
@@ -70,6 +72,7 @@ impl DrainFile {
             let Some(result) = task.now_or_never() else {
                 return Vec::new();
             };
+
             let drain = std::mem::take(drain);
             self.writing = None;
             match result.unwrap_or_else(|error| Err(io::Error::other(error))) {
@@ -77,6 +80,7 @@ impl DrainFile {
                 Err(error) => return self.fail(agent, &drain, &error),
             }
         }
+
         if *agent.persistent_drain() == self.stored {
             return self
                 .replies
@@ -84,8 +88,12 @@ impl DrainFile {
                 .map(|(to, message)| (to, Ok(message)))
                 .collect();
         }
-        let (path, drain) = (self.path.clone(), agent.persistent_drain().clone());
-        self.writing = Some((drain.clone(), spawn_blocking(move || write(&path, &drain))));
+
+        let path = self.path.clone();
+        let drain = agent.persistent_drain().clone();
+        let contents = drain.clone();
+        let task = spawn_blocking(move || write(&path, &contents));
+        self.writing = Some((drain, task));
         Vec::new()
     }
 
@@ -97,6 +105,7 @@ impl DrainFile {
         error: &io::Error,
     ) -> Vec<(Requester, CommandResult)> {
         agent.set_persistent_drain(self.stored.clone());
+
         let change = if wanted.is_empty() {
             "removed"
         } else {
@@ -108,6 +117,7 @@ impl DrainFile {
             self.path.display()
         );
         tracing::warn!("this host's drain has changed, but {why}");
+
         self.replies
             .drain(..)
             .map(|(to, message)| (to, Err(Refusal::Failed(format!("{message}, but {why}")))))
@@ -119,11 +129,9 @@ fn write(path: &Path, drain: &PersistentDrain) -> io::Result<()> {
     if !drain.is_empty() {
         return durable::replace(path, &serde_json::to_vec(drain)?).map(drop);
     }
-    durable::remove(path).or_else(|error| {
-        if error.kind() == ErrorKind::NotFound {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+
+    match durable::remove(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }

@@ -9,34 +9,42 @@ mod outputs;
 mod requests;
 mod roles;
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use onemac_core::node::Input;
+use onemac_checks::Outcome;
+use onemac_core::node::{ConntrackScan, Input};
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
+use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::exchange::Via;
 use tokio::sync::mpsc;
+use tokio::task::JoinError;
 
 pub use self::activation::Activation;
 use self::activation::Ordered;
+use self::config_jobs::DiskResult;
 use self::inputs::Notice;
 pub use self::inputs::{Inputs, NoticeSources};
 pub use self::requests::Requests;
 use super::checks::Checks;
 use super::connection_lists::Connections;
+use super::conntrack_scan::Clients;
 use super::context::Context;
 use super::housekeeping::Housekeeping;
 use super::link_watch::LinkWatch;
 use super::probes::Probes;
 use super::real_servers::RealServers;
 use super::relay::Relay;
+use super::restart::CheckResult;
 use super::run_files::RunFiles;
 use super::signals::{TerminationSignal, TerminationTracker};
 use super::transports::Transports;
+use crate::director::updates::Update;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::frame_watch::Sender;
 use crate::kernel::netfilter::Committed;
@@ -81,19 +89,40 @@ pub struct Driver {
     pub housekeeping: Housekeeping,
 }
 
+/// What has woken the event loop.
+enum Event {
+    Alarm {
+        is_for_probes: bool,
+    },
+    Frames,
+    /// Datagrams have been read into the loop's buffer.
+    Datagrams,
+    Notice(Notice),
+    InstallationEnded,
+    CheckOutcome(Result<Outcome>),
+    LinksChanged(Result<BTreeSet<String>>),
+    RealServerSyncDue,
+    RealServerUpdate(Option<Update>),
+    ScanDue,
+    Scanned(Option<(ConntrackScan, Option<(ConfigId, Clients)>)>),
+    ConfigDiskResult(std::result::Result<Box<DiskResult>, JoinError>),
+    BinaryChecked(CheckResult),
+}
+
 impl Driver {
     /// Runs the event loop until the agent exits or a fatal error occurs.
     pub async fn drive(mut self, inputs: Inputs) -> Result<ExitState> {
-        let ended = self.run(inputs).await;
+        let result = self.run(inputs).await;
         self.stop_roles().await;
         self.files.recorder.finish(RECORDER_FLUSH_TIMEOUT);
-        ended?;
-        let serves_on = self
+        result?;
+
+        let has_lease = self
             .agent
             .lease_until
             .is_some_and(|until| until > clock::now());
-        let left = self.agent.exit_checkpoint().filter(|_| serves_on);
-        if left.is_some() && self.files.checkpoint.save(left) {
+        let checkpoint = self.agent.exit_checkpoint();
+        if has_lease && checkpoint.is_some() && self.files.checkpoint.save(checkpoint) {
             tracing::info!(
                 "no other host can take over, so the VIPs stay on this host until its lease has \
                  expired"
@@ -106,79 +135,136 @@ impl Driver {
             self.prepare_for_another_binary().await;
             return Ok(ExitState::KernelStillServing);
         }
+
         Ok(ExitState::HandedOver)
     }
 
     async fn run(&mut self, mut inputs: Inputs) -> Result<()> {
-        let (mut datagrams, mut ends) = (Vec::new(), TerminationTracker::default());
+        let mut datagrams = Vec::new();
+        let mut terminations = TerminationTracker::default();
         self.process_outputs();
+
         while !self.should_exit() {
             self.transports.update_interface(clock::now(), &self.path);
-            // Sources that belong to the previous configuration are not read while a new one is
-            // being installed.
-            let is_installed = !self.activation.is_installing();
-            let probes_due = self.probes.due(&self.context, &self.agent);
-            let due = probes_due
-                .into_iter()
-                .fold(self.transports.due(clock::now(), &self.agent), Time::min);
-            tokio::select! {
-                () = inputs.alarm.wait(due) => {
+
+            match self.next_event(&mut inputs, &mut datagrams).await {
+                Event::Alarm { is_for_probes } => {
                     // Read pending messages first, so that the next heartbeat acknowledges them.
-                    let heard = self.receive_frames();
-                    match clock::now() >= self.agent.next_deadline() {
-                        true => self.handle(Input::Tick),
-                        false if heard || probes_due == Some(due) => {}
-                        false => continue,
+                    let has_new_frames = self.receive_frames();
+                    if clock::now() >= self.agent.next_deadline() {
+                        self.handle(Input::Tick);
+                    } else if !has_new_frames && !is_for_probes {
+                        continue;
                     }
                 }
-                () = self.transports.beacon.wait() => if !self.receive_frames() {
-                    continue;
-                },
-                1.. = inputs.incoming.recv_many(&mut datagrams, MAX_DATAGRAM_BATCH) => self.receive(datagrams.drain(..), &inputs.gossip_in),
-                Some(notice) = inputs.notices.next() => if self.handle_notice(notice, &mut ends)?.is_break() {
-                    return Ok(());
-                },
-                () = self.activation.wait() => self.finish_installation().await,
-                outcome = self.checks.next_outcome(), if is_installed => {
-                    let (outcome, now) = (outcome?, self.now());
-                    self.housekeeping.counts.record_check(&outcome);
-                    self.agent.record_check(now, outcome.at, (&outcome.service, outcome.index), outcome.result);
-                }
-                up = self.links.changed(), if is_installed => {
-                    let (up, now) = (up?, self.now());
-                    self.agent.set_links(now, up);
-                }
-                () = until(self.real_servers.due()) => self.sync_next_host(),
-                news = self.real_servers.next_update(), if is_installed => {
-                    let now = self.now();
-                    for (service, failure) in self.real_servers.handle_update(news, self.context.warnings.events())? {
-                        self.agent.set_forwarding_failure(now, service, failure);
+                Event::Frames => {
+                    if !self.receive_frames() {
+                        continue;
                     }
-                    self.notify_directors();
                 }
-                () = until(self.connections.scanner.due()), if is_installed => self.connections.scan(&self.context, &self.agent),
-                scanned = self.connections.scanner.result(&self.agent) => if let Some(scanned) = scanned {
-                    let (scan, lists) = self.connections.handle_scan(&self.agent, scanned);
-                    lists.iter().for_each(|(host, list)| self.transports.send(host, list));
-                    self.handle(Input::Scanned(scan));
-                },
-                Some(result) = self.requests.config.next(), if is_installed => self.continue_job(result.map_err(cannot!("access the config file"))?),
-                Some(Ok(checked)) = self.requests.restart.checks.join_next() => self.requests.restart.decide(clock::now(), checked),
+                Event::Datagrams => self.receive(datagrams.drain(..), &inputs.gossip_in),
+                Event::Notice(notice) => {
+                    if self.handle_notice(notice, &mut terminations)?.is_break() {
+                        return Ok(());
+                    }
+                }
+                Event::InstallationEnded => self.finish_installation().await,
+                Event::CheckOutcome(outcome) => self.record_check(outcome?),
+                Event::LinksChanged(up) => self.set_links(up?),
+                Event::RealServerSyncDue => self.sync_next_host(),
+                Event::RealServerUpdate(update) => self.handle_real_server_update(update)?,
+                Event::ScanDue => self.connections.scan(&self.context, &self.agent),
+                Event::Scanned(Some(result)) => self.handle_scan(result),
+                Event::Scanned(None) => {}
+                Event::ConfigDiskResult(result) => {
+                    let result = result.map_err(cannot!("access the config file"))?;
+                    self.continue_job(*result);
+                }
+                Event::BinaryChecked(result) => self.requests.restart.decide(clock::now(), result),
             }
+
             self.finish_iteration().await;
             self.checks.follow_roles(&self.agent.healths);
         }
+
         // Give the final report time to leave the socket's send queue, since the core does not wait
         // for it.
         tokio::time::sleep(Duration::from_millis(20)).await;
         Ok(())
     }
 
+    async fn next_event(&mut self, inputs: &mut Inputs, datagrams: &mut Vec<Incoming>) -> Event {
+        // Sources that belong to the previous configuration are not read while a new one is being
+        // installed.
+        let is_installed = !self.activation.is_installing();
+
+        let probes_due = self.probes.due(&self.context, &self.agent);
+        let transports_due = self.transports.due(clock::now(), &self.agent);
+        let due = probes_due.map_or(transports_due, |due| due.min(transports_due));
+
+        tokio::select! {
+            () = inputs.alarm.wait(due) => Event::Alarm { is_for_probes: probes_due == Some(due) },
+            () = self.transports.beacon.wait() => Event::Frames,
+            1.. = inputs.incoming.recv_many(datagrams, MAX_DATAGRAM_BATCH) => Event::Datagrams,
+            Some(notice) = inputs.notices.next() => Event::Notice(notice),
+            () = self.activation.wait() => Event::InstallationEnded,
+            outcome = self.checks.next_outcome(), if is_installed => Event::CheckOutcome(outcome),
+            up = self.links.changed(), if is_installed => Event::LinksChanged(up),
+            () = until(self.real_servers.due()) => Event::RealServerSyncDue,
+            update = self.real_servers.next_update(), if is_installed => {
+                Event::RealServerUpdate(update)
+            }
+            () = until(self.connections.scanner.due()), if is_installed => Event::ScanDue,
+            result = self.connections.scanner.result(&self.agent) => Event::Scanned(result),
+            Some(result) = self.requests.config.next(), if is_installed => {
+                Event::ConfigDiskResult(result.map(Box::new))
+            }
+            Some(Ok(result)) = self.requests.restart.checks.join_next() => {
+                Event::BinaryChecked(result)
+            }
+        }
+    }
+
+    fn record_check(&mut self, outcome: Outcome) {
+        let now = self.now();
+        self.housekeeping.counts.record_check(&outcome);
+        self.agent.record_check(
+            now,
+            outcome.at,
+            (&outcome.service, outcome.index),
+            outcome.result,
+        );
+    }
+
+    fn set_links(&mut self, up: BTreeSet<String>) {
+        let now = self.now();
+        self.agent.set_links(now, up);
+    }
+
+    fn handle_real_server_update(&mut self, update: Option<Update>) -> Result<()> {
+        let now = self.now();
+        let events = self.context.warnings.events();
+        for (service, failure) in self.real_servers.handle_update(update, events)? {
+            self.agent.set_forwarding_failure(now, service, failure);
+        }
+
+        self.notify_directors();
+        Ok(())
+    }
+
+    fn handle_scan(&mut self, result: (ConntrackScan, Option<(ConfigId, Clients)>)) {
+        let (scan, lists) = self.connections.handle_scan(&self.agent, result);
+        for (host, list) in &lists {
+            self.transports.send(host, list);
+        }
+        self.handle(Input::Scanned(scan));
+    }
+
     /// Handles a notice. Returns `Break` if the agent must exit immediately.
     fn handle_notice(
         &mut self,
         notice: Notice,
-        ends: &mut TerminationTracker,
+        terminations: &mut TerminationTracker,
     ) -> Result<ControlFlow<()>> {
         match notice {
             Notice::GossipBody(body) => {
@@ -199,14 +285,14 @@ impl Driver {
             Notice::Path(path) => self.handle_path_change(path),
             Notice::Request(request) => self.run_in_order(Ordered::Request(request)),
             Notice::Hangup => self.reload_and_log(),
-            Notice::Terminate => match ends.record(
-                clock::now(),
-                matches!(self.agent.state(), HostState::Leaving | HostState::Left),
-            ) {
-                TerminationSignal::First => self.leave(),
-                TerminationSignal::Duplicate => {}
-                TerminationSignal::Second => return Ok(self.stop_now()),
-            },
+            Notice::Terminate => {
+                let is_leaving = matches!(self.agent.state(), HostState::Leaving | HostState::Left);
+                match terminations.record(clock::now(), is_leaving) {
+                    TerminationSignal::First => self.leave(),
+                    TerminationSignal::Duplicate => {}
+                    TerminationSignal::Second => return Ok(self.stop_now()),
+                }
+            }
             Notice::Failed(failure) => return Err(failure),
         }
         Ok(ControlFlow::Continue(()))
@@ -231,8 +317,9 @@ impl Driver {
     /// new.
     fn receive_frames(&mut self) -> bool {
         let now = self.now();
+        let peer_count = self.context.config.hosts.len() - 1;
         self.transports
-            .receive_frames(now, &mut self.agent, self.context.config.hosts.len() - 1)
+            .receive_frames(now, &mut self.agent, peer_count)
     }
 
     /// Passes a batch of datagrams to the agent in a single step.
@@ -248,16 +335,17 @@ impl Driver {
                 Incoming::Unauthenticated(host) => self.handle(Input::Unauthenticated { host }),
                 Incoming::PeerMessage(from, message) => self.handle_peer_message(from, message),
                 // If chitchat falls behind, drop the datagram, as a network would.
-                Incoming::Chitchat(datagram) => drop(chitchat.try_send(datagram)),
+                Incoming::Chitchat(datagram) => {
+                    let _ = chitchat.try_send(datagram);
+                }
             }
         }
+
         let now = self.now();
-        self.agent.receive(
-            now,
-            messages
-                .iter()
-                .map(|(from, message)| (Via::Datagram(from), &message[..])),
-        );
+        let batch = messages
+            .iter()
+            .map(|(from, message)| (Via::Datagram(from), &message[..]));
+        self.agent.receive(now, batch);
     }
 }
 

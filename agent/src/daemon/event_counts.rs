@@ -1,12 +1,10 @@
 //! Counters for metrics, accumulated since the agent process started.
 
-use std::time::Duration;
-
-use onemac_checks::Outcome as Tried;
+use onemac_checks::Outcome;
 use onemac_core::node::{Change, Event};
 use onemac_core::time::Time;
 
-use crate::control::messages::{Commits, Counters};
+use crate::control::messages::Counters;
 use crate::util::clock;
 
 /// The counters, and the kernel change that is currently in flight.
@@ -29,16 +27,16 @@ impl EventCounts {
 
     /// Counts an event from the core.
     pub fn record_event(&mut self, event: &Event) {
-        let c = &mut self.counters;
+        let counters = &mut self.counters;
         match event {
-            _ if event.is_lost_lease() => c.leases_expired += 1,
-            Event::ViewChanged { .. } => c.views += 1,
-            Event::HostDown { .. } => c.hosts_down += 1,
+            _ if event.is_lost_lease() => counters.leases_expired += 1,
+            Event::ViewChanged { .. } => counters.views += 1,
+            Event::HostDown { .. } => counters.hosts_down += 1,
             Event::SlicesMoved {
                 acquired, released, ..
             } => {
-                c.slices_acquired += u64::from(*acquired);
-                c.slices_released += u64::from(*released);
+                counters.slices_acquired += u64::from(*acquired);
+                counters.slices_released += u64::from(*released);
             }
             _ => {}
         }
@@ -51,30 +49,30 @@ impl EventCounts {
 
     /// Records the completion of a kernel change.
     pub fn commit_finished(&mut self, now: Time, change: u64, ok: bool) {
-        let Commits {
-            done,
-            refused,
-            seconds,
-        } = &mut self.counters.commits;
-        *if ok { done } else { refused } += 1;
-        let took = self
-            .in_flight
-            .take_if(|(id, _)| *id == change)
-            .map_or(Duration::ZERO, |(_, at)| now.since(at));
-        *seconds += took.as_secs_f64();
+        let commits = &mut self.counters.commits;
+        if ok {
+            commits.done += 1;
+        } else {
+            commits.refused += 1;
+        }
+
+        if let Some((_, started_at)) = self.in_flight.take_if(|(id, _)| *id == change) {
+            commits.seconds += now.since(started_at).as_secs_f64();
+        }
     }
 
     /// Counts a health check result.
-    pub fn record_check(&mut self, outcome: &Tried) {
-        let tries = self
+    pub fn record_check(&mut self, outcome: &Outcome) {
+        let results = self
             .counters
             .checks
             .entry(outcome.service.clone())
             .or_default();
-        *if outcome.result.is_ok() {
-            &mut tries.passed
+
+        if outcome.result.is_ok() {
+            results.passed += 1;
         } else {
-            &mut tries.failed
-        } += 1;
+            results.failed += 1;
+        }
     }
 }

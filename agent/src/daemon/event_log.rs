@@ -30,18 +30,18 @@ pub struct EventLog {
     /// Whether the previous event was the kernel rejecting a change.
     refused: bool,
     /// Time of the last message from another machine using this host's name.
-    named: Option<Time>,
+    duplicate_name_at: Option<Time>,
     /// Variant of the reason why this host is waiting instead of serving.
-    held: Option<Discriminant<HoldReason>>,
+    hold_variant: Option<Discriminant<HoldReason>>,
     /// When the host started waiting, and the event text to report if the wait persists.
-    hold: Option<(Time, String)>,
+    unreported_hold: Option<(Time, String)>,
     /// Hosts reported as alive.
     alive: BTreeSet<String>,
     /// Services reported as unhealthy, as (host, service) pairs. A host of `None` is the local
     /// host.
     unhealthy: BTreeSet<(Option<String>, String)>,
     /// Time of the latest step of a handover that has not been reported yet.
-    moved: Option<Time>,
+    last_move_at: Option<Time>,
     /// The shares that were last reported.
     shares: Shares,
     /// Number of services in the active configuration.
@@ -63,75 +63,60 @@ impl EventLog {
 
     /// Logs an event from the core.
     pub fn record(&mut self, now: Time, event: &Event) {
-        // The core retries a rejected change ten times per second.
-        let again =
-            std::mem::replace(&mut self.refused, *event == Event::KernelRefused) && self.refused;
-        // Every heartbeat from a machine using this host's name triggers this event.
-        let named = matches!(event, Event::DuplicateName { .. });
-        if again
-            || named
-                && self
-                    .named
-                    .replace(now)
-                    .is_some_and(|at| now.since(at) < DUPLICATE_NAME_QUIET_PERIOD)
-        {
+        if self.check_repeat(now, event) {
             return;
         }
+
         let (level, text) = match event {
             Event::AdminChange {
                 host,
                 weight,
                 drained,
-            } => (
-                Level::Info,
-                admin_change(
-                    host.as_deref(),
-                    *weight,
-                    drained,
-                    drained.len() == self.service_count,
-                ),
-            ),
+            } => {
+                let is_fully_drained = drained.len() == self.service_count;
+                let text = admin_change(host.as_deref(), *weight, drained, is_fully_drained);
+                (Level::Info, text)
+            }
             _ => describe(event),
         };
         if let Event::Holding { why } = event {
             self.record_hold(now, why, &text);
         }
-        match (self.kind(now, event), level) {
-            (Some(kind), _) => {
-                let (host, service) = (host(event).cloned(), service(event).cloned());
-                self.events.emit(NewEvent {
-                    kind,
-                    level,
-                    host,
-                    service,
-                    servers: Vec::new(),
-                    text,
-                });
+
+        match self.kind(now, event) {
+            Some(kind) => self.events.emit(NewEvent {
+                kind,
+                level,
+                host: host(event).cloned(),
+                service: service(event).cloned(),
+                servers: Vec::new(),
+                text,
+            }),
+            None => log_only(event, level, &text),
+        }
+    }
+
+    /// Remembers the events that come in bursts, and returns whether this one continues a burst.
+    fn check_repeat(&mut self, now: Time, event: &Event) -> bool {
+        let was_refused = self.refused;
+        self.refused = *event == Event::KernelRefused;
+
+        match event {
+            // The core retries a rejected change ten times per second.
+            Event::KernelRefused => was_refused,
+            // Every heartbeat from a machine using this host's name triggers this event.
+            Event::DuplicateName { .. } => {
+                let previous = self.duplicate_name_at.replace(now);
+                previous.is_some_and(|at| now.since(at) < DUPLICATE_NAME_QUIET_PERIOD)
             }
-            (None, level) => match event {
-                Event::ViewChanged { .. } | Event::Agreed { .. } | Event::SlicesMoved { .. } => {
-                    tracing::debug!("{text}")
-                }
-                // Brief waits occur on every start. If one persists, `flush_pending` reports it
-                // with advice.
-                Event::Holding {
-                    why: HoldReason::Isolated,
-                } => {
-                    tracing::info!(
-                        "this host is waiting for traffic from another machine before it serves"
-                    )
-                }
-                Event::Holding { why } => tracing::info!("{}", hold_text(why).what),
-                _ if level == Level::Info => tracing::info!("{text}"),
-                _ => tracing::warn!("{text}"),
-            },
+            _ => false,
         }
     }
 
     /// Reports a persistent wait. Should be called about once per second.
     pub fn flush_pending(&mut self, now: Time) {
         if let Some((_, why)) = self
-            .hold
+            .unreported_hold
             .take_if(|(since, _)| now.since(*since) >= HOLD_REPORT_DELAY)
         {
             self.events.emit(NewEvent::warning(Kind::NotServing, why));
@@ -145,13 +130,14 @@ impl EventLog {
         is_settled: impl FnOnce() -> bool,
         current: impl FnOnce() -> Shares,
     ) {
-        if self
-            .moved
-            .take_if(|last| now.since(*last) >= QUIET || is_settled())
-            .is_none()
-        {
+        let Some(last_step) = self.last_move_at else {
+            return;
+        };
+        if now.since(last_step) < QUIET && !is_settled() {
             return;
         }
+        self.last_move_at = None;
+
         let before = std::mem::replace(&mut self.shares, current());
         if let Some(text) = self.shares.describe_change(&before) {
             self.events
@@ -166,10 +152,16 @@ impl EventLog {
             // Report only the first start. Later incarnations are caused by events that have
             // already been reported.
             Event::Started { .. } => {
-                (self.held, self.hold) = (None, None);
+                self.clear_hold();
                 // The clients of the previous incarnation were lost along with it.
-                (self.moved, self.shares) = (None, Shares::default());
-                return (!std::mem::replace(&mut self.started, true)).then_some(Kind::Started);
+                self.last_move_at = None;
+                self.shares = Shares::default();
+
+                if self.started {
+                    return None;
+                }
+                self.started = true;
+                Kind::Started
             }
             Event::Resumed { .. } => {
                 self.started = true;
@@ -187,13 +179,15 @@ impl EventLog {
                 Kind::HostDown
             }
             Event::Left { host } => {
-                host.iter().for_each(|host| self.forget(host));
+                if let Some(host) = host {
+                    self.forget(host);
+                }
                 Kind::HostLeft
             }
             Event::SlicesMoved { acquired, .. } => {
-                self.moved = Some(now);
+                self.last_move_at = Some(now);
                 if *acquired > 0 {
-                    (self.held, self.hold) = (None, None);
+                    self.clear_hold();
                 }
                 return None;
             }
@@ -236,17 +230,48 @@ impl EventLog {
     /// Records why the host is waiting. The same reason is not reported again if only the hosts
     /// involved change.
     fn record_hold(&mut self, now: Time, why: &HoldReason, text: &str) {
-        let held = Some(discriminant(why));
-        if std::mem::replace(&mut self.held, held) != held {
-            let listens = matches!(why, HoldReason::Listening { .. });
-            self.hold = (!listens).then(|| (now, text.to_owned()));
+        let variant = Some(discriminant(why));
+        if self.hold_variant == variant {
+            return;
         }
+
+        self.hold_variant = variant;
+        self.unreported_hold = match why {
+            HoldReason::Listening { .. } => None,
+            _ => Some((now, text.to_owned())),
+        };
+    }
+
+    fn clear_hold(&mut self) {
+        self.hold_variant = None;
+        self.unreported_hold = None;
     }
 
     /// Clears the liveness and health state of a host that is down or has left.
     fn forget(&mut self, host: &str) {
         self.alive.remove(host);
         self.unhealthy.retain(|(on, _)| on.as_deref() != Some(host));
+    }
+}
+
+/// Logs a core event that does not become an operator event.
+fn log_only(event: &Event, level: Level, text: &str) {
+    match event {
+        Event::ViewChanged { .. } | Event::Agreed { .. } | Event::SlicesMoved { .. } => {
+            tracing::debug!("{text}");
+        }
+        // Brief waits occur on every start. If one persists, `flush_pending` reports it with
+        // advice.
+        Event::Holding {
+            why: HoldReason::Isolated,
+        } => {
+            tracing::info!(
+                "this host is waiting for traffic from another machine before it serves"
+            );
+        }
+        Event::Holding { why } => tracing::info!("{}", hold_text(why).what),
+        _ if level == Level::Info => tracing::info!("{text}"),
+        _ => tracing::warn!("{text}"),
     }
 }
 

@@ -21,9 +21,13 @@ enum Line {
 #[derive(Default)]
 pub struct FaultLog {
     is_held_down: bool,
-    /// The urgent problems by their text, each with the time at which it began and whether it has
-    /// been logged.
-    problems: BTreeMap<String, (Time, bool)>,
+    /// The urgent problems by their text.
+    problems: BTreeMap<String, Ongoing>,
+}
+
+struct Ongoing {
+    since: Time,
+    is_logged: bool,
 }
 
 impl FaultLog {
@@ -40,35 +44,42 @@ impl FaultLog {
 
     fn changes(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) -> Vec<Line> {
         let mut lines = Vec::new();
-        match (
-            std::mem::replace(&mut self.is_held_down, is_held_down),
-            is_held_down,
-        ) {
-            (false, true) => lines.push(Line::Info(
+        if is_held_down && !self.is_held_down {
+            lines.push(Line::Info(
                 "this host is held down after repeated pauses or network faults: it gets new \
                  clients only if no other host can serve them, and returns automatically after 10 \
                  s to 5 min without a fault"
                     .into(),
-            )),
-            (true, false) => lines.push(Line::Info("this host is no longer held down".into())),
-            _ => {}
+            ));
+        } else if !is_held_down && self.is_held_down {
+            lines.push(Line::Info("this host is no longer held down".into()));
         }
-        let mut before = std::mem::take(&mut self.problems);
-        for Problem {
-            what, code, advice, ..
-        } in problems.iter().filter(|problem| problem.urgent)
-        {
-            let (since, was_logged) = before.remove(what).unwrap_or((now, false));
-            let is_due = now.since(since) >= GRACE;
-            if is_due && !was_logged {
+        self.is_held_down = is_held_down;
+
+        let mut previous = std::mem::take(&mut self.problems);
+        for problem in problems.iter().filter(|problem| problem.urgent) {
+            let Problem {
+                what, code, advice, ..
+            } = problem;
+            let mut ongoing = previous.remove(what).unwrap_or(Ongoing {
+                since: now,
+                is_logged: false,
+            });
+
+            let is_due = now.since(ongoing.since) >= GRACE;
+            if is_due && !ongoing.is_logged {
                 lines.push(Line::Warning(format!("{what} [{code}]; {advice}")));
             }
-            self.problems.insert(what.clone(), (since, is_due));
+            ongoing.is_logged = is_due;
+            self.problems.insert(what.clone(), ongoing);
         }
-        let ended = before
-            .into_iter()
-            .filter(|(_, (_, was_logged))| *was_logged);
-        lines.extend(ended.map(|(what, _)| Line::Info(format!("resolved: {what}"))));
+
+        // The problems that are left over have ended.
+        for (what, ended) in previous {
+            if ended.is_logged {
+                lines.push(Line::Info(format!("resolved: {what}")));
+            }
+        }
         lines
     }
 }

@@ -36,7 +36,7 @@ pub struct Housekeeping {
     pub wait_log: WaitLog,
     pub fault_log: FaultLog,
     event_log: EventLog,
-    surroundings: LocalChecks,
+    local_checks: LocalChecks,
     announcements: Announcements,
     losses: Losses,
     due: Time,
@@ -57,8 +57,10 @@ impl Housekeeping {
             context.run_dir.clone(),
             events.initial_id(),
         );
+
         let mut event_log = EventLog::new(events.clone()).with_shares(Shares::current(agent));
         event_log.service_count = setup::services(&context.config).len();
+
         Ok(Housekeeping {
             roles: RoleReporter::new(context, AddressKeeper::spawn(kernel), continued)?,
             systemd: Systemd::open(now),
@@ -67,7 +69,7 @@ impl Housekeeping {
             wait_log: WaitLog::default(),
             fault_log: FaultLog::default(),
             event_log,
-            surroundings: LocalChecks::new(now),
+            local_checks: LocalChecks::new(now),
             announcements: Announcements::default(),
             losses: Losses::default(),
             due: now,
@@ -82,7 +84,8 @@ impl Housekeeping {
             context.warnings.events().last_id(),
         );
         self.event_log.service_count = setup::services(&context.config).len();
-        (self.surroundings, self.announcements) = (LocalChecks::new(now), Announcements::default());
+        self.local_checks = LocalChecks::new(now);
+        self.announcements = Announcements::default();
     }
 
     /// Counts and logs an event from the core.
@@ -110,31 +113,39 @@ impl Housekeeping {
             return false;
         }
         self.due = now + INTERVAL;
+
         self.losses = context.log.warn_of_losses(self.losses, &context.warnings);
         context.warnings.expire(now);
         self.event_log.flush_pending(now);
-        self.surroundings.tick(now, context, kernel);
-        let is_vip_taken = context.config.hosts.iter().any(|host| {
-            let is_running = host.name == context.host.name || node.is_peer_alive(&host.name);
-            is_running && node.probe_results_for(&host.name).foreign_host.is_some()
-        });
-        let serves = |host: &str| {
-            node.live_report(host)
-                .is_some_and(|it| it.state == HostState::Serving)
-        };
-        let is_first = !context
-            .config
-            .hosts
-            .iter()
-            .any(|host| host.name < context.host.name && serves(&host.name));
-        let scope = match (is_vip_taken, is_first) {
-            (true, _) => Announce::Nothing,
-            (false, false) => Announce::Checked,
-            (false, true) => Announce::All,
-        };
-        self.announcements
-            .tick(now, node.state() == HostState::Serving, scope, kernel);
+        self.local_checks.tick(now, context, kernel);
+
+        let is_serving = node.state() == HostState::Serving;
+        let scope = announcement_scope(context, node);
+        self.announcements.tick(now, is_serving, scope, kernel);
+
         self.exporters.check(&context.warnings);
         true
+    }
+}
+
+fn announcement_scope(context: &Context, node: &Node) -> Announce {
+    let hosts = &context.config.hosts;
+    let is_vip_taken = hosts.iter().any(|host| {
+        let is_running = host.name == context.host.name || node.is_peer_alive(&host.name);
+        is_running && node.probe_results_for(&host.name).foreign_host.is_some()
+    });
+    if is_vip_taken {
+        return Announce::Nothing;
+    }
+
+    let is_earlier_host_serving = hosts
+        .iter()
+        .filter(|host| host.name < context.host.name)
+        .filter_map(|host| node.live_report(&host.name))
+        .any(|report| report.state == HostState::Serving);
+    if is_earlier_host_serving {
+        Announce::Checked
+    } else {
+        Announce::All
     }
 }

@@ -17,12 +17,15 @@ pub fn quorum_loss_warning(configs: &Configs, status: &Status) -> Option<Problem
     if !status.state.is_serving() {
         return None;
     }
-    let stays = |state| !matches!(state, HostState::Leaving | HostState::Left);
+
     let stay = status
         .hosts
         .iter()
-        .filter(|h| h.name != *me && h.alive && stays(h.report.state));
-    let stay = stay.map(|h| h.name.clone()).collect();
+        .filter(|host| host.name != *me && host.alive)
+        .filter(|host| !matches!(host.report.state, HostState::Leaving | HostState::Left))
+        .map(|host| host.name.clone())
+        .collect();
+
     let start = configs.start_params();
     cost(start.partition, &start.cluster, me, &stay)
 }
@@ -34,19 +37,23 @@ fn cost(
     me: &str,
     stay: &BTreeSet<String>,
 ) -> Option<Problem> {
-    if stay.is_empty() || partition.allows_serving(cluster, |h| stay.contains(h)) {
+    if stay.is_empty() || partition.allows_serving(cluster, |host| stay.contains(host)) {
         return None;
     }
+
     let absent: Vec<String> = cluster
         .hosts
         .keys()
-        .filter(|h| *h != me && !stay.contains(*h))
+        .filter(|host| *host != me && !stay.contains(*host))
         .cloned()
         .collect();
-    let restores_quorum = |h: &&String| {
-        partition.allows_serving(cluster, |other| stay.contains(other) || other == *h)
-    };
-    let sufficient: Vec<String> = absent.iter().filter(restores_quorum).cloned().collect();
+
+    // Find the absent hosts that would each restore the quorum on their own.
+    let mut sufficient = absent.clone();
+    sufficient.retain(|host| {
+        partition.allows_serving(cluster, |other| stay.contains(other) || other == host)
+    });
+
     let one_suffices = !sufficient.is_empty();
     let condition = Condition::LeavingLosesQuorum {
         host: me.into(),

@@ -29,17 +29,18 @@ impl LinkWatch {
     /// Starts watching if the configuration is the first to need it, and then returns the
     /// interfaces that are up.
     pub fn reconfigure(&mut self, config: &ClusterConfig) -> Result<Option<BTreeSet<String>>> {
-        if self.0.is_some()
-            || config
-                .services
-                .iter()
-                .all(|service| service.required_interfaces().is_empty())
-        {
+        let is_needed = config
+            .services
+            .iter()
+            .any(|service| !service.required_interfaces().is_empty());
+        if self.0.is_some() || !is_needed {
             return Ok(None);
         }
+
         // Subscribe before the first listing, so that no change is missed.
         let socket = subscribe().map_err(cannot!("watch the tracked interfaces"))?;
         let up = interfaces_up().map_err(cannot!("list the interfaces"))?;
+
         let (sender, receiver) = watch::channel(up.clone());
         thread("links", move || report_changes(&socket, &sender))?;
         self.0 = Some(receiver);
@@ -66,30 +67,41 @@ fn subscribe() -> io::Result<Socket> {
 }
 
 fn report_changes(socket: &Socket, sender: &watch::Sender<BTreeSet<String>>) {
-    let receive = |flags| socket.recv(&mut &mut [0; 64][..], flags);
     while !sender.is_closed() {
-        // The contents do not matter, and neither does an error that says that messages were lost.
-        let _ = receive(0);
-        while receive(MSG_DONTWAIT).is_ok() {}
-        loop {
-            let listed = interfaces_up().map(|up| {
-                sender.send_if_modified(|known| std::mem::replace(known, up) != *known);
-            });
-            std::thread::sleep(PAUSE);
-            if listed.is_ok() {
-                break;
+        wait_for_notifications(socket);
+
+        let up = loop {
+            match interfaces_up() {
+                Ok(up) => break up,
+                Err(_) => std::thread::sleep(PAUSE),
             }
-        }
+        };
+
+        sender.send_if_modified(|known| {
+            let has_changed = *known != up;
+            *known = up;
+            has_changed
+        });
+        std::thread::sleep(PAUSE);
     }
+}
+
+/// Blocks until the socket has a message, and then empties it. The contents do not matter, and
+/// neither does an error that says that messages were lost.
+fn wait_for_notifications(socket: &Socket) {
+    let mut buffer = [0; 64];
+    let _ = socket.recv(&mut &mut buffer[..], 0);
+    while socket.recv(&mut &mut buffer[..], MSG_DONTWAIT).is_ok() {}
 }
 
 /// Returns the interfaces that are administratively up and operational, which is also keepalived's
 /// test.
 fn interfaces_up() -> io::Result<BTreeSet<String>> {
     let all = nix::ifaddrs::getifaddrs()?;
-    let up = all.filter(|it| {
-        it.flags
+    let up = all.filter(|entry| {
+        entry
+            .flags
             .contains(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING)
     });
-    Ok(up.map(|it| it.interface_name).collect())
+    Ok(up.map(|entry| entry.interface_name).collect())
 }

@@ -50,6 +50,7 @@ impl LocalChecks {
             .is_err()
             .then_some(ClientFault::GossipAddressMissing { address });
         context.warnings.set(&GOSSIP_ADDRESS_MISSING, missing);
+
         if kernel.netfilter.take_external_change() || context.warnings.get(&VIP_CONFLICT).is_some()
         {
             self.due = self.due.min(self.last + PAUSE);
@@ -57,28 +58,30 @@ impl LocalChecks {
         if now < self.due || self.running.swap(true, Ordering::AcqRel) {
             return;
         }
-        (self.due, self.last) = (now + INTERVAL, now);
-        let (config, host, file) = (
-            context.config.clone(),
-            context.host.clone(),
-            context.file.clone(),
-        );
-        let (warnings, looks, kernel) = (
-            context.warnings.clone(),
-            Arc::clone(&self.running),
-            Arc::clone(kernel),
-        );
+
+        self.due = now + INTERVAL;
+        self.last = now;
+        self.spawn_full_check(context, Arc::clone(kernel));
+    }
+
+    fn spawn_full_check(&self, context: &Context, kernel: Arc<Kernel>) {
+        let config = context.config.clone();
+        let host = context.host.clone();
+        let file = context.file.clone();
+        let warnings = context.warnings.clone();
+        let running = Arc::clone(&self.running);
+
         kernel.links.runtime.clone().spawn(async move {
             match kernel.find_local_conflict().await {
                 Ok(conflict) => warnings.set(&VIP_CONFLICT, conflict.map(ClientFault::VipConflict)),
                 // The interface may be down, which is reported by a separate warning.
                 Err(error) => tracing::debug!("{error}"),
             }
+
             let service = kernel.service_interface().await;
-            warnings.set(
-                &INTERFACE_MODE,
-                interface_modes::check(&service.name).into_iter().next(),
-            );
+            let mode_fault = interface_modes::check(&service.name).into_iter().next();
+            warnings.set(&INTERFACE_MODE, mode_fault);
+
             let site = Site {
                 file: &file,
                 config: &config,
@@ -87,7 +90,8 @@ impl LocalChecks {
             };
             let drops = doctor::firewall_failures(&site, &service, &kernel.links).await;
             warnings.set(&FIREWALL_DROPS_TRAFFIC, summarize(&drops));
-            looks.store(false, Ordering::Release);
+
+            running.store(false, Ordering::Release);
         });
     }
 }
@@ -100,6 +104,7 @@ fn summarize(faults: &[FirewallFault]) -> Option<ClientFault> {
         .filter_map(FirewallFault::blocked_service)
         .collect();
     let blocked_services = blocked.into_iter().cloned().collect();
+
     Some(ClientFault::Firewall {
         first: first.clone(),
         others: others.len(),

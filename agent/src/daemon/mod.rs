@@ -38,6 +38,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use onemac_config::{ClusterConfig, Host};
 use onemac_core::node::{Checkpoint, Input, StartParams};
 use onemac_core::report::HostState;
 use onemac_decisions::agent::Agent;
@@ -67,7 +68,7 @@ use crate::director::initial_state;
 use crate::director::{ipvs, neighbours, saved::SavedState};
 use crate::gossip::anti_entropy::{AntiEntropy, Identity};
 use crate::gossip::beacon::Beacon;
-use crate::gossip::socket::{GossipSocket, Incoming};
+use crate::gossip::socket::{Datagram, GossipSocket, Incoming};
 use crate::kernel::frame_watch;
 pub use crate::kernel::lock::Lock;
 use crate::kernel::netfilter::Committed;
@@ -93,7 +94,7 @@ struct Endpoints {
     incoming: mpsc::Receiver<Incoming>,
     configs: Configs,
     /// Whether the config file differs from the active configuration and still has to be reloaded.
-    unread: bool,
+    needs_reload: bool,
     control_requests: mpsc::Receiver<server::ControlRequest>,
     signals: Signals,
     files: RunFiles,
@@ -111,35 +112,26 @@ pub async fn run(
     run_dir: &Path,
     log: Log,
 ) -> Result<()> {
-    let read = setup::load_config(file);
-    let killed = run_files::killed_agent_config(run_dir, host, &read);
-    let unread = killed.is_some();
-    let config = killed.map_or(read, Ok)?;
+    let file_config = setup::load_config(file);
+    let resumed_config = run_files::killed_agent_config(run_dir, host, &file_config);
+    let needs_reload = resumed_config.is_some();
+    let config = resumed_config.map_or(file_config, Ok)?;
     let host = setup::pick_host(&config, host)?.clone();
     let secrets = Secrets::load(&setup::secret_path(file, &config))?;
-    let open = |path: &Path| Recorder::open(path).map_err(cannot!("record to {}", path.display()));
-    let recorder = record.map_or(Ok(Recorder::disabled()), open)?;
+    let recorder = open_recorder(record)?;
+
     let _lock = Lock::acquire()?;
     control::create_run_dir(run_dir)
         .map_err(cannot!("create the run directory {}", run_dir.display()))?;
     let _run_dir_lock = Lock::acquire_run_dir(run_dir)?;
+
     let events = Events::open(run_dir, &config.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
-    if let Err(error) = memory::lock() {
-        warnings.raise(LocalFault::MemoryNotLocked {
-            error,
-            environment: Environment::detect(),
-        });
-    }
+    lock_memory(&warnings);
+
     // Use an absolute path, which stays valid if the process is restarted from another directory.
-    let (key, file) = (
-        *secrets.hash_key(),
-        std::path::absolute(file).unwrap_or_else(|_| file.into()),
-    );
-    let named = HashedConfig::new(config.clone(), &key);
-    let mut kept = run_files::load_config_state(run_dir);
-    let generation = GenerationFile::open(&file, &named, &mut kept);
-    let configs = Configs::new(named, key, host.clone(), file.display().to_string(), kept);
+    let file = std::path::absolute(file).unwrap_or_else(|_| file.into());
+    let (configs, generation) = restore_configs(&config, &host, &secrets, &file, run_dir);
     let context = Context {
         config,
         host,
@@ -151,36 +143,24 @@ pub async fn run(
         warnings: warnings.clone(),
         log,
     };
-    let name = configs.start_params().cluster.config;
+
+    let config_id = configs.start_params().cluster.config;
     let (socket, incoming) = open_socket(&context, &configs).await?;
     let control_requests = server::open(run_dir, events)?;
-    let (signals, mut restart) = (Signals::open()?, RestartWatch::open()?);
+    let signals = Signals::open()?;
+    let mut restart = RestartWatch::open()?;
 
-    let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
-    let last = file.take_over();
-    let neighbours =
-        match neighbours::validate_direct_servers(&context.config, &context.host.interface).await {
-            // The previous agent was serving despite this error and has live connections, so
-            // continue.
-            Err(error) if last.is_some() => {
-                tracing::warn!("{error}");
-                Neighbours::new()
-            }
-            surveyed => surveyed?,
-        };
+    let mut checkpoint_file =
+        CheckpointFile::new(run_dir, &context.host.name, config_id, warnings.clone());
+    let previous_run = checkpoint_file.take_over();
+    let is_takeover = previous_run.is_some();
+
+    let neighbours = initial_neighbours(&context, is_takeover).await?;
     let saved = SavedState::load(run_dir);
-    let Context {
-        config,
-        host,
-        secrets,
-        ..
-    } = &context;
-    let forwards = saved.forwards(config, &Hosts::new(config, host), neighbours);
-    let wanted = DesiredState {
-        forwards,
-        ..initial_state(config, host, secrets)
-    };
+    let wanted = initial_rules(&context, &saved, neighbours);
+
     // Set up IPVS before clients arrive, and while a failure still leaves the system unchanged.
+    let config = &context.config;
     let virtual_services =
         ipvs::DesiredState::new(saved.virtual_services(config), config.into()).await?;
     let table = ipvs::Table::start(run_dir, &warnings, &virtual_services)?;
@@ -190,21 +170,15 @@ pub async fn run(
         wanted.forwards.clone(),
         table.clone(),
     );
-    let hosts: Vec<IpAddr> = config.hosts.iter().map(|h| h.gossip.ip()).collect();
-    let result = match Kernel::bring_up(
-        wanted,
-        config.xdp,
-        run_dir,
-        last.is_some(),
-        &hosts,
-        warnings,
-    )
-    .await
-    {
+
+    let hosts: Vec<IpAddr> = config.hosts.iter().map(|host| host.gossip.ip()).collect();
+    let brought_up =
+        Kernel::bring_up(wanted, config.xdp, run_dir, is_takeover, &hosts, warnings).await;
+    let result = match brought_up {
         Ok((kernel, leftover, commits)) => {
-            let (kernel, checkpoint) = (Arc::new(kernel), last.and_then(|last| last.core));
+            let kernel = Arc::new(kernel);
             let files = RunFiles {
-                checkpoint: file,
+                checkpoint: checkpoint_file,
                 generation,
                 drain: DrainFile::open(&context.file),
                 recorder,
@@ -213,39 +187,112 @@ pub async fn run(
                 socket,
                 incoming,
                 configs,
-                unread,
+                needs_reload,
                 control_requests,
                 signals,
                 files,
                 real_servers,
-                checkpoint,
+                checkpoint: previous_run.and_then(|run| run.core),
             };
+
             let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
-            // keepalived adopts the IPVS virtual services and the addresses that already exist. A
-            // delayed cleanup would delete them under it, so they outlive this agent only for a
-            // restart.
             if matches!(served, Ok(ExitState::KernelStillServing)) {
-                let is_restart = restart.is_restart();
-                if is_restart || !(table.has_entries() || kernel.has_service_addresses()) {
-                    exit_without_teardown(run_dir, is_restart);
-                }
-                tracing::info!(
-                    "this host has IPVS virtual services or `addresses`, so it removes them and \
-                     the VIPs now"
-                );
+                exit_if_state_may_remain(run_dir, &mut restart, &table, &kernel);
             }
-            let failures = kernel.tear_down().await;
-            failures
-                .iter()
-                .for_each(|failure| tracing::error!("{failure}"));
-            served.and(failures.into_iter().next().map_or(Ok(()), Err))
+            let torn_down = tear_down(&kernel).await;
+            served.and(torn_down)
         }
         Err(error) => Err(error),
     };
+
     let result = result.and(table.shutdown());
     control::remove_sockets(run_dir);
     run_files::remove(run_dir, false);
     result
+}
+
+fn open_recorder(path: Option<&Path>) -> Result<Recorder> {
+    match path {
+        Some(path) => Recorder::open(path).map_err(cannot!("record to {}", path.display())),
+        None => Ok(Recorder::disabled()),
+    }
+}
+
+fn lock_memory(warnings: &Warnings) {
+    if let Err(error) = memory::lock() {
+        warnings.raise(LocalFault::MemoryNotLocked {
+            error,
+            environment: Environment::detect(),
+        });
+    }
+}
+
+/// Combines the configuration with what earlier agents have stored about its history.
+fn restore_configs(
+    config: &ClusterConfig,
+    host: &Host,
+    secrets: &Secrets,
+    file: &Path,
+    run_dir: &Path,
+) -> (Configs, GenerationFile) {
+    let key = *secrets.hash_key();
+    let hashed = HashedConfig::new(config.clone(), &key);
+
+    let mut saved = run_files::load_config_state(run_dir);
+    let generation = GenerationFile::open(file, &hashed, &mut saved);
+
+    let configs = Configs::new(hashed, key, host.clone(), file.display().to_string(), saved);
+    (configs, generation)
+}
+
+/// Validates the real servers with method `direct`, and returns their known MAC addresses.
+async fn initial_neighbours(context: &Context, is_takeover: bool) -> Result<Neighbours> {
+    match neighbours::validate_direct_servers(&context.config, &context.host.interface).await {
+        // The previous agent was serving despite this error and has live connections, so continue.
+        Err(error) if is_takeover => {
+            tracing::warn!("{error}");
+            Ok(Neighbours::new())
+        }
+        result => result,
+    }
+}
+
+/// Returns the initial kernel state, with the real servers as the previous agent left them.
+fn initial_rules(context: &Context, saved: &SavedState, neighbours: Neighbours) -> DesiredState {
+    let Context { config, host, .. } = context;
+    DesiredState {
+        forwards: saved.forwards(config, &Hosts::new(config, host), neighbours),
+        ..initial_state(config, host, &context.secrets)
+    }
+}
+
+/// Removes the kernel state. Logs every failure, and returns the first.
+async fn tear_down(kernel: &Kernel) -> Result<()> {
+    let failures = kernel.tear_down().await;
+    for failure in &failures {
+        tracing::error!("{failure}");
+    }
+    failures.into_iter().next().map_or(Ok(()), Err)
+}
+
+/// Exits the process, unless the kernel state has to be removed first.
+///
+/// keepalived adopts the IPVS virtual services and the addresses that already exist. A delayed
+/// cleanup would delete them under it, so they outlive this agent only for a restart.
+fn exit_if_state_may_remain(
+    run_dir: &Path,
+    restart: &mut RestartWatch,
+    table: &ipvs::Table,
+    kernel: &Kernel,
+) {
+    let is_restart = restart.is_restart();
+    if is_restart || !(table.has_entries() || kernel.has_service_addresses()) {
+        exit_without_teardown(run_dir, is_restart);
+    }
+
+    tracing::info!(
+        "this host has IPVS virtual services or `addresses`, so it removes them and the VIPs now"
+    );
 }
 
 /// Exits without cleaning up, as a crash would, so that an agent started right away can resume
@@ -256,12 +303,14 @@ fn exit_without_teardown(run_dir: &Path, is_restart: bool) -> ! {
     if is_restart {
         std::process::exit(0);
     }
+
     let program = std::env::current_exe().unwrap_or_else(|_| "onemac".into());
     let mut remover = Command::new(program);
     remover
         .args(["clean", "--left", "--run-dir"])
         .arg(run_dir)
         .stdin(Stdio::null());
+
     // A container's other processes are killed when its main process exits, so that process has to
     // clean up itself.
     let started = if container::is_main_process() {
@@ -289,7 +338,7 @@ async fn serve(
         socket,
         incoming,
         configs,
-        unread,
+        needs_reload,
         control_requests,
         signals,
         mut files,
@@ -297,32 +346,20 @@ async fn serve(
         checkpoint,
     } = endpoints;
     let Context { config, host, .. } = &context;
+
     let (gossip_in, gossip_queue) = mpsc::channel(256);
-    let (bodies, spread_bodies) = mpsc::unbounded_channel();
-    let me = Identity {
-        cluster: config.cluster.clone(),
-        host: host.name.clone(),
-        address: host.gossip,
-        incarnation: context.run,
-    };
-    let seeds: Vec<SocketAddr> = configs.peers().into_keys().collect();
-    let anti_entropy =
-        AntiEntropy::start(me, &seeds, Arc::clone(&socket), gossip_queue, bodies).await;
-    let anti_entropy = anti_entropy.map_err(|e| failed!("cannot start gossip: {e:#}"))?;
-    anti_entropy.publish_traffic(traffic_meter::start()?);
-    let known = kernel.path_state().await;
-    let PathState { up, index, mac, .. } = known;
+    let (body_sender, bodies) = mpsc::unbounded_channel();
+    let anti_entropy = start_gossip(&context, &configs, &socket, gossip_queue, body_sender).await?;
+
+    let path_state = kernel.path_state().await;
+    let PathState { up, index, mac, .. } = path_state;
     let beacon = Beacon::open(index).map_err(cannot!(
         "open the layer 2 heartbeat socket on {}",
         host.interface
     ))?;
 
-    conntrack::log_tracked_services(
-        &setup::connection_tracking(config)
-            .services
-            .into_iter()
-            .collect::<Vec<_>>(),
-    );
+    let tracked_services = Vec::from_iter(setup::connection_tracking(config).services);
+    conntrack::log_tracked_services(&tracked_services);
     tokio::spawn(conntrack::watch_boot_file(context.warnings.clone()));
 
     let start = StartParams {
@@ -333,27 +370,15 @@ async fn serve(
         checkpoint,
         ..configs.start_params()
     };
-    let header = RunHeader {
-        start,
-        at: clock::now(),
-    };
-    let frames = Frames::new(&config.cluster, &context.secrets.frame_keys(), mac);
-    let mut agent = Agent::new(
-        clock::now(),
-        header.node(),
-        configs,
-        frames,
-        random::bytes()?,
-    );
-    // This cannot fail because the queue is empty.
-    let _ = files.recorder.record(Entry::Header(Box::new(header)));
-    agent.set_recording(files.recorder.is_active());
+    let mut agent = create_agent(&context, start, configs, &mut files.recorder)?;
+
     let continued = agent.state() != HostState::Joining;
     let mut probes = Probes::new(clock::now(), &context);
     if let Some(mac) = kernel.held_by {
         probes.resolution.set_vip_holder(clock::now(), mac);
         agent.handle(clock::now(), Input::VipProbeReply { by: Some(mac) });
     }
+
     agent.restore(
         clock::now(),
         leftover.lease_until,
@@ -361,12 +386,12 @@ async fn serve(
     );
     agent.restore_persistent_drain(clock::now(), files.drain.stored().clone());
 
-    let path = kernel.spawn_monitor(known.clone());
+    let path = kernel.spawn_monitor(path_state.clone());
     let (frame_watch, frames) =
         frame_watch::open(path.clone(), config.timing.heartbeat, &context.warnings)?;
     let alarm = Alarm::new().map_err(cannot!("create a timer"))?;
     let sources = NoticeSources {
-        bodies: spread_bodies,
+        bodies,
         frames,
         path,
         commits,
@@ -379,6 +404,7 @@ async fn serve(
         gossip_in,
         notices: sources.merge(anti_entropy.terminated()),
     };
+
     let transports = Transports::new(
         socket,
         anti_entropy,
@@ -390,7 +416,7 @@ async fn serve(
     let mut driver = Driver {
         agent,
         kernel,
-        path: known,
+        path: path_state,
         transports,
         probes,
         checks: Checks::default(),
@@ -404,13 +430,14 @@ async fn serve(
         relay: relay::Relay::default(),
         context,
     };
+
     driver.sync_config_files();
     driver.update_network_info();
     driver.reconfigure_services(continued)?;
     // The configuration may have revoked some operator overrides, and a resuming agent may have
     // more state to save.
     driver.persist_state();
-    if unread {
+    if needs_reload {
         tracing::warn!(
             "the config file has changed since the previous agent was killed; continuing with the \
              previously active configuration and reloading the new one"
@@ -420,7 +447,61 @@ async fn serve(
     if !up {
         driver.handle(Input::Link { up });
     }
+
     driver.drive(inputs).await
+}
+
+/// Starts chitchat, and the measurement of the packet rates that it publishes.
+async fn start_gossip(
+    context: &Context,
+    configs: &Configs,
+    socket: &Arc<GossipSocket>,
+    datagrams: mpsc::Receiver<Datagram>,
+    bodies: mpsc::UnboundedSender<Vec<u8>>,
+) -> Result<AntiEntropy> {
+    let me = Identity {
+        cluster: context.config.cluster.clone(),
+        host: context.host.name.clone(),
+        address: context.host.gossip,
+        incarnation: context.run,
+    };
+    let seeds: Vec<SocketAddr> = configs.peers().into_keys().collect();
+
+    let anti_entropy = AntiEntropy::start(me, &seeds, Arc::clone(socket), datagrams, bodies)
+        .await
+        .map_err(|error| failed!("cannot start gossip: {error:#}"))?;
+    anti_entropy.publish_traffic(traffic_meter::start()?);
+    Ok(anti_entropy)
+}
+
+/// Creates the agent's state machine, and begins the recording with its start parameters.
+fn create_agent(
+    context: &Context,
+    start: StartParams,
+    configs: Configs,
+    recorder: &mut Recorder,
+) -> Result<Agent> {
+    let header = RunHeader {
+        start,
+        at: clock::now(),
+    };
+    let frames = Frames::new(
+        &context.config.cluster,
+        &context.secrets.frame_keys(),
+        header.start.mac,
+    );
+    let mut agent = Agent::new(
+        clock::now(),
+        header.node(),
+        configs,
+        frames,
+        random::bytes()?,
+    );
+
+    // This cannot fail because the queue is empty.
+    let _ = recorder.record(Entry::Header(Box::new(header)));
+    agent.set_recording(recorder.is_active());
+    Ok(agent)
 }
 
 async fn open_socket(
@@ -430,8 +511,9 @@ async fn open_socket(
     let me = &context.host;
     let peers = configs.peers().into_iter().collect();
     let socket = GossipSocket::open(me.gossip, context.secrets.keys(), context.run, peers).await;
-    let socket = socket.map_err(|e| {
-        let advice = match e.kind() {
+
+    let socket = socket.map_err(|error| {
+        let advice = match error.kind() {
             std::io::ErrorKind::AddrNotAvailable => {
                 "that address is not configured on this host; check the --host value"
             }
@@ -441,8 +523,12 @@ async fn open_socket(
             }
             _ => "check this host's `gossip` setting in the configuration",
         };
-        failed!("cannot listen for gossip on {}: {e}; {advice}", me.gossip)
+        failed!(
+            "cannot listen for gossip on {}: {error}; {advice}",
+            me.gossip
+        )
     })?;
+
     let incoming = socket.listen();
     Ok((socket, incoming))
 }

@@ -1,6 +1,6 @@
 //! Tracks the hosts' protocol versions while some of them run an older release.
 
-use onemac_core::node::{HostStatus, Node, Status};
+use onemac_core::node::{Node, Status};
 use onemac_core::report::PROTOCOL_VERSION;
 
 use crate::control::messages::{Problem, Protocol, Warning};
@@ -8,36 +8,35 @@ use crate::observe::conditions::Condition;
 
 /// Returns the protocol versions supported by this host and the other live hosts.
 pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
-    let others = status.hosts.iter().filter(|h| h.alive && h.name != me);
-    let versions = others.map(|h: &HostStatus| (h.name.clone(), node.details_of(&h.name).protocol));
-    let earlier: Vec<(String, u8)> = versions
-        .filter(|(_, version)| *version < PROTOCOL_VERSION)
-        .collect();
-    let cluster = earlier
-        .iter()
-        .map(|(_, version)| *version)
-        .min()
-        .unwrap_or(PROTOCOL_VERSION);
+    let mut cluster = PROTOCOL_VERSION;
+    let mut waits_for = Vec::new();
+
+    let peers = status.hosts.iter().filter(|host| host.name != me);
+    for peer in peers.filter(|peer| peer.alive) {
+        let version = node.details_of(&peer.name).protocol;
+        if version < PROTOCOL_VERSION {
+            cluster = cluster.min(version);
+            waits_for.push(peer.name.clone());
+        }
+    }
+
     Protocol {
         supported: PROTOCOL_VERSION,
         cluster,
-        waits_for: earlier.into_iter().map(|(host, _)| host).collect(),
+        waits_for,
     }
 }
 
 /// Returns a note for operators while an upgrade is in progress.
 pub fn upgrade_note(protocol: &Protocol) -> Option<Warning> {
-    let Protocol {
-        supported: own_protocol,
-        cluster: cluster_protocol,
-        waits_for: hosts,
-    } = protocol.clone();
-    (!hosts.is_empty()).then(|| {
-        Problem::from(Condition::MixedVersions {
-            hosts,
-            cluster_protocol,
-            own_protocol,
-        })
-        .into()
-    })
+    if protocol.waits_for.is_empty() {
+        return None;
+    }
+
+    let condition = Condition::MixedVersions {
+        hosts: protocol.waits_for.clone(),
+        cluster_protocol: protocol.cluster,
+        own_protocol: protocol.supported,
+    };
+    Some(Problem::from(condition).into())
 }

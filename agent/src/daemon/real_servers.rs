@@ -3,10 +3,11 @@
 //! the others.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use onemac_config::{Method, ServerAddress};
+use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
 use onemac_core::time::Time;
 use onemac_decisions::core_config::check_service;
 use onemac_director::pinned::PinnedConnections;
@@ -51,8 +52,8 @@ pub struct RealServers {
     outbox: Vec<PeerMessage>,
     /// The servers' connections and traffic through other directors, and when this director last
     /// reported its own counts.
-    others: PeerShares,
-    shared: Time,
+    peer_shares: PeerShares,
+    shares_sent_at: Time,
 }
 
 impl RealServers {
@@ -69,8 +70,8 @@ impl RealServers {
             due: clock::now(),
             turn: 0,
             outbox: Vec::new(),
-            others: PeerShares::default(),
-            shared: Time::default(),
+            peer_shares: PeerShares::default(),
+            shares_sent_at: Time::default(),
         }
     }
 
@@ -84,18 +85,19 @@ impl RealServers {
         continued: bool,
     ) -> Result<()> {
         let config = &context.config;
-        let is_forwarded = |service: &onemac_config::Service| service.backends.is_some();
         self.reported
             .retain(|name, _| config.service(name).is_some_and(is_forwarded));
-        if self
+
+        let had_conflicts = self
             .changes
-            .cancel_conflicting(&context.host.name, &config.services)
-        {
+            .cancel_conflicting(&context.host.name, &config.services);
+        if had_conflicts {
             tracing::info!(
                 "the new configuration overrides conflicting runtime changes to real servers"
             );
             self.instruct(Instruction::Changes(self.changes.clone()));
         }
+
         if !config.services.iter().any(is_forwarded) && self.worker.is_none() {
             return Ok(());
         }
@@ -110,20 +112,18 @@ impl RealServers {
                 updater,
                 self.table.clone(),
             )?);
+
             for (service, by) in engine::describe_all(config) {
                 tracing::info!("{service} is forwarded by {by}");
             }
         }
-        let base = context.file.parent().map(PathBuf::from).unwrap_or_default();
-        let config = Box::new(config.clone());
-        let hosts = Hosts::new(&config, &context.host);
-        let (device, seed) = (device.to_owned(), context.secrets.hash_seed());
+
         self.instruct(Instruction::Reconfigure {
-            config,
-            hosts,
-            base,
-            device,
-            seed,
+            config: Box::new(config.clone()),
+            hosts: Hosts::new(config, &context.host),
+            base: context.file.parent().map(PathBuf::from).unwrap_or_default(),
+            device: device.to_owned(),
+            seed: context.secrets.hash_seed(),
         });
         Ok(())
     }
@@ -138,7 +138,7 @@ impl RealServers {
     /// servers.
     pub async fn next_update(&mut self) -> Option<Update> {
         match &mut self.worker {
-            Some((_, news)) => news.recv().await,
+            Some((_, update)) => update.recv().await,
             None => std::future::pending().await,
         }
     }
@@ -147,27 +147,32 @@ impl RealServers {
     /// any, why this host cannot forward it.
     pub fn handle_update(
         &mut self,
-        news: Option<Update>,
+        update: Option<Update>,
         events: &Events,
     ) -> Result<Vec<(String, Option<String>)>> {
-        let news = news.ok_or_else(|| {
+        let update = update.ok_or_else(|| {
             Failure::failed("the real server monitoring thread exited unexpectedly")
         })?;
-        news.health_changes
-            .into_iter()
-            .for_each(|change| events.emit(health_event(change)));
-        self.reported = news.servers;
-        self.outbox
-            .extend(news.pinned.into_iter().map(PeerMessage::PinnedConnections));
-        if clock::now() >= self.shared + shares::INTERVAL {
-            self.shared = clock::now();
-            self.outbox.extend(
-                shares::local_shares(&self.reported)
-                    .into_iter()
-                    .map(PeerMessage::Shares),
-            );
+
+        for change in update.health_changes {
+            events.emit(health_event(change));
         }
-        Ok(news.unhealthy.into_iter().collect())
+        self.reported = update.servers;
+
+        self.outbox.extend(
+            update
+                .pinned
+                .into_iter()
+                .map(PeerMessage::PinnedConnections),
+        );
+        if clock::now() >= self.shares_sent_at + shares::INTERVAL {
+            self.shares_sent_at = clock::now();
+            for batch in shares::local_shares(&self.reported) {
+                self.outbox.push(PeerMessage::Shares(batch));
+            }
+        }
+
+        Ok(update.unhealthy.into_iter().collect())
     }
 
     /// Returns the real servers of a service, as seen by this host.
@@ -178,89 +183,41 @@ impl RealServers {
     /// Returns a service's real servers with the counts of the other live `hosts` included, and the
     /// hosts whose counts are missing.
     pub fn cluster_totals(&self, service: &str, hosts: &[&str]) -> (Servers, Vec<String>) {
-        let (mut servers, now) = (self.for_service(service), clock::now());
+        let mut servers = self.for_service(service);
+        let now = clock::now();
         if servers.listed.is_empty() {
             return (servers, Vec::new());
         }
+
         for server in &mut servers.listed {
-            server.cluster = self.others.sum(now, service, server, hosts);
+            server.cluster = self.peer_shares.sum(now, service, server, hosts);
         }
-        (
-            servers,
-            self.others.missing_hosts(now, hosts.iter().copied()),
-        )
+        let uncounted = self.peer_shares.missing_hosts(now, hosts.iter().copied());
+        (servers, uncounted)
     }
 
     /// Records the counts reported by another director.
     pub fn record_shares(&mut self, from: &str, shares: Vec<Share>) {
-        self.others.record(clock::now(), from, shares);
+        self.peer_shares.record(clock::now(), from, shares);
     }
 
     /// Applies an operator command on this host. The change is then sent to the other hosts
     /// immediately.
     pub fn apply_command(&mut self, context: &Context, request: BackendRequest) -> Result<String> {
-        let with_backends: Vec<_> = context
-            .config
-            .services
-            .iter()
-            .filter(|s| s.backends.is_some())
-            .collect();
-        let names = || {
-            with_backends
-                .iter()
-                .map(|s| s.name.as_str())
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
-        let service = match (&request.service, &with_backends[..]) {
-            (Some(name), _) => {
-                check_service(&context.config, name).map_err(Failure::usage)?;
-                context.config.service(name)
-            }
-            (None, [one]) => Some(*one),
-            (None, []) => None,
-            _ => {
-                return Err(usage!(
-                    "several services have real servers; select one with --service ({})",
-                    names()
-                ));
-            }
-        };
-        let service =
-            service.ok_or_else(|| Failure::usage("no service in this cluster has real servers"))?;
-        if let (BackendCommand::Add(_), Some((ServerAddress::Ip(ip), _))) =
-            (request.command, changes::parse(&request.server))
+        let service = select_service(&context.config, request.service.as_deref())?;
+        if let BackendCommand::Add(_) = request.command
+            && let Some((ServerAddress::Ip(ip), _)) = changes::parse(&request.server)
         {
-            if context.config.vips.contains(&ip) {
-                return Err(usage!(
-                    "{ip} is a VIP; specify the real server's own address, or `local` for the \
-                     directors themselves"
-                ));
-            }
-            let why = match service
-                .backends
-                .as_ref()
-                .filter(|_| context.config.is_host(ip))
-                .map(|it| it.method)
-            {
-                Some(Method::Direct) => {
-                    Some("so it can only be added as a real server in the config file")
-                }
-                Some(Method::Tunnel) => {
-                    Some("which cannot be a tunnel endpoint; use another server, or `local`")
-                }
-                Some(Method::Nat) | None => None,
-            };
-            why.map_or(Ok(()), |why| {
-                Err(usage!("{ip} is a host of this cluster, {why}"))
-            })?;
+            validate_new_server(&context.config, service, ip)?;
         }
+
         let reported = self.for_service(&service.name);
         let me = &context.host.name;
         let reply =
             self.changes
                 .apply_command(me, service, &reported, &request.server, request.command)?;
         tracing::info!("operator command: {reply}");
+
         self.instruct(Instruction::Changes(self.changes.clone()));
         Ok(reply)
     }
@@ -298,8 +255,63 @@ impl RealServers {
     /// Returns the next host among `peers` to send the changes to.
     pub fn next_peer(&mut self, mut peers: Vec<String>) -> Option<String> {
         self.due = clock::now() + SYNC_INTERVAL;
-        peers.sort();
         self.turn += 1;
-        (!peers.is_empty()).then(|| peers.swap_remove(self.turn % peers.len()))
+        if peers.is_empty() {
+            return None;
+        }
+
+        peers.sort();
+        Some(peers.swap_remove(self.turn % peers.len()))
     }
+}
+
+fn is_forwarded(service: &Service) -> bool {
+    service.backends.is_some()
+}
+
+/// Returns the service that the operator has named, or else the only one with real servers.
+fn select_service<'a>(config: &'a ClusterConfig, name: Option<&str>) -> Result<&'a Service> {
+    let forwarded: Vec<&Service> = config
+        .services
+        .iter()
+        .filter(|service| is_forwarded(service))
+        .collect();
+
+    let service = if let Some(name) = name {
+        check_service(config, name).map_err(Failure::usage)?;
+        config.service(name)
+    } else if forwarded.len() > 1 {
+        let names: Vec<&str> = forwarded
+            .iter()
+            .map(|service| service.name.as_str())
+            .collect();
+        return Err(usage!(
+            "several services have real servers; select one with --service ({})",
+            names.join(", ")
+        ));
+    } else {
+        forwarded.first().copied()
+    };
+
+    service.ok_or_else(|| Failure::usage("no service in this cluster has real servers"))
+}
+
+/// Rejects an address that cannot be added as a real server at runtime.
+fn validate_new_server(config: &ClusterConfig, service: &Service, ip: IpAddr) -> Result<()> {
+    if config.vips.contains(&ip) {
+        return Err(usage!(
+            "{ip} is a VIP; specify the real server's own address, or `local` for the directors \
+             themselves"
+        ));
+    }
+    if !config.is_host(ip) {
+        return Ok(());
+    }
+
+    let why = match service.backends.as_ref().map(|backends| backends.method) {
+        Some(Method::Direct) => "so it can only be added as a real server in the config file",
+        Some(Method::Tunnel) => "which cannot be a tunnel endpoint; use another server, or `local`",
+        Some(Method::Nat) | None => return Ok(()),
+    };
+    Err(usage!("{ip} is a host of this cluster, {why}"))
 }

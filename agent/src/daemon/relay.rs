@@ -66,10 +66,11 @@ impl Relay {
         kernel: &Kernel,
     ) {
         if context.config.link != Link::Relay {
-            return self
-                .misdirected
+            self.misdirected
                 .tick(&context.config, agent, path, &kernel.netfilter);
+            return;
         }
+
         if let Some(routes) = self.role.tick(now, agent) {
             self.log_receivers();
             kernel.netfilter.set_routes(kernel_routes(routes));
@@ -89,12 +90,15 @@ impl Relay {
         if context.config.link != Link::Relay {
             return;
         }
+
         self.answer(now, context, agent, path);
         self.count_packets(now, &kernel.netfilter);
+
         if self.is_relaying_off != self.are_all_routed {
             self.is_relaying_off = self.are_all_routed;
             kernel.netfilter.set_network_routed(self.are_all_routed);
         }
+
         let fault = ClientFault::TrafficNotMoved {
             is_relayed: !self.role.is_network_routed,
         };
@@ -117,45 +121,51 @@ impl Relay {
         if context.config.link != Link::Relay {
             return;
         }
+
         let tests = probes.relay_tests();
         self.role.is_network_routed = tests.routed_peers().next().is_some();
         self.are_all_routed = tests.are_all_routed(now).unwrap_or(self.are_all_routed);
         tests.is_idle = self.role.is_idle(now);
+
         let paths = BrokenPaths::new(&self.role.receivers, |host, version| {
             tests.outcome(now, host, version)
         });
         scanner.set_stranded_vips(paths.stranded_vips());
-        let outage = match paths.is_empty() {
-            true => None,
-            false => paths.outage(
+
+        let outage = if paths.is_empty() {
+            None
+        } else {
+            paths.outage(
                 &context.config,
                 &agent.own_claims(),
                 &probes.listening_ports(),
-            ),
+            )
         };
-        self.outage_since = outage.as_ref().map(|_| self.outage_since.unwrap_or(now));
-        let lasts = self
-            .outage_since
-            .is_some_and(|since| now.since(since) >= OUTAGE_DELAY);
-        let fault = outage.filter(|_| lasts).map(
-            |Outage {
-                 cause,
-                 receivers,
-                 services,
-             }| {
-                // Two hosts that relay to each other get the same text, which the status shows only
-                // once.
-                let mut hosts = Vec::from_iter(receivers.into_iter().take(NAMES_MAX));
-                hosts.push(context.host.name.clone());
-                hosts.sort();
-                ClientFault::RelayedPacketsDropped {
-                    cause,
-                    hosts,
-                    services: services.into_iter().take(NAMES_MAX).collect(),
-                }
-            },
-        );
+        let fault = self.track_outage(now, outage, &context.host.name);
         context.warnings.set(&RELAYED_PACKETS_DROPPED, fault);
+    }
+
+    /// Records whether there is an outage, and returns its warning once it has lasted long enough.
+    fn track_outage(&mut self, now: Time, outage: Option<Outage>, me: &str) -> Option<ClientFault> {
+        let Some(outage) = outage else {
+            self.outage_since = None;
+            return None;
+        };
+        let since = *self.outage_since.get_or_insert(now);
+        if now.since(since) < OUTAGE_DELAY {
+            return None;
+        }
+
+        // Two hosts that relay to each other get the same text, which the status shows only once.
+        let mut hosts = Vec::from_iter(outage.receivers.into_iter().take(NAMES_MAX));
+        hosts.push(me.to_owned());
+        hosts.sort();
+
+        Some(ClientFault::RelayedPacketsDropped {
+            cause: outage.cause,
+            hosts,
+            services: outage.services.into_iter().take(NAMES_MAX).collect(),
+        })
     }
 
     /// Call this before a change of slice states is sent to the kernel.
@@ -173,20 +183,19 @@ impl Relay {
     }
 
     fn log_receivers(&mut self) {
-        for (vip, host) in self
-            .role
-            .receivers
-            .iter()
-            .filter(|(vip, host)| self.logged.get(vip) != Some(host))
-        {
-            tracing::info!("{host} now receives the traffic for {vip}");
+        for (vip, host) in &self.role.receivers {
+            if self.logged.get(vip) != Some(host) {
+                tracing::info!("{host} now receives the traffic for {vip}");
+            }
         }
         self.logged.clone_from(&self.role.receivers);
     }
 
-    fn answer(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState) {
+    /// Starts the responder, or restarts it if the service interface has changed.
+    fn ensure_responder(&mut self, context: &Context, path: &PathState) {
         self.responder
             .take_if(|responder| !responder.is_bound_to(path.index));
+
         if self.responder.is_none() && path.carrier {
             let started = Responder::start(path.index);
             let fault = started
@@ -198,9 +207,15 @@ impl Relay {
             context.warnings.set(Slot::RESPONDER, fault);
             self.responder = started.ok();
         }
+    }
+
+    /// Tells the responder which VIPs to answer for, and announces them when that is due.
+    fn answer(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState) {
+        self.ensure_responder(context, path);
         let Some(responder) = &self.responder else {
             return;
         };
+
         let OwnVips { vips, until } = self.role.own_vips(agent);
         responder.set(Answers {
             vips: vips.clone(),
@@ -208,6 +223,7 @@ impl Relay {
             is_router: context.config.router,
             until,
         });
+
         self.announced.retain(|vip| vips.contains(vip));
         self.to_announce.retain(|vip| vips.contains(vip));
         if self.role.poll_announcement(now, agent) {
@@ -217,6 +233,7 @@ impl Relay {
                 .collect();
             self.to_announce.extend(new);
         }
+
         // Failover waits for the first announcement of a VIP, so only the repeats count towards the
         // ARP budget.
         self.to_announce.retain(|vip| {
@@ -237,32 +254,33 @@ impl Relay {
             _ => {}
         }
         self.reading = None;
-        if let Some(interval) = self
-            .role
-            .counting_interval()
-            .filter(|_| now >= self.next_reading)
+
+        if let Some(interval) = self.role.counting_interval()
+            && now >= self.next_reading
         {
-            (self.reading, self.next_reading) =
-                (Some(netfilter.packets_to_relay()), now + interval);
+            self.reading = Some(netfilter.packets_to_relay());
+            self.next_reading = now + interval;
         }
     }
 }
 
 fn kernel_routes(routes: decisions::Routes) -> Routes {
-    let route = |(slice, decisions::Route { owner, holders })| {
-        (
-            slice,
-            Route {
-                owner: owner.map(MacAddr),
-                holders: holders.into_iter().map(MacAddr).collect(),
-            },
-        )
-    };
-    let services = routes.services.into_iter();
+    let services = routes.services.into_iter().map(|(name, slices)| {
+        let slices = slices
+            .into_iter()
+            .map(|(slice, route)| (slice, kernel_route(route)));
+        (name, slices.collect())
+    });
+
     Routes {
         hosts: routes.hosts.into_iter().map(MacAddr).collect(),
-        services: services
-            .map(|(name, routes)| (name, routes.into_iter().map(route).collect()))
-            .collect(),
+        services: services.collect(),
+    }
+}
+
+fn kernel_route(route: decisions::Route) -> Route {
+    Route {
+        owner: route.owner.map(MacAddr),
+        holders: route.holders.into_iter().map(MacAddr).collect(),
     }
 }

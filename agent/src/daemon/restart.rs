@@ -8,7 +8,7 @@ use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::time::Duration;
 
 use nix::libc;
@@ -40,58 +40,54 @@ pub struct Restart {
 
 impl Restart {
     /// Validates the binary on a separate thread.
-    pub fn check(&mut self, context: &Context, answer: ReplySender) {
-        let (program, file, gossip) = (
-            context.binary.clone(),
-            context.file.clone(),
-            context.host.gossip.ip(),
-        );
+    pub fn check(&mut self, context: &Context, reply_to: ReplySender) {
+        let program = context.binary.clone();
+        let file = context.file.clone();
+        let gossip = context.host.gossip.ip();
+
         self.checks.spawn_blocking(move || {
-            (
-                ensure_local_address(gossip).and_then(|()| validate_binary(&program, &file)),
-                answer,
-            )
+            let result =
+                ensure_local_address(gossip).and_then(|()| validate_binary(&program, &file));
+            (result, reply_to)
         });
     }
 
     /// If validation succeeded, schedules the restart for when all handovers have finished.
     /// Otherwise rejects the request.
-    pub fn decide(&mut self, now: Time, (result, answer): CheckResult) {
+    pub fn decide(&mut self, now: Time, (result, reply_to): CheckResult) {
         match result {
-            Ok(()) => self.pending = Some((now + SETTLE, answer)),
-            Err(why) => refuse(answer, why),
+            Ok(()) => self.pending = Some((now + SETTLE, reply_to)),
+            Err(why) => refuse(reply_to, why),
         }
     }
 
     /// Returns whether to restart at the end of this loop iteration. A restart only happens right
     /// after a lease renewal.
     pub fn is_due(&mut self, now: Time, settled: bool) -> bool {
-        std::mem::take(&mut self.renewed)
-            && self
-                .pending
-                .as_ref()
-                .is_some_and(|(until, _)| settled || now >= *until)
+        let was_renewed = std::mem::take(&mut self.renewed);
+        let Some((deadline, _)) = self.pending else {
+            return false;
+        };
+        was_renewed && (settled || now >= deadline)
     }
 }
 
 /// Replies to the operator with the reason why the restart was rejected.
-pub fn refuse(answer: ReplySender, why: Failure) {
+pub fn refuse(reply_to: ReplySender, why: Failure) {
     let message = format!("{why}; the current agent keeps running");
-    let _ = answer.send(Err(match why.code() {
+    // Keep the exit code of a usage error.
+    let failure = match why.code() {
         2 => Failure::usage(message),
         _ => Failure::failed(message),
-    }));
+    };
+    let _ = reply_to.send(Err(failure));
 }
 
 /// Replaces this process with `program`. The host name is passed explicitly, because the machine's
 /// hostname may have changed. Returns only on failure.
 pub fn execute(program: &Path, host: &str) {
-    let error = Command::new(program)
-        .args(with_host_argument(
-            std::env::args_os().skip(1).collect(),
-            host,
-        ))
-        .exec();
+    let arguments = with_host_argument(std::env::args_os().skip(1).collect(), host);
+    let error = Command::new(program).args(arguments).exec();
     tracing::error!(
         "cannot execute {}: {error}; the current agent keeps running",
         program.display()
@@ -100,9 +96,10 @@ pub fn execute(program: &Path, host: &str) {
 
 /// Appends `--host` to the agent's arguments unless it is already present.
 fn with_host_argument(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString> {
-    let names_it =
-        |argument: &OsString| argument == "--host" || argument.as_bytes().starts_with(b"--host=");
-    if !arguments.iter().any(names_it) {
+    let has_host = arguments
+        .iter()
+        .any(|argument| argument == "--host" || argument.as_bytes().starts_with(b"--host="));
+    if !has_host {
         arguments.extend(["--host".into(), host.into()]);
     }
     arguments
@@ -119,23 +116,22 @@ pub fn close_inherited() {
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .filter(|fd| *fd > 2)
         .collect();
+
     for fd in numbers {
         // SAFETY: nothing closes the descriptor while it is borrowed, and if it is already closed
         // the kernel just returns an error.
-        let socket = unsafe { BorrowedFd::borrow_raw(fd) };
-        let socket = SockRef::from(&socket);
-        let netlink = socket
-            .domain()
-            .is_ok_and(|domain| domain == Domain::from(libc::AF_NETLINK));
-        if netlink
-            && socket
-                .protocol()
-                .is_ok_and(|p| p == Some(Protocol::from(libc::NETLINK_NETFILTER)))
-        {
+        let descriptor = unsafe { BorrowedFd::borrow_raw(fd) };
+        if is_netfilter_socket(descriptor) {
             // SAFETY: the descriptor was inherited, so nothing else in this process owns it.
             drop(unsafe { OwnedFd::from_raw_fd(fd) });
         }
     }
+}
+
+fn is_netfilter_socket(descriptor: BorrowedFd<'_>) -> bool {
+    let socket = SockRef::from(&descriptor);
+    socket.domain().ok() == Some(Domain::from(libc::AF_NETLINK))
+        && socket.protocol().ok().flatten() == Some(Protocol::from(libc::NETLINK_NETFILTER))
 }
 
 /// Returns an error if this machine no longer has its gossip address. The new agent would be unable
@@ -155,11 +151,8 @@ pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
 /// resume this incarnation, which would break its connections.
 fn validate_binary(program: &Path, file: &Path) -> Result<()> {
     let name = program.display();
-    let run = |arguments: &[&OsStr]| {
-        let output = Command::new(program).args(arguments).output();
-        output.map_err(cannot!("run {name}"))
-    };
-    let output = run(&["--version".as_ref()])?;
+
+    let output = run(program, &["--version".as_ref()])?;
     let version = String::from_utf8_lossy(&output.stdout);
     if version.trim().is_empty() {
         return Err(failed!(
@@ -175,16 +168,22 @@ fn validate_binary(program: &Path, file: &Path) -> Result<()> {
             version.trim(),
         ));
     }
-    let output = run(&["check".as_ref(), file.as_os_str()])?;
-    match output.status.success() {
-        true => Ok(()),
+
+    let output = run(program, &["check".as_ref(), file.as_os_str()])?;
+    if !output.status.success() {
         // Use the same exit code as `reload`.
-        false => Err(usage!(
+        return Err(usage!(
             "the new binary {name} rejects the configuration {}: {}",
             file.display(),
             String::from_utf8_lossy(&output.stderr).trim()
-        )),
+        ));
     }
+    Ok(())
+}
+
+fn run(program: &Path, arguments: &[&OsStr]) -> Result<Output> {
+    let output = Command::new(program).args(arguments).output();
+    output.map_err(cannot!("run {}", program.display()))
 }
 
 #[cfg(test)]

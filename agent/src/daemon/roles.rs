@@ -68,57 +68,63 @@ impl RoleReporter {
 
     fn report(&mut self, context: &Context, transitions: Vec<Transition>) {
         for transition in transitions {
-            if transition.is_event {
-                context.warnings.events().emit(event(&transition));
-            }
-            if transition.ends_split_brain {
-                self.addresses.announce();
-            }
-            if transition.ends_split_brain && !transition.hooks.is_empty() {
-                tracing::info!(
-                    "another host was active for service {} too and has stepped down, so the \
-                     `active` hooks run again",
-                    transition.service
-                );
-            }
-            let service = context.config.service(&transition.service);
-            if !transition.hooks.is_empty() || service.is_some_and(|it| !it.role_hooks.is_empty()) {
-                self.hooks.queue(transition);
-            } else if self.failures.remove(&transition.service).is_some() {
-                self.update_warning(context);
-            }
+            self.handle_transition(context, transition);
         }
-        while let Some(Finished {
-            transition,
-            failure,
-        }) = self.hooks.poll()
-        {
-            let Transition {
-                service,
-                role,
-                hooks,
-                ..
-            } = transition;
-            match failure {
-                None if hooks.is_empty() => continue,
-                None => {
-                    tracing::info!("the `{role}` hooks of service {service} have finished");
-                    self.failures.remove(&service);
-                }
-                Some((program, error)) => {
-                    self.failures.insert(
-                        service.clone(),
-                        LocalFault::RoleHookFailed {
-                            service,
-                            role,
-                            program,
-                            error,
-                        },
-                    );
-                }
-            }
+        while let Some(finished) = self.hooks.poll() {
+            self.handle_finished_hooks(context, finished);
+        }
+    }
+
+    fn handle_transition(&mut self, context: &Context, transition: Transition) {
+        if transition.is_event {
+            context.warnings.events().emit(event(&transition));
+        }
+
+        if transition.ends_split_brain {
+            self.addresses.announce();
+        }
+        if transition.ends_split_brain && !transition.hooks.is_empty() {
+            tracing::info!(
+                "another host was active for service {} too and has stepped down, so the \
+                     `active` hooks run again",
+                transition.service
+            );
+        }
+
+        let service = context.config.service(&transition.service);
+        let has_role_hooks = service.is_some_and(|service| !service.role_hooks.is_empty());
+        if !transition.hooks.is_empty() || has_role_hooks {
+            self.hooks.queue(transition);
+        } else if self.failures.remove(&transition.service).is_some() {
             self.update_warning(context);
         }
+    }
+
+    fn handle_finished_hooks(&mut self, context: &Context, finished: Finished) {
+        let Transition {
+            service,
+            role,
+            hooks,
+            ..
+        } = finished.transition;
+
+        match finished.failure {
+            None if hooks.is_empty() => return,
+            None => {
+                tracing::info!("the `{role}` hooks of service {service} have finished");
+                self.failures.remove(&service);
+            }
+            Some((program, error)) => {
+                let fault = LocalFault::RoleHookFailed {
+                    service: service.clone(),
+                    role,
+                    program,
+                    error,
+                };
+                self.failures.insert(service, fault);
+            }
+        }
+        self.update_warning(context);
     }
 
     fn update_warning(&self, context: &Context) {

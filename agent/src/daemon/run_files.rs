@@ -68,9 +68,9 @@ pub fn next_incarnation(run_dir: &Path) -> Result<u64> {
     let file = run_dir.join("incarnation");
     let last: u64 = files::read(&file).unwrap_or(0);
     let next = (clock::unix_ns() / 1_000_000).max(last.saturating_add(1));
-    files::write(&file, &next)
-        .map(|()| next)
-        .map_err(cannot!("write {}", file.display()))
+
+    files::write(&file, &next).map_err(cannot!("write {}", file.display()))?;
+    Ok(next)
 }
 
 /// Loads the operator overrides made since the last boot.
@@ -89,26 +89,28 @@ pub fn killed_agent_config(
 ) -> Option<ClusterConfig> {
     let config = active_config::load(run_dir)?;
     let me = &setup::pick_host(&config, host).ok()?.name;
-    let is_reloadable =
-        |file: &ClusterConfig| *file != config && needs_restart(&config, file, me).is_empty();
-    file.as_ref()
-        .ok()
-        .is_none_or(is_reloadable)
-        .then_some(config)
+    let Ok(file) = file else { return Some(config) };
+
+    let is_reloadable = *file != config && needs_restart(&config, file, me).is_empty();
+    is_reloadable.then_some(config)
 }
 
 /// Saves the agent's configuration state and the operator overrides, if they have changed.
 pub fn save_state(agent: &Agent, context: &Context) {
-    let (dir, kept) = (&context.run_dir, agent.configs.saved_state());
+    let dir = &context.run_dir;
+    let saved = agent.configs.saved_state();
+
+    // All three files are written even if one of them fails.
     let stored = store(dir, active_config::FILE, agent.configs.active().to_yaml())
-        .and(store(dir, LEAVING, kept.leaving.clone()))
-        .and(store(dir, APPLIED, kept.applied.clone()));
+        .and(store(dir, LEAVING, saved.leaving.clone()))
+        .and(store(dir, APPLIED, saved.applied.clone()));
     if let Err(error) = stored {
         tracing::warn!(
             "cannot save a copy of the active configuration, so after a crash the agent will \
              start with the config file as it is then: {error}"
         );
     }
+
     save_overrides(agent, context);
 }
 
@@ -124,18 +126,19 @@ pub fn save_overrides(agent: &Agent, context: &Context) {
 /// Removes the files that describe the kernel state once that state has been torn down, so that the
 /// next agent starts from its config file. If `all` is set, the operator overrides are removed too.
 pub fn remove(run_dir: &Path, all: bool) {
-    let decisions = [OVERRIDES, APPLIED].into_iter().filter(|_| all);
-    for name in [checkpoint::FILE, active_config::FILE]
-        .into_iter()
-        .chain(decisions)
-    {
+    let mut names = vec![checkpoint::FILE, active_config::FILE];
+    if all {
+        names.extend([OVERRIDES, APPLIED]);
+    }
+
+    for name in names {
         let _ = fs::remove_file(run_dir.join(name));
     }
 }
 
 fn load<T: Default + Serialize + DeserializeOwned>(run_dir: &Path, name: &str) -> T {
-    let kept = Persisted::load(run_dir, name).inspect_err(|error| tracing::warn!("{error}"));
-    kept.map(|kept| kept.value).unwrap_or_default()
+    let saved = Persisted::load(run_dir, name).inspect_err(|error| tracing::warn!("{error}"));
+    saved.map(|saved| saved.value).unwrap_or_default()
 }
 
 fn store<T: Default + PartialEq + Serialize + DeserializeOwned>(
@@ -143,12 +146,12 @@ fn store<T: Default + PartialEq + Serialize + DeserializeOwned>(
     name: &str,
     value: T,
 ) -> Result<()> {
-    let mut kept = Persisted::load(run_dir, name)?;
-    if kept.value == value {
+    let mut saved = Persisted::load(run_dir, name)?;
+    if saved.value == value {
         return Ok(());
     }
-    kept.value = value;
-    kept.save()
+    saved.value = value;
+    saved.save()
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use onemac_core::node::{HostStatus, Status};
+use onemac_core::node::Status;
 
 use super::context::Context;
 use crate::config::secret::{SecretId, Secrets};
@@ -23,6 +23,14 @@ impl Peer<'_> {
     fn accepts(&self, id: SecretId) -> bool {
         self.peer_secrets.last == Some(id) || self.peer_secrets.accepts.contains(&id)
     }
+
+    /// Whether this host still receives the peer's messages after a change of its own secrets.
+    fn stays_reachable(&self, before: &[SecretId], after: &[SecretId]) -> bool {
+        match self.peer_secrets.last {
+            Some(last) => after.contains(&last),
+            None => before.iter().all(|id| after.contains(id)),
+        }
+    }
 }
 
 /// Returns an error if this host cannot safely switch to these contents of its secret file.
@@ -34,6 +42,7 @@ pub fn validate(
 ) -> Result<()> {
     let path = context.secret_path();
     let shown = path.display();
+
     if secrets.hash_key() != context.secrets.hash_key() {
         return Err(usage!(
             "the secret file {shown} has a different hash seed from the one in use, which would \
@@ -41,16 +50,17 @@ pub fn validate(
              --add` on the current file, which keeps the seed"
         ));
     }
+
     let live = live_peers(status, &context.host.name, peer_secrets);
-    let unheard = cut_off(&context.secrets.ids(), &secrets.ids(), &live);
-    if *secrets != context.secrets && !unheard.is_empty() {
+    let unreachable = cut_off(&context.secrets.ids(), &secrets.ids(), &live);
+    if *secrets != context.secrets && !unreachable.is_empty() {
         return Err(usage!(
             "loading {shown} would cut this host off from {0}, because the file lacks the secret \
              in use there; nothing was changed. Add the new secret with `onemac keygen --add`, \
              and drop the old one only when `onemac status` shows that all running hosts use the \
              new one. If you no longer have a file with both secrets, or the old one is \
              compromised, stop each agent in turn and start it with the new file",
-            unheard.join(", ")
+            unreachable.join(", ")
         ));
     }
     Ok(())
@@ -71,24 +81,22 @@ pub fn problem(
     peer_secrets: &HashMap<String, PeerSecrets>,
 ) -> Option<Problem> {
     let me = &context.host.name;
-    let dead = status.hosts.iter().filter(|h| h.name != *me && !h.alive);
-    let (accepted, file) = (
-        context.secrets.ids(),
-        context.secret_path().display().to_string(),
-    );
-    let stage = stage(
-        &accepted,
-        &live_peers(status, me, peer_secrets),
-        dead.map(|h| h.name.clone()).collect(),
-    )?;
-    Some(
-        Condition::SecretRotation {
-            accepted,
-            file,
-            stage,
-        }
-        .into(),
-    )
+    let live = live_peers(status, me, peer_secrets);
+    let down = status
+        .hosts
+        .iter()
+        .filter(|host| host.name != *me && !host.alive)
+        .map(|host| host.name.clone())
+        .collect();
+
+    let accepted = context.secrets.ids();
+    let stage = stage(&accepted, &live, down)?;
+    let condition = Condition::SecretRotation {
+        accepted,
+        file: context.secret_path().display().to_string(),
+        stage,
+    };
+    Some(condition.into())
 }
 
 fn live_peers<'a>(
@@ -96,56 +104,63 @@ fn live_peers<'a>(
     me: &str,
     peer_secrets: &HashMap<String, PeerSecrets>,
 ) -> Vec<Peer<'a>> {
-    let others = status
+    status
         .hosts
         .iter()
-        .filter(|h: &&HostStatus| h.name != me && h.alive);
-    let peer = |h: &'a HostStatus| Peer {
-        name: &h.name,
-        peer_secrets: peer_secrets.get(&h.name).cloned().unwrap_or_default(),
-    };
-    others.map(peer).collect()
+        .filter(|host| host.name != me && host.alive)
+        .map(|host| Peer {
+            name: &host.name,
+            peer_secrets: peer_secrets.get(&host.name).cloned().unwrap_or_default(),
+        })
+        .collect()
 }
 
 /// Returns the live hosts that would be cut off, because they would share no secret with this host
 /// or are still sending with one that it would drop. A host whose secrets are unknown is safe only
 /// if all current secrets are kept.
 fn cut_off<'a>(before: &[SecretId], ours: &[SecretId], live: &[Peer<'a>]) -> Vec<&'a str> {
-    let common = |peer: &Peer<'_>| match peer.peer_secrets.last {
-        Some(last) => ours.contains(&last),
-        None => before.iter().all(|id| ours.contains(id)),
-    };
     live.iter()
-        .filter(|peer| !common(peer))
+        .filter(|peer| !peer.stays_reachable(before, ours))
         .map(|peer| peer.name)
         .collect()
 }
 
 /// Returns the stage of a secret rotation, if one is in progress.
 fn stage(ours: &[SecretId], live: &[Peer<'_>], down: Vec<String>) -> Option<RotationStage> {
-    let peers = |matches: &dyn Fn(&Peer<'_>) -> bool| {
-        let hosts: Vec<String> = live
-            .iter()
-            .filter(|peer| matches(peer))
-            .map(|peer| peer.name.into())
-            .collect();
-        Some(hosts).filter(|hosts| !hosts.is_empty())
-    };
-    let is_unknown = |id: &SecretId| !ours.contains(id);
+    // With two secrets, this host is in the middle of a rotation.
     if let [new, _] = ours[..] {
-        let not_loaded = peers(&|peer| !peer.accepts(new))
-            .map(|hosts| RotationStage::NotLoadedOnPeers { hosts });
-        let in_use = peers(&|peer| peer.peer_secrets.last != Some(new))
-            .map(|hosts| RotationStage::OldInUse { hosts });
-        return not_loaded
-            .or(in_use)
-            .or(Some(RotationStage::ReadyToDrop { down }));
+        if let Some(hosts) = peers_where(live, |peer| !peer.accepts(new)) {
+            return Some(RotationStage::NotLoadedOnPeers { hosts });
+        }
+        if let Some(hosts) = peers_where(live, |peer| peer.peer_secrets.last != Some(new)) {
+            return Some(RotationStage::OldInUse { hosts });
+        }
+        return Some(RotationStage::ReadyToDrop { down });
     }
-    if let Some(hosts) = peers(&|peer| peer.peer_secrets.accepts.first().is_some_and(is_unknown)) {
+
+    let ahead = peers_where(live, |peer| {
+        let newest = peer.peer_secrets.accepts.first();
+        newest.is_some_and(|id| !ours.contains(id))
+    });
+    if let Some(hosts) = ahead {
         return Some(RotationStage::NotLoadedHere { hosts });
     }
-    peers(&|peer| peer.peer_secrets.accepts.iter().any(is_unknown))
-        .map(|hosts| RotationStage::NotDroppedOnPeers { hosts })
+
+    let behind = peers_where(live, |peer| {
+        let accepted = &peer.peer_secrets.accepts;
+        accepted.iter().any(|id| !ours.contains(id))
+    });
+    behind.map(|hosts| RotationStage::NotDroppedOnPeers { hosts })
+}
+
+/// Returns the names of the matching peers, or `None` if there are none.
+fn peers_where(live: &[Peer<'_>], matches: impl Fn(&Peer<'_>) -> bool) -> Option<Vec<String>> {
+    let hosts: Vec<String> = live
+        .iter()
+        .filter(|peer| matches(peer))
+        .map(|peer| peer.name.into())
+        .collect();
+    if hosts.is_empty() { None } else { Some(hosts) }
 }
 
 fn list(ids: &[SecretId]) -> String {

@@ -22,16 +22,19 @@ struct Share {
 
 impl Shares {
     pub fn current(agent: &Agent) -> Self {
-        let (config, claims) = (agent.configs.active(), agent.own_claims());
-        let share = |service: String| Share {
-            percent: overview::percent(
-                claims.get(&service).map_or(0, SliceSet::len),
-                config.slices,
-            ),
-            is_incidental: overview::is_incidental(config, &service),
-            service,
-        };
-        Shares(setup::services(config).into_iter().map(share).collect())
+        let config = agent.configs.active();
+        let claims = agent.own_claims();
+
+        let mut shares = Vec::new();
+        for service in setup::services(config) {
+            let claimed = claims.get(&service).map_or(0, SliceSet::len);
+            shares.push(Share {
+                percent: overview::percent(claimed, config.slices),
+                is_incidental: overview::is_incidental(config, &service),
+                service,
+            });
+        }
+        Shares(shares)
     }
 
     /// Returns a phrase such as "serving 50 % of the clients of web".
@@ -41,39 +44,40 @@ impl Shares {
             .iter()
             .filter(|share| !share.is_incidental && share.percent > 0);
         let phrases = self.phrases(served.map(|share| (share, None)));
-        format!(
-            "serving {}",
-            if phrases.is_empty() {
-                "no clients"
-            } else {
-                &phrases
-            }
-        )
+
+        if phrases.is_empty() {
+            "serving no clients".into()
+        } else {
+            format!("serving {phrases}")
+        }
     }
 
     /// Describes what has changed since `before`, if anything has.
     pub fn describe_change(&self, before: &Shares) -> Option<String> {
-        let previous = |share: &Share| {
-            before
-                .0
-                .iter()
-                .find(|old| old.service == share.service)
-                .map_or(0, |old| old.percent)
-        };
         let changed = self
             .0
             .iter()
-            .filter(|share| share.percent != previous(share));
+            .filter(|share| share.percent != before.percent_of(&share.service));
         let (incidental, main): (Vec<&Share>, Vec<&Share>) =
             changed.partition(|share| share.is_incidental);
+
         if main.is_empty() {
             let percent = incidental.first()?.percent;
             return Some(format!(
                 "this host now accepts {percent} % of the VIP traffic that belongs to no service"
             ));
         }
-        let phrases = self.phrases(main.into_iter().map(|share| (share, Some(previous(share)))));
+
+        let with_previous = main
+            .into_iter()
+            .map(|share| (share, Some(before.percent_of(&share.service))));
+        let phrases = self.phrases(with_previous);
         Some(format!("this host now serves {phrases}"))
+    }
+
+    fn percent_of(&self, service: &str) -> u32 {
+        let share = self.0.iter().find(|share| share.service == service);
+        share.map_or(0, |share| share.percent)
     }
 
     /// Joins the services that have the same share, and the same previous share if one is given.
@@ -81,18 +85,17 @@ impl Shares {
         let groups = overview::group_by(
             shares.map(|(share, was)| ((share.percent, was), share.service.as_str())),
         );
-        let phrase = |((percent, was), services): &((u32, Option<u32>), Vec<&str>)| {
+
+        let mut phrases = Vec::new();
+        for ((percent, was), services) in groups.iter().take(MAX_GROUPS) {
             let was = was.map(|was| format!(" (was {was} %)")).unwrap_or_default();
-            format!("{percent} % of {}{was}", clients_of(services, self.0.len()))
-        };
-        let more = (groups.len() > MAX_GROUPS).then(|| "shares of other services".to_owned());
-        groups
-            .iter()
-            .take(MAX_GROUPS)
-            .map(phrase)
-            .chain(more)
-            .collect::<Vec<_>>()
-            .join(", ")
+            let clients = clients_of(services, self.0.len());
+            phrases.push(format!("{percent} % of {clients}{was}"));
+        }
+        if groups.len() > MAX_GROUPS {
+            phrases.push("shares of other services".to_owned());
+        }
+        phrases.join(", ")
     }
 }
 

@@ -24,13 +24,16 @@ pub struct Signals {
 impl Signals {
     /// Installs the signal handlers.
     pub fn open() -> Result<Self> {
-        let open = |kind| signal(kind).map_err(cannot!("watch for signals"));
         Ok(Signals {
-            terminate: open(SignalKind::terminate())?,
-            interrupt: open(SignalKind::interrupt())?,
-            hangup: open(SignalKind::hangup())?,
+            terminate: watch(SignalKind::terminate())?,
+            interrupt: watch(SignalKind::interrupt())?,
+            hangup: watch(SignalKind::hangup())?,
         })
     }
+}
+
+fn watch(kind: SignalKind) -> Result<Signal> {
+    signal(kind).map_err(cannot!("watch for signals"))
 }
 
 /// Detects that systemd is stopping the agent in order to start it again. The unit's
@@ -39,11 +42,10 @@ pub struct RestartWatch(Option<Signal>);
 
 impl RestartWatch {
     pub fn open() -> Result<Self> {
-        let interrupts = std::env::var_os("NOTIFY_SOCKET").map(|_| signal(SignalKind::interrupt()));
-        interrupts
-            .transpose()
-            .map(RestartWatch)
-            .map_err(cannot!("watch for signals"))
+        if std::env::var_os("NOTIFY_SOCKET").is_none() {
+            return Ok(RestartWatch(None));
+        }
+        Ok(RestartWatch(Some(watch(SignalKind::interrupt())?)))
     }
 
     pub fn is_restart(&mut self) -> bool {
@@ -69,10 +71,14 @@ pub enum TerminationSignal {
 pub struct TerminationTracker(Option<Time>);
 
 impl TerminationTracker {
-    /// Records a termination signal. `leaves` is false if the operator has cancelled the shutdown
-    /// since the previous signal.
-    pub fn record(&mut self, now: Time, leaves: bool) -> TerminationSignal {
-        match self.0.filter(|_| leaves) {
+    /// Records a termination signal. `is_leaving` is false if the operator has cancelled the
+    /// shutdown since the previous signal.
+    pub fn record(&mut self, now: Time, is_leaving: bool) -> TerminationSignal {
+        if !is_leaving {
+            self.0 = None;
+        }
+
+        match self.0 {
             Some(at) if now.since(at) < SAME_SIGNAL => TerminationSignal::Duplicate,
             Some(_) => TerminationSignal::Second,
             None => {

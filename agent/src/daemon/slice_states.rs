@@ -22,6 +22,7 @@ pub fn services(
         let Some(held) = states.get(&service.name) else {
             continue;
         };
+
         let all = (0..config.slices).map(|slice| (slice, state(held, slice, mac_of)));
         service.slices = all
             .filter(|(_, state)| *state != SliceState::Foreign)
@@ -52,17 +53,22 @@ pub fn for_core(services: &BTreeMap<String, BTreeMap<u32, SliceState>>) -> Slice
     let mut states = SliceStates::new();
     for (name, slices) in services {
         let held = states.entry(name.clone()).or_default();
+
         for (&slice, state) in slices {
             match state {
-                SliceState::Foreign => continue,
-                SliceState::Own => held.accepted.insert(slice),
+                SliceState::Foreign => {}
+                SliceState::Own => {
+                    held.accepted.insert(slice);
+                }
                 SliceState::Shared | SliceState::Successor | SliceState::Taking => {
-                    held.shared.insert(slice) && held.accepted.insert(slice)
+                    if held.shared.insert(slice) {
+                        held.accepted.insert(slice);
+                    }
                 }
                 SliceState::Moving | SliceState::Relaying(_) | SliceState::Incoming => {
-                    held.moving.insert(slice)
+                    held.moving.insert(slice);
                 }
-            };
+            }
         }
     }
     states

@@ -29,11 +29,10 @@ use super::{protocol, secrets};
 use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::control::messages::{
-    Counters, Host, MovingSlice, Owner, Problem, Service, Slice, Slices, StagedConfig, State,
-    Status, View, Warning,
+    Counters, Host, MovingSlice, Owner, Problem, Protocol, Service, Slice, Slices, StagedConfig,
+    State, Status, View, Warning,
 };
 use crate::director::engine;
-use crate::director::updates::Servers;
 use crate::gossip::auth::PeerSecrets;
 use crate::kernel::{PathState, conntrack, xdp};
 use crate::observe::conditions::{Condition, Severity, Text, Unhealthy, event};
@@ -58,10 +57,13 @@ pub struct Snapshot<'a> {
 
 /// Returns the hosts that claim a slice.
 fn claimants(claims: &BTreeMap<&str, Claims>, service: &str, slice: u32) -> Vec<String> {
-    let has = |c: &Claims| c.get(service).is_some_and(|slices| slices.contains(slice));
     claims
         .iter()
-        .filter(|(_, c)| has(c))
+        .filter(|(_, claimed)| {
+            claimed
+                .get(service)
+                .is_some_and(|slices| slices.contains(slice))
+        })
         .map(|(name, _)| (*name).to_string())
         .collect()
 }
@@ -73,6 +75,7 @@ impl Snapshot<'_> {
         // Omit the checks of services that a reload has removed.
         let mut checks = self.housekeeping.counts.counters.checks.clone();
         checks.retain(|service, _| self.context.config.service(service).is_some());
+
         Counters {
             checks,
             datagrams: self.transports.socket.counts.list(),
@@ -89,83 +92,59 @@ impl Snapshot<'_> {
         let Snapshot {
             now,
             context,
-            agent: node,
+            agent,
             ..
         } = *self;
-        let core = node.status(now);
-        let lease_ms = node
+        let core = agent.status(now);
+        let lease_ms = agent
             .lease_until
             .map_or(0, |until| until.since(now).as_millis() as u64);
-        let disagreed_ms = if core.agreed {
-            0
-        } else {
-            now.since(node.last_agreed).as_millis() as u64
-        };
         let secrets_in_use = self.transports.socket.peer_secrets();
+
         let mut problems = self.problems(&core, lease_ms);
-        let (late, overdue): (Vec<_>, Vec<_>) =
+        let (recently_left, overdue): (Vec<_>, Vec<_>) =
             departed_hosts(&core).partition(|condition| condition.severity() == Severity::Notice);
         problems.extend(overdue.into_iter().map(Into::into));
         problems.extend(secrets::problem(context, &core, &secrets_in_use));
         problems.extend(self.probe_problems(&core));
+
         let mut warnings = context.warnings.list();
         warnings.extend(problems.iter().cloned().map(Into::into));
-        let protocol = protocol::protocol(&context.host.name, node, &core);
-        let mut notes: Vec<Warning> = quorum_loss_warning(&node.configs, &core)
-            .into_iter()
-            .map(Into::into)
+        let protocol = protocol::protocol(&context.host.name, agent, &core);
+        let notes = self.notes(&core, recently_left, &protocol);
+
+        let hosts = core
+            .hosts
+            .iter()
+            .map(|host| self.host(host, secrets_in_use.get(&host.name)))
             .collect();
-        notes.extend(late.into_iter().map(Warning::from));
-        notes.extend(protocol::upgrade_note(&protocol));
-        let of_config = context.config.notes().into_iter();
-        let advice = of_config.map(|note| {
-            Condition::ConfigAdvice(Text {
-                what: note.what,
-                advice: note.advice,
-            })
-        });
-        notes.extend(advice.map(Warning::from));
-        let leaving = node.configs.saved_state().leaving.values();
-        let staged = |(id, waits)| StagedConfig {
-            config: short_id(id),
-            waits_for: Vec::from_iter(waits),
-        };
+        let services = core
+            .services
+            .iter()
+            .map(|service| self.service(service, &core))
+            .collect();
+
         Status {
             cluster: context.config.cluster.clone(),
             host: context.host.name.clone(),
             state: core.state.into(),
-            view: View {
-                id: core.view.map(|id| id.to_string()),
-                agreed: core.agreed,
-                disagreed_ms,
-            },
+            view: self.view(&core),
             lease_ms,
             expiry_ms: setup::timing(&context.config).expiry().as_millis() as u64,
             problems,
             warnings,
             notes,
-            hosts: core
-                .hosts
-                .iter()
-                .map(|h| self.host(h, secrets_in_use.get(&h.name)))
-                .collect(),
-            leaving: leaving
-                .filter(|host| node.is_peer_alive(host))
-                .cloned()
-                .collect(),
-            services: core
-                .services
-                .iter()
-                .map(|s| self.service(s, &core))
-                .collect(),
+            hosts,
+            leaving: self.leaving_hosts(),
+            services,
             probes_received: self.probes.reception_matrix(now, &core, &context.host.name),
             conntrack: conntrack::table(),
             xdp: self.xdp.mode.into(),
             xdp_dropped: self.xdp.dropped,
-            incarnation: node.incarnation(),
+            incarnation: agent.incarnation(),
             run: context.run,
-            config: short_id(node.config()),
-            staged: node.staged().map(staged),
+            config: short_id(agent.config()),
+            staged: self.staged_config(),
             moving: self.moving(),
             slices: context.config.slices,
             interface: self.path.name.clone(),
@@ -180,6 +159,59 @@ impl Snapshot<'_> {
         }
     }
 
+    fn view(&self, core: &CoreStatus) -> View {
+        let disagreed_ms = if core.agreed {
+            0
+        } else {
+            self.now.since(self.agent.last_agreed).as_millis() as u64
+        };
+
+        View {
+            id: core.view.map(|id| id.to_string()),
+            agreed: core.agreed,
+            disagreed_ms,
+        }
+    }
+
+    /// Returns what is worth knowing but is not a fault.
+    fn notes(
+        &self,
+        core: &CoreStatus,
+        recently_left: Vec<Condition>,
+        protocol: &Protocol,
+    ) -> Vec<Warning> {
+        let mut notes = Vec::new();
+        notes.extend(quorum_loss_warning(&self.agent.configs, core).map(Warning::from));
+        notes.extend(recently_left.into_iter().map(Warning::from));
+        notes.extend(protocol::upgrade_note(protocol));
+
+        for note in self.context.config.notes() {
+            let text = Text {
+                what: note.what,
+                advice: note.advice,
+            };
+            notes.push(Warning::from(Condition::ConfigAdvice(text)));
+        }
+        notes
+    }
+
+    /// Returns the hosts that have been removed from the configuration but are still running.
+    fn leaving_hosts(&self) -> Vec<String> {
+        let removed = self.agent.configs.saved_state().leaving.values();
+        removed
+            .filter(|host| self.agent.is_peer_alive(host))
+            .cloned()
+            .collect()
+    }
+
+    fn staged_config(&self) -> Option<StagedConfig> {
+        let (id, waits_for) = self.agent.staged()?;
+        Some(StagedConfig {
+            config: short_id(id),
+            waits_for: Vec::from_iter(waits_for),
+        })
+    }
+
     /// Returns the problems that the probes of all hosts reveal.
     pub fn probe_problems(&self, core: &CoreStatus) -> Vec<Problem> {
         let resolution = resolution::problems(
@@ -188,6 +220,7 @@ impl Snapshot<'_> {
             self.agent,
             &self.context.config,
         );
+
         self.probes
             .problems(core, self.agent)
             .into_iter()
@@ -196,147 +229,150 @@ impl Snapshot<'_> {
             .collect()
     }
 
-    fn state_of(&self, h: &HostStatus) -> State {
-        match h.report.state {
-            _ if h.heard_ms.is_none() => State::Unknown,
+    fn state_of(&self, host: &HostStatus) -> State {
+        match host.report.state {
+            _ if host.heard_ms.is_none() => State::Unknown,
             HostState::Left => State::Left,
-            _ if !h.alive => State::Down,
+            _ if !host.alive => State::Down,
             state => state.into(),
         }
     }
 
-    fn host(&self, h: &HostStatus, secrets_in_use: Option<&PeerSecrets>) -> Host {
-        let state = self.state_of(h);
+    fn host(&self, host: &HostStatus, secrets_in_use: Option<&PeerSecrets>) -> Host {
+        let state = self.state_of(host);
+
         // Ignore a failed host's last claims, because other hosts have taken over those slices.
-        let live = Some(&h.report).filter(|_| h.alive);
-        let count = |service: &String| {
-            live.and_then(|report| report.claims.get(service))
-                .map_or(0, SliceSet::len)
+        let live = host.alive.then_some(&host.report);
+        let slices = setup::services(&self.context.config)
+            .into_iter()
+            .map(|service| {
+                let claimed = live.and_then(|report| report.claims.get(&service));
+                (service, claimed.map_or(0, SliceSet::len))
+            })
+            .collect();
+
+        let me = &self.context.host.name;
+        let is_draining = live.is_some_and(|report| report.state == HostState::Draining);
+        let packets_per_second = if host.alive {
+            self.transports.anti_entropy.traffic_of(&host.name)
+        } else {
+            None
         };
-        let services = setup::services(&self.context.config).into_iter();
         let left = live.map_or(RemainingConnections::default(), |report| report.left);
-        let last_frame = self.agent.exchange.last_frame_from(&h.name);
+        let last_frame = self.agent.exchange.last_frame_from(&host.name);
+
         Host {
-            name: h.name.clone(),
+            name: host.name.clone(),
             state,
-            alive: h.alive,
-            weight: h.report.weight,
-            heard_ms: h.heard_ms,
+            alive: host.alive,
+            weight: host.report.weight,
+            heard_ms: host.heard_ms,
             last_frame_ms: last_frame.map(|at| self.now.since(at).as_millis() as u64),
-            seen_ms: self.probes.seen_ms(self.now, &h.name),
+            seen_ms: self.probes.seen_ms(self.now, &host.name),
             no_delivery: live.is_some_and(|report| report.no_delivery),
-            relay_test: self.probes.relay_test(self.now, &h.name),
-            still_relaying: live.is_some_and(|report| report.state == HostState::Draining)
-                && self
-                    .probes
-                    .has_vip_traffic(self.now, &h.name, &self.context.host.name),
-            slices: services
-                .map(|service| (service.clone(), count(&service)))
-                .collect(),
-            packets_per_second: live.and_then(|_| self.transports.anti_entropy.traffic_of(&h.name)),
+            relay_test: self.probes.relay_test(self.now, &host.name),
+            still_relaying: is_draining && self.probes.has_vip_traffic(self.now, &host.name, me),
+            slices,
+            packets_per_second,
             moving: live.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
             connections: left.connections,
             oldest_s: left.oldest_s,
-            drained: h.report.drained.iter().cloned().collect(),
-            services: self.eligibility_by_service(h),
-            secret: secrets_in_use.and_then(|s| s.last).map(|id| id.to_string()),
+            drained: host.report.drained.iter().cloned().collect(),
+            services: self.eligibility_by_service(host),
+            secret: secrets_in_use
+                .and_then(|secrets| secrets.last)
+                .map(|id| id.to_string()),
             secrets: secrets_in_use
-                .map(|s| names(&s.accepts))
+                .map(|secrets| names(&secrets.accepts))
                 .unwrap_or_default(),
         }
     }
 
-    fn service(&self, s: &ServiceStatus, core: &CoreStatus) -> Service {
-        let why = self.agent.healths.unhealthy_reason(&s.name);
-        let left = |until: Time| until.since(self.now).as_secs() + 1;
-        let written = self.context.config.service(&s.name);
+    fn service(&self, service: &ServiceStatus, core: &CoreStatus) -> Service {
+        let why = self.agent.healths.unhealthy_reason(&service.name);
+        let role = self.housekeeping.roles.get(&service.name);
+        let held_down_s = match self.agent.healths.held_down_until(&service.name) {
+            Some(until) if until > self.now => Some(until.since(self.now).as_secs() + 1),
+            _ => None,
+        };
+        let configured = self.context.config.service(&service.name);
+
         let others = core
             .hosts
             .iter()
-            .filter(|h| h.alive && h.name != self.context.host.name);
-        let others: Vec<&str> = others.map(|h| h.name.as_str()).collect();
-        let (servers, uncounted) = self.real_servers.cluster_totals(&s.name, &others);
-        let Servers {
-            listed,
-            deviations,
-            last_resort,
-            traffic,
-            per_second,
-            ..
-        } = servers;
+            .filter(|host| host.alive && host.name != self.context.host.name);
+        let others: Vec<&str> = others.map(|host| host.name.as_str()).collect();
+        let (servers, uncounted) = self.real_servers.cluster_totals(&service.name, &others);
+
         Service {
-            name: s.name.clone(),
-            mode: written.map_or(Mode::Shared, |service| service.mode).into(),
-            ports: written.map(standing::ports).unwrap_or_default(),
-            checked_ports: written.map(standing::checked_ports).unwrap_or_default(),
-            vips: written
+            name: service.name.clone(),
+            mode: configured
+                .map_or(Mode::Shared, |service| service.mode)
+                .into(),
+            ports: configured.map(standing::ports).unwrap_or_default(),
+            checked_ports: configured.map(standing::checked_ports).unwrap_or_default(),
+            vips: configured
                 .map(|service| service.vips.clone())
                 .unwrap_or_default(),
-            addresses: written.map(ServiceAddress::list).unwrap_or_default(),
-            incidental: overview::is_incidental(&self.context.config, &s.name),
-            owned: s.owned,
-            moving: s.moving,
-            unsettled: s.unsettled,
-            drained: s.drained,
-            persistent_drain: self.agent.persistent_drain().covers(&s.name),
-            role: self
-                .housekeeping
-                .roles
-                .get(&s.name)
-                .map(|role| role.to_string()),
+            addresses: configured.map(ServiceAddress::list).unwrap_or_default(),
+            incidental: overview::is_incidental(&self.context.config, &service.name),
+            owned: service.owned,
+            moving: service.moving,
+            unsettled: service.unsettled,
+            drained: service.drained,
+            persistent_drain: self.agent.persistent_drain().covers(&service.name),
+            role: role.map(|role| role.to_string()),
             healthy: why.as_ref().is_none_or(Unhealthy::is_standby),
             why: why.map(Unhealthy::encode),
-            held_down_s: self
-                .agent
-                .healths
-                .held_down_until(&s.name)
-                .filter(|until| *until > self.now)
-                .map(left),
-            forwarded_by: written
-                .and_then(|s| s.backends.as_ref())
+            held_down_s,
+            forwarded_by: configured
+                .and_then(|service| service.backends.as_ref())
                 .map(engine::describe),
-            backends: listed,
+            backends: servers.listed,
             uncounted,
-            deviations,
-            last_resort,
-            traffic,
-            per_second,
+            deviations: servers.deviations,
+            last_resort: servers.last_resort,
+            traffic: servers.traffic,
+            per_second: servers.per_second,
         }
     }
 
     /// Returns the slices that have been handed over, with their remaining connections.
     fn moving(&self) -> Vec<MovingSlice> {
-        let drain = self.context.config.timing.drain_timeout;
-        let moving = self.agent.moving_slices().iter();
-        let slices = moving
-            .flat_map(|(service, slices)| slices.iter().map(move |(s, at)| (service, *s, *at)));
-        slices
-            .map(|(service, slice, since)| {
-                let live = self.scanner.live.as_ref();
-                let found = live.map(|l| {
-                    l.get(&(service.clone(), slice))
-                        .cloned()
-                        .unwrap_or_default()
-                });
-                MovingSlice {
-                    service: service.clone(),
-                    slice,
-                    connections: found.as_ref().map(|f| f.count),
-                    oldest_s: found
-                        .as_ref()
-                        .and_then(LiveConnections::oldest_age)
-                        .map(|age| age.as_secs()),
-                    clients: found.map(|f| f.clients()).unwrap_or_default(),
-                    closes_in_s: drain.saturating_sub(self.now.since(since)).as_secs(),
-                }
-            })
-            .collect()
+        let mut moving = Vec::new();
+        for (service, slices) in self.agent.moving_slices() {
+            for (&slice, &since) in slices {
+                moving.push(self.moving_slice(service, slice, since));
+            }
+        }
+        moving
+    }
+
+    fn moving_slice(&self, service: &str, slice: u32, since: Time) -> MovingSlice {
+        // The connections are unknown until the first scan has finished.
+        let key = (service.to_owned(), slice);
+        let scan = self.scanner.live.as_ref();
+        let open = scan.map(|scan| scan.get(&key).cloned().unwrap_or_default());
+        let oldest_age = open.as_ref().and_then(LiveConnections::oldest_age);
+        let drain_timeout = self.context.config.timing.drain_timeout;
+
+        MovingSlice {
+            service: service.to_owned(),
+            slice,
+            connections: open.as_ref().map(|open| open.count),
+            oldest_s: oldest_age.map(|age| age.as_secs()),
+            clients: open.map(|open| open.clients()).unwrap_or_default(),
+            closes_in_s: drain_timeout
+                .saturating_sub(self.now.since(since))
+                .as_secs(),
+        }
     }
 
     /// Returns the status line shown by `systemctl status`.
     pub fn status_line(&self) -> String {
         let status = self.agent.status(self.now);
-        let alive = status.hosts.iter().filter(|h| h.alive).count();
+        let alive = status.hosts.iter().filter(|host| host.alive).count();
+
         let activity = match (&status.hold, status.state) {
             (Some(reason), _) => {
                 let Text { what, advice } = event::hold_text(reason);
@@ -348,6 +384,7 @@ impl Snapshot<'_> {
             }
             (None, state) => State::from(state).to_string(),
         };
+
         format!("{activity}; {alive} of {} hosts up", status.hosts.len())
     }
 
@@ -358,23 +395,30 @@ impl Snapshot<'_> {
         port: Option<u16>,
         service: Option<String>,
     ) -> Result<Owner, String> {
-        let first = || {
+        let service = service.unwrap_or_else(|| {
             setup::services(&self.context.config)
                 .into_iter()
                 .next()
                 .unwrap_or_default()
-        };
-        let service = service.unwrap_or_else(first);
+        });
         check_service(&self.context.config, &service)?;
         setup::require_port(&self.context.config, &service, port)?;
+
         let slice = self.context.slice_of(&service, client, port);
         let owner = self.owner_of(&service, slice);
         let claimed_by = claimants(&self.agent.claims(), &service, slice)
             .into_iter()
             .next();
+
         let hosts = self.agent.status(self.now).hosts;
-        let why = |h: &HostStatus| Some((h.name.clone(), self.eligibility(h, &service).why?));
-        let not_serving = hosts.iter().filter_map(why).collect();
+        let not_serving = hosts
+            .iter()
+            .filter_map(|host| {
+                let why = self.eligibility(host, &service).why?;
+                Some((host.name.clone(), why))
+            })
+            .collect();
+
         Ok(Owner {
             client,
             service,
@@ -388,18 +432,23 @@ impl Snapshot<'_> {
     /// Returns the output of `onemac slices`.
     pub fn slices(&self) -> Slices {
         let claims = self.agent.claims();
-        let of_service = |name: String| {
-            let slice = |slice| Slice {
-                slice,
-                owner: self.owner_of(&name, slice),
-                claimed_by: claimants(&claims, &name, slice),
-            };
-            let slices = (0..self.context.config.slices).map(slice).collect();
-            (name, slices)
-        };
-        setup::services(&self.context.config)
+
+        let by_service = setup::services(&self.context.config)
             .into_iter()
-            .map(of_service)
+            .map(|service| {
+                let slices = self.slices_of(&service, &claims);
+                (service, slices)
+            });
+        by_service.collect()
+    }
+
+    fn slices_of(&self, service: &str, claims: &BTreeMap<&str, Claims>) -> Vec<Slice> {
+        (0..self.context.config.slices)
+            .map(|slice| Slice {
+                slice,
+                owner: self.owner_of(service, slice),
+                claimed_by: claimants(claims, service, slice),
+            })
             .collect()
     }
 

@@ -59,6 +59,7 @@ impl StopWait {
         if agent.state() != HostState::Leaving && !is_relaying {
             return None;
         }
+
         let config = agent.configs.active();
         let moved_at = agent
             .moving_slices()
@@ -70,6 +71,7 @@ impl StopWait {
             .stop_deadline()
             .map_or(drained_by, |deadline| deadline.min(drained_by))
             .since(now);
+
         let (reason, limit) = match connections.count {
             _ if is_relaying => (Reason::Relaying, limit),
             0 => (
@@ -78,11 +80,13 @@ impl StopWait {
             ),
             _ => (Reason::Connections(connections), limit),
         };
+
         let remedy = match agent.stop_deadline() {
             None => Remedy::Stop(config.timing.stop_timeout()),
             Some(_) if has_systemd => Remedy::SystemctlKill,
             Some(_) => Remedy::SecondSignal,
         };
+
         Some(StopWait {
             reason,
             limit,
@@ -93,16 +97,15 @@ impl StopWait {
 
 impl fmt::Display for StopWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "waiting up to {} for ",
-            format_age((self.limit.as_millis() as u64).div_ceil(1000))
-        )?;
+        let limit_s = (self.limit.as_millis() as u64).div_ceil(1000);
+        write!(f, "waiting up to {} for ", format_age(limit_s))?;
+
         match &self.reason {
             Reason::Handover => f.write_str("another host to take over this host's clients"),
             Reason::Connections(open) => write!(f, "{} to close", describe(open)),
             Reason::Relaying => f.write_str("the router to stop sending VIP traffic to this host"),
         }?;
+
         match self.remedy {
             Remedy::SystemctlKill => {
                 write!(f, "; to stop now, run `systemctl kill {}`", names().unit)
@@ -122,8 +125,14 @@ impl fmt::Display for StopWait {
 /// Decides when a wait is written to the log.
 #[derive(Default)]
 pub struct WaitLog {
-    /// When the agent started to wait, when it last logged that, and the wait as of the last call.
-    last: Option<(Time, Time, StopWait)>,
+    last: Option<LoggedWait>,
+}
+
+struct LoggedWait {
+    began_at: Time,
+    logged_at: Time,
+    /// The reason as of the last update.
+    reason: Reason,
 }
 
 impl WaitLog {
@@ -137,16 +146,10 @@ impl WaitLog {
 
     /// Logs the connections that the agent was waiting for when the stop timeout expired.
     pub fn give_up(&mut self, now: Time) {
-        if let Some((
-            began,
-            _,
-            StopWait {
-                reason: Reason::Connections(open),
-                ..
-            },
-        )) = self.last.take()
+        if let Some(last) = self.last.take()
+            && let Reason::Connections(open) = last.reason
         {
-            let waited = format_age(now.since(began).as_secs() + 1);
+            let waited = format_age(now.since(last.began_at).as_secs() + 1);
             tracing::info!(
                 "gave up {} after {waited}; `timing.stop_timeout` sets this limit",
                 describe(&open)
@@ -155,14 +158,27 @@ impl WaitLog {
     }
 
     fn due(&mut self, now: Time, wait: Option<StopWait>) -> Option<StopWait> {
-        let (before, wait) = (self.last.take(), wait?);
-        let (began, logged, previous) = before.map_or((now, now, None), |(began, logged, it)| {
-            (began, logged, Some(it))
-        });
-        let is_new =
-            previous.is_none_or(|it| discriminant(&it.reason) != discriminant(&wait.reason));
-        let is_due = is_new || now.since(logged) >= LOG_INTERVAL.max(logged.since(began) / 2);
-        self.last = Some((began, if is_due { now } else { logged }, wait.clone()));
+        let Some(wait) = wait else {
+            self.last = None;
+            return None;
+        };
+        let Some(last) = &mut self.last else {
+            self.last = Some(LoggedWait {
+                began_at: now,
+                logged_at: now,
+                reason: wait.reason.clone(),
+            });
+            return Some(wait);
+        };
+
+        let has_new_reason = discriminant(&last.reason) != discriminant(&wait.reason);
+        let interval = LOG_INTERVAL.max(last.logged_at.since(last.began_at) / 2);
+        let is_due = has_new_reason || now.since(last.logged_at) >= interval;
+
+        last.reason = wait.reason.clone();
+        if is_due {
+            last.logged_at = now;
+        }
         is_due.then_some(wait)
     }
 }

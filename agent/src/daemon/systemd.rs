@@ -35,9 +35,9 @@ pub struct Systemd {
     /// Socket and destination address, or `None` if the agent was not started by systemd.
     to: Option<(UnixDatagram, SocketAddr)>,
     /// Interval between watchdog pings, which is a third of the watchdog timeout.
-    beat: Option<Duration>,
+    watchdog_interval: Option<Duration>,
     /// Time of the next watchdog ping.
-    beat_due: Time,
+    watchdog_due: Time,
     /// When to next check for pending notifications.
     due: Time,
     ready: bool,
@@ -45,7 +45,7 @@ pub struct Systemd {
     /// Time at which the agent was told to stop.
     stop_requested_at: Option<Time>,
     /// When to next request a timeout extension, or `None` if the unit's own timeout is sufficient.
-    more_due: Option<Time>,
+    extension_due: Option<Time>,
     last_status: String,
 }
 
@@ -59,11 +59,12 @@ impl Systemd {
                 None
             }
         });
-        let beat = sd_notify::watchdog_enabled().map(|limit| limit / 3);
+        let watchdog_interval = sd_notify::watchdog_enabled().map(|limit| limit / 3);
+
         Systemd {
             to,
-            beat,
-            beat_due: now,
+            watchdog_interval,
+            watchdog_due: now,
             due: now,
             ready: true,
             ..Systemd::default()
@@ -84,8 +85,10 @@ impl Systemd {
     /// Records that the agent was told to stop and may wait up to `stop_timeout` for its
     /// connections to close.
     pub fn stopping(&mut self, now: Time, stop_timeout: Duration) {
-        (self.stopping, self.stop_requested_at, self.due) = (true, Some(now), now);
-        self.more_due = (stop_timeout > MAX_WAIT_WITHOUT_EXTENSION).then_some(now);
+        self.stopping = true;
+        self.stop_requested_at = Some(now);
+        self.due = now;
+        self.extension_due = (stop_timeout > MAX_WAIT_WITHOUT_EXTENSION).then_some(now);
     }
 
     /// Returns whether systemd is about to kill the agent because it is still draining connections
@@ -98,29 +101,32 @@ impl Systemd {
     }
 
     /// Sends the notifications that are due, unless the socket is full. `line` is the status line.
-    pub fn notify(&mut self, now: Time, line: String, leaves: bool) {
+    pub fn notify(&mut self, now: Time, line: String, is_leaving: bool) {
         let Some((socket, systemd)) = &self.to else {
             return;
         };
-        let beats = self.beat.is_some() && now >= self.beat_due;
-        let changed = line != self.last_status;
-        let extends = leaves
+
+        let is_watchdog_due = self.watchdog_interval.is_some() && now >= self.watchdog_due;
+        let has_new_status = line != self.last_status;
+        let is_extension_due = is_leaving
             && !self.is_stop_timeout_imminent(now)
-            && self.more_due.is_some_and(|due| now >= due);
-        let words = [
+            && self.extension_due.is_some_and(|due| now >= due);
+
+        let notifications = [
             self.ready.then_some(NotifyState::Ready),
             self.stopping.then_some(NotifyState::Stopping),
-            extends.then_some(NotifyState::ExtendTimeoutUsec(
+            is_extension_due.then_some(NotifyState::ExtendTimeoutUsec(
                 TIMEOUT_EXTENSION.as_micros() as u32,
             )),
-            beats.then_some(NotifyState::Watchdog),
-            changed.then_some(NotifyState::Status(&line)),
+            is_watchdog_due.then_some(NotifyState::Watchdog),
+            has_new_status.then_some(NotifyState::Status(&line)),
         ];
-        let message: String = words
+        let message: String = notifications
             .into_iter()
             .flatten()
             .map(|word| format!("{word}\n"))
             .collect();
+
         if !message.is_empty()
             && let Err(error) = socket.send_to_addr(message.as_bytes(), systemd)
         {
@@ -128,17 +134,20 @@ impl Systemd {
             self.due = now + RETRY_INTERVAL;
             return;
         }
-        (self.ready, self.stopping) = (false, false);
-        if extends {
-            self.more_due = Some(now + TIMEOUT_EXTENSION / 3);
+
+        self.ready = false;
+        self.stopping = false;
+        if is_extension_due {
+            self.extension_due = Some(now + TIMEOUT_EXTENSION / 3);
         }
         self.last_status = line;
-        if let Some(beat) = self.beat.filter(|_| beats) {
-            self.beat_due = now + beat;
+        if is_watchdog_due && let Some(interval) = self.watchdog_interval {
+            self.watchdog_due = now + interval;
         }
+
         let next = now + STATUS_INTERVAL;
-        self.due = if self.beat.is_some() {
-            next.min(self.beat_due)
+        self.due = if self.watchdog_interval.is_some() {
+            next.min(self.watchdog_due)
         } else {
             next
         };
@@ -150,6 +159,7 @@ fn open_notify_socket(name: &OsString) -> io::Result<(UnixDatagram, SocketAddr)>
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(name)?,
     };
+
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
     Ok((socket, address))

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use onemac_checks::drop_realtime_priority;
 use onemac_rules::PacketCounts;
+use onemac_rules::netlink::Netfilter;
 use tokio::sync::mpsc;
 
 use crate::config::instance::open_netfilter;
@@ -22,28 +23,39 @@ pub fn start() -> Result<mpsc::Receiver<Option<PacketRates>>> {
     let (sender, rates) = mpsc::channel(1);
     // Reading the counters means listing all rules, which must delay neither a renewal nor a
     // failover.
-    thread("traffic", move || {
-        let _ = drop_realtime_priority();
-        let (mut rules, mut before) = (None, None);
-        while !sender.is_closed() {
-            rules = rules.or_else(|| open_netfilter().ok());
-            let counts = rules.as_mut().and_then(|rules| rules.packet_counts().ok());
-            // A failed request may leave replies in the socket.
-            rules = rules.filter(|_| counts.is_some());
-            let now = counts.map(|counts| Reading {
-                at: Instant::now(),
-                counts,
-            });
-            let _ = sender.try_send(
-                now.as_ref()
-                    .zip(before.as_ref())
-                    .map(|(now, before)| now.since(before)),
-            );
-            before = now;
-            sleep(INTERVAL);
-        }
-    })?;
+    thread("traffic", move || measure(&sender))?;
     Ok(rates)
+}
+
+fn measure(sender: &mpsc::Sender<Option<PacketRates>>) {
+    let _ = drop_realtime_priority();
+    let mut socket = None;
+    let mut previous = None;
+
+    while !sender.is_closed() {
+        let current = read(&mut socket);
+        let rates = match (&current, &previous) {
+            (Some(current), Some(previous)) => Some(current.since(previous)),
+            _ => None,
+        };
+        let _ = sender.try_send(rates);
+
+        previous = current;
+        sleep(INTERVAL);
+    }
+}
+
+/// Reads the counters, opening the socket if necessary. The socket is closed after a failed
+/// request, which may leave replies in it.
+fn read(socket: &mut Option<Netfilter>) -> Option<Reading> {
+    let mut rules = socket.take().or_else(|| open_netfilter().ok())?;
+    let counts = rules.packet_counts().ok()?;
+    *socket = Some(rules);
+
+    Some(Reading {
+        at: Instant::now(),
+        counts,
+    })
 }
 
 struct Reading {
@@ -56,16 +68,14 @@ impl Reading {
     /// been reset.
     fn since(&self, before: &Reading) -> PacketRates {
         let seconds = (self.at - before.at).as_secs_f64();
-        let rate = |(service, now): (&String, &PacketCounts)| {
-            let packets = now
-                .accepted
-                .checked_sub(before.counts.get(service)?.accepted)?;
-            Some((
-                service.clone(),
-                (packets as f64 / seconds * 10.0).round() / 10.0,
-            ))
-        };
-        self.counts.iter().filter_map(rate).collect()
+
+        let rates = self.counts.iter().filter_map(|(service, current)| {
+            let previous = before.counts.get(service)?;
+            let packets = current.accepted.checked_sub(previous.accepted)?;
+            let rate = packets as f64 / seconds;
+            Some((service.clone(), (rate * 10.0).round() / 10.0))
+        });
+        rates.collect()
     }
 }
 

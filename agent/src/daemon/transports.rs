@@ -55,16 +55,15 @@ impl Transports {
         frame_watch: FrameWatch,
         warnings: Warnings,
     ) -> Self {
-        let (unpublished, beacon_due, refusals) = Default::default();
         Transports {
             socket,
             anti_entropy,
-            unpublished,
+            unpublished: None,
             beacon,
             frame_watch,
             warnings,
-            beacon_due,
-            refusals,
+            beacon_due: Time::default(),
+            refusals: RejectionCounts::default(),
         }
     }
 
@@ -91,9 +90,11 @@ impl Transports {
         if messages.is_empty() {
             return false;
         }
+
         if messages.len() == others && frames.len() == others {
             self.beacon.cancel_delay();
         }
+
         self.on_frame(now, agent);
         agent.receive(
             now,
@@ -123,16 +124,18 @@ impl Transports {
             unicast_to,
             anti_entropy,
         } = outgoing;
-        let mut left = broadcast && self.send_frames(&messages, frames, device);
+
+        let mut any_sent = broadcast && self.send_frames(&messages, frames, device);
         for host in &unicast_to {
             for message in &messages {
-                left |= self.socket.send_to_hosts(Some(host), Kind::Report, message);
+                any_sent |= self.socket.send_to_hosts(Some(host), Kind::Report, message);
             }
         }
-        self.unpublished = anti_entropy
-            .map(|body| (now, body))
-            .or(self.unpublished.take());
-        left
+
+        if let Some(body) = anti_entropy {
+            self.unpublished = Some((now, body));
+        }
+        any_sent
     }
 
     /// Publishes the newest report body to chitchat once it has been stable for a while. While
@@ -159,6 +162,7 @@ impl Transports {
             .iter()
             .try_for_each(|message| self.beacon.send(&frames.sign(message)));
         let Err(error) = sent else { return true };
+
         // Do not warn if the interface's queue is briefly full, or if the interface is down or
         // missing, which the kernel layer already reports.
         if !matches!(
@@ -183,13 +187,17 @@ impl Transports {
             return;
         }
         self.beacon_due = now + REOPEN;
-        let failed = Beacon::open(*index)
-            .map(|beacon| self.beacon = beacon)
-            .err();
-        let fault = failed.map(|error| LocalFault::HeartbeatSocketFailed {
-            interface: name.clone(),
-            error: error.to_string(),
-        });
+
+        let fault = match Beacon::open(*index) {
+            Ok(beacon) => {
+                self.beacon = beacon;
+                None
+            }
+            Err(error) => Some(LocalFault::HeartbeatSocketFailed {
+                interface: name.clone(),
+                error: error.to_string(),
+            }),
+        };
         self.warnings.set(&BACKUP_HEARTBEAT_FAILED, fault);
     }
 
@@ -207,9 +215,15 @@ impl Transports {
             self.warnings
                 .raise_for(REJECTION_WARNING_DURATION, LocalFault::SecretReused);
         }
-        let c = &self.socket.counts;
-        let all =
-            [&c.forged, &c.replayed, &c.unknown, &c.unreadable].map(|n| n.load(Ordering::Relaxed));
+
+        let counts = &self.socket.counts;
+        let all = [
+            &counts.forged,
+            &counts.replayed,
+            &counts.unknown,
+            &counts.unreadable,
+        ]
+        .map(|count| count.load(Ordering::Relaxed));
         self.refusals.count(now, all);
     }
 }
@@ -239,7 +253,8 @@ pub struct RejectionCounts {
 impl RejectionCounts {
     fn count(&mut self, now: Time, all: [u64; 4]) {
         if self.all != all {
-            (self.all, self.last) = (all, now);
+            self.all = all;
+            self.last = now;
         } else if now.since(self.last) >= REJECTION_WARNING_DURATION {
             self.before = all;
         }

@@ -19,12 +19,16 @@ pub(super) struct Stranded {
 impl Stranded {
     /// `vips` are the VIPs whose receiver cannot relay to this host.
     pub(super) fn new(vips: &BTreeSet<IpAddr>, node: &Node) -> Self {
-        let moved = node.moving_slices().iter().filter(|_| !vips.is_empty());
-        let slices = moved
-            .flat_map(|(service, slices)| slices.keys().map(|slice| (service.clone(), *slice)));
+        let mut slices = BTreeSet::new();
+        if !vips.is_empty() {
+            for (service, moved) in node.moving_slices() {
+                slices.extend(moved.keys().map(|slice| (service.clone(), *slice)));
+            }
+        }
+
         Stranded {
             vips: vips.clone(),
-            slices: slices.collect(),
+            slices,
         }
     }
 
@@ -39,23 +43,27 @@ impl Stranded {
         if self.slices.is_empty() {
             return;
         }
-        let ends = |c: &Connection| ((c.vip, c.port), (c.client, c.client_port));
-        let is_stranded =
-            |c: &mut Connection| self.covers(all_vips, c.vip) && self.slices.contains(&slice_of(c));
-        let stranded: Vec<Connection> = connections.extract_if(.., is_stranded).collect();
+
+        let stranded: Vec<Connection> = connections
+            .extract_if(.., |connection| {
+                self.covers(all_vips, connection.vip) && self.slices.contains(&slice_of(connection))
+            })
+            .collect();
         let open = stranded
             .iter()
             .filter(|connection| connection.is_live())
             .count();
-        let stranded: BTreeSet<_> = stranded.iter().map(ends).collect();
         if open == 0 {
             return;
         }
+
         tracing::warn!(
             "resetting {open} connections, because the network would drop their packets on the \
              way from the host that now receives the VIP's traffic; `onemac doctor` gives the \
              reason"
         );
+        let stranded: BTreeSet<_> = stranded.iter().map(endpoints).collect();
+
         // If this fails, or the server is in a container, the new owner resets a connection when
         // its client next sends.
         if let Err(error) =
@@ -63,7 +71,10 @@ impl Stranded {
         {
             tracing::debug!("cannot close the servers' sockets: {error}");
         }
-        if let Err(error) = rules.delete_connections(all_vips, &|c| stranded.contains(&ends(c))) {
+
+        let deleted =
+            rules.delete_connections(all_vips, &|entry| stranded.contains(&endpoints(entry)));
+        if let Err(error) = deleted {
             tracing::warn!("{error}");
         }
     }
@@ -71,11 +82,22 @@ impl Stranded {
     /// Returns whether the packets for a destination are lost. The clients of a gateway may use any
     /// VIP as their next hop.
     fn covers(&self, all_vips: &[IpAddr], destination: IpAddr) -> bool {
+        if self.vips.contains(&destination) {
+            return true;
+        }
+
         let mut next_hops = all_vips
             .iter()
             .filter(|vip| vip.is_ipv4() == destination.is_ipv4())
             .peekable();
-        self.vips.contains(&destination)
-            || next_hops.peek().is_some() && next_hops.all(|vip| self.vips.contains(vip))
+        next_hops.peek().is_some() && next_hops.all(|vip| self.vips.contains(vip))
     }
+}
+
+/// Returns the local and the remote endpoint of a connection.
+fn endpoints(connection: &Connection) -> ((IpAddr, u16), (IpAddr, u16)) {
+    (
+        (connection.vip, connection.port),
+        (connection.client, connection.client_port),
+    )
 }

@@ -69,7 +69,9 @@ impl Activation {
     /// Waits until the installation has finished or is overdue, or forever if there is none.
     pub(super) async fn wait(&mut self) {
         match &mut self.installation {
-            Some(Installation { task, deadline, .. }) => drop(timeout_at(*deadline, task).await),
+            Some(Installation { task, deadline, .. }) => {
+                let _ = timeout_at(*deadline, task).await;
+            }
             None => std::future::pending().await,
         }
     }
@@ -78,18 +80,13 @@ impl Activation {
 impl Driver {
     /// Starts applying the agent's active configuration.
     pub(super) fn activate(&mut self, sources: Option<Sources>) {
-        let configs = &self.agent.configs;
-        let (config, host, id) = (
-            configs.active().clone(),
-            configs.me.clone(),
-            self.agent.config(),
-        );
-        self.run_in_order(Ordered::Config(Box::new(ActiveConfig {
-            config,
-            host,
-            id,
+        let active = ActiveConfig {
+            config: self.agent.configs.active().clone(),
+            host: self.agent.configs.me.clone(),
+            id: self.agent.config(),
             sources,
-        })));
+        };
+        self.run_in_order(Ordered::Config(Box::new(active)));
     }
 
     /// Does the work now, or after the installation if one is in progress.
@@ -107,6 +104,7 @@ impl Driver {
         let Some(Installation { config, task, .. }) = self.activation.installation.take() else {
             return;
         };
+
         if !task.is_finished() {
             tracing::error!(
                 "the kernel has not accepted the new configuration after {} s; this host gives up \
@@ -116,6 +114,7 @@ impl Driver {
             let _ = task.await;
         }
         self.adopt(*config);
+
         while !self.activation.is_installing()
             && let Some(work) = self.activation.backlog.pop_front()
         {
@@ -129,28 +128,35 @@ impl Driver {
             Ordered::Change(change) => self.apply(change),
             Ordered::Request(request) => self.handle_request(request),
             Ordered::Reply(requester, result) => self.reply(requester, result),
-            Ordered::ReloadReply(to, result) => drop(to.send(result)),
+            Ordered::ReloadReply(to, result) => {
+                let _ = to.send(result);
+            }
         }
     }
 
     fn install(&mut self, new: Box<ActiveConfig>) {
         let Some(sources) = new.sources.clone() else {
-            return self.adopt(*new);
+            self.adopt(*new);
+            return;
         };
+
         let wanted = initial_state(&new.config, &new.host, &self.context.secrets);
         let hosts = new.config.hosts.iter().map(|host| host.gossip.ip());
         self.kernel
             .set_external_addresses(wanted.vips.clone(), hosts.collect());
         if self.has_rules_for(&new.config, &wanted) {
-            return self.adopt(*new);
+            self.adopt(*new);
+            return;
         }
-        let (kernel, before) = (Arc::clone(&self.kernel), self.context.config.vips.clone());
+
+        let kernel = Arc::clone(&self.kernel);
+        let old_vips = self.context.config.vips.clone();
         let task = self.kernel.links.runtime.spawn(async move {
-            kernel
-                .change(&before, wanted, &sources)
-                .await
-                .unwrap_or_else(|error| tracing::error!("{error}"));
+            if let Err(error) = kernel.change(&old_vips, wanted, &sources).await {
+                tracing::error!("{error}");
+            }
         });
+
         let deadline = Instant::now() + INSTALL_TIMEOUT;
         self.activation.installation = Some(Installation {
             config: new,
@@ -163,12 +169,9 @@ impl Driver {
     /// `wanted`.
     fn has_rules_for(&self, config: &ClusterConfig, wanted: &DesiredState) -> bool {
         let before = &self.context.config;
-        (&wanted.vips, &wanted.services, &wanted.interface)
-            == (
-                &before.vips,
-                &setup::kernel_services(before),
-                &self.context.host.interface,
-            )
+        wanted.vips == before.vips
+            && wanted.services == setup::kernel_services(before)
+            && wanted.interface == self.context.host.interface
             && setup::forwarded_services(config) == setup::forwarded_services(before)
             && wanted.prefixes == before.vip_prefixes
             && wanted.addresses == setup::service_addresses(before)
@@ -176,24 +179,19 @@ impl Driver {
     }
 
     /// Switches the rest of the I/O layer to a configuration that the kernel is set up for.
-    fn adopt(
-        &mut self,
-        ActiveConfig {
-            config,
-            host,
-            id,
-            sources,
-        }: ActiveConfig,
-    ) {
-        (self.context.config, self.context.host) = (config, host);
-        if sources.is_some() {
+    fn adopt(&mut self, new: ActiveConfig) {
+        self.context.config = new.config;
+        self.context.host = new.host;
+
+        if new.sources.is_some() {
             self.update_network_info();
             if let Err(error) = self.reconfigure_services(false) {
                 tracing::error!("{error}");
             }
-            self.files.checkpoint.change_config(id);
+            self.files.checkpoint.change_config(new.id);
             self.handle(Input::ConfigInstalled);
         }
+
         self.persist_state();
         self.housekeeping.reconfigure(clock::now(), &self.context);
     }

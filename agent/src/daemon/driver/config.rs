@@ -39,18 +39,18 @@ impl Driver {
     ) -> Result<String> {
         self.agent.configs.admit(&self.agent, &config, force)?;
         self.validate_secrets(&secrets)?;
+
         let now = self.now();
         let message = self.agent.reload(now, config);
         if secrets == self.context.secrets {
             return Ok(message);
         }
+
         self.transports.socket.set_keys(secrets.keys());
         self.agent.frames.set_keys(&secrets.frame_keys());
         self.context.secrets = secrets;
-        Ok(format!(
-            "{message}; {}",
-            secrets::describe_accepted(&self.context.secrets)
-        ))
+        let accepted = secrets::describe_accepted(&self.context.secrets);
+        Ok(format!("{message}; {accepted}"))
     }
 
     /// Starts the configured health checks and real servers. `continued` is true if this agent
@@ -59,8 +59,7 @@ impl Driver {
         self.real_servers
             .reconfigure(&self.context, &self.kernel, &self.path.name, continued)?;
         if let Some(up) = self.links.reconfigure(&self.context.config)? {
-            let now = self.now();
-            self.agent.set_links(now, up);
+            self.set_links(up);
         }
         self.checks.reconfigure(&self.context)
     }
@@ -88,16 +87,17 @@ impl Driver {
     /// network.
     pub fn update_network_info(&mut self) {
         self.agent.configs.interface.clone_from(&self.path.name);
-        let mut here = addresses::list(Some(&self.path.name));
-        self.agent
-            .exchange
-            .set_dedicated_network(!here.any(|address| address == self.context.host.gossip.ip()));
+
+        let gossip = self.context.host.gossip.ip();
+        let is_shared = addresses::list(Some(&self.path.name)).any(|address| address == gossip);
+        self.agent.exchange.set_dedicated_network(!is_shared);
     }
 
     /// Returns an error if a new agent would be unable to resume this incarnation.
     pub(super) fn can_restart(&self) -> Result<()> {
         self.agent
             .ensure_restartable(clock::now(), setup::load_config(&self.context.file).ok())?;
+
         // The Debian package's postinst waits and retries if the message says "try again when".
         if self.housekeeping.roles.has_pending_hooks() {
             return Err(Failure::failed(
@@ -105,77 +105,84 @@ impl Driver {
                  finished",
             ));
         }
+
         if self.requests.config.is_busy() {
             return Err(Failure::failed(
                 "the config file is being written; try again when it has finished",
             ));
         }
+
         // A new agent would refuse to start while it conflicts with IPVS virtual services created
         // by other software.
         if let Some(fault) = self.context.warnings.get(&IPVS_UPDATE_FAILED) {
             return Err(failed!("{}; fix that first", fault.text().what));
         }
+
         self.validate_secrets(&Secrets::load(&self.context.secret_path())?)
     }
 
     /// Removes the VIPs' local routes if the binary has been replaced, because release 0.2.0 is
     /// unaware of them and would never remove them.
     pub(super) async fn prepare_for_another_binary(&self) {
-        if std::env::current_exe().is_ok_and(|mine| mine != self.context.binary) {
-            self.kernel
-                .links
-                .remove_persistent_routes(&[])
-                .await
-                .unwrap_or_else(|error| tracing::warn!("{error}"));
+        let is_replaced = std::env::current_exe().is_ok_and(|path| path != self.context.binary);
+        if is_replaced && let Err(error) = self.kernel.links.remove_persistent_routes(&[]).await {
+            tracing::warn!("{error}");
         }
     }
 
     /// Re-executes the binary, keeping the same incarnation. Returns only on failure.
     pub(super) async fn restart(&mut self) {
-        let Some((until, answer)) = self.requests.restart.pending.take() else {
+        let Some((deadline, reply_to)) = self.requests.restart.pending.take() else {
             return;
         };
+
         // A shutdown or a configuration change may have started since the request was accepted.
         if let Err(why) = self.can_restart() {
-            return restart::refuse(answer, why);
+            restart::refuse(reply_to, why);
+            return;
         }
+
         self.kernel.netfilter.finish().await;
-        // exec waits for every thread to stop, and a thread that is writing to a hung disk never
-        // does.
-        let stalled = if !self.context.log.finish(FLUSH_TIMEOUT) {
-            Some("the log destination is blocked")
-        } else if !self.files.recorder.finish(FLUSH_TIMEOUT) {
-            Some("the recording has stopped because its disk is blocked")
-        } else {
-            None
-        };
-        if let Some(why) = stalled {
-            if clock::now() < until {
-                self.requests.restart.pending = Some((until, answer));
-                return;
+        if let Err(why) = self.flush_writers() {
+            if clock::now() < deadline {
+                self.requests.restart.pending = Some((deadline, reply_to));
+            } else {
+                restart::refuse(reply_to, Failure::failed(why));
             }
-            return restart::refuse(answer, Failure::failed(why));
+            return;
         }
+
         let checkpoint = self.agent.checkpoint();
         if checkpoint.is_some() && !self.files.checkpoint.save(checkpoint) {
             let why = "cannot write the checkpoint for the new agent to the run directory";
-            return restart::refuse(answer, Failure::failed(why));
+            restart::refuse(reply_to, Failure::failed(why));
+            return;
         }
-        let _ = answer.send(Ok("restarting".into()));
+
+        let _ = reply_to.send(Ok("restarting".into()));
         // Give the reply time to be sent before exec closes its socket.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        self.context
-            .warnings
-            .events()
-            .hand_over(&self.context.run_dir, true);
+
+        let events = self.context.warnings.events();
+        events.hand_over(&self.context.run_dir, true);
         self.prepare_for_another_binary().await;
         restart::execute(&self.context.binary, &self.context.host.name);
-        self.context
-            .warnings
-            .events()
-            .hand_over(&self.context.run_dir, false);
+
         // The exec failed. Restore the earlier checkpoint so that a later agent does not resume
         // from this soon-to-be stale state.
+        events.hand_over(&self.context.run_dir, false);
         self.files.checkpoint.save(self.agent.saved_checkpoint());
+    }
+
+    /// Flushes the log and the recording, or says which one is blocked. exec waits for every thread
+    /// to stop, and a thread that is writing to a hung disk never does.
+    fn flush_writers(&mut self) -> std::result::Result<(), &'static str> {
+        if !self.context.log.finish(FLUSH_TIMEOUT) {
+            return Err("the log destination is blocked");
+        }
+        if !self.files.recorder.finish(FLUSH_TIMEOUT) {
+            return Err("the recording has stopped because its disk is blocked");
+        }
+        Ok(())
     }
 }

@@ -86,11 +86,15 @@ impl ConfigJobs {
 
     /// Returns who has queued a job that stores `text`.
     fn requesters_of(&self, text: &str) -> Vec<Requester> {
-        let requester = |job: &Job| match job {
-            Job::Edit(requester, Edit::Replace(it)) if it == text => Some(requester.clone()),
-            _ => None,
-        };
-        self.queue.iter().filter_map(requester).collect()
+        self.queue
+            .iter()
+            .filter_map(|job| match job {
+                Job::Edit(requester, Edit::Replace(queued)) if queued == text => {
+                    Some(requester.clone())
+                }
+                _ => None,
+            })
+            .collect()
     }
 
     fn spawn(&mut self, work: impl FnOnce() -> DiskResult + Send + 'static) {
@@ -118,9 +122,10 @@ impl Driver {
     /// Edits the config file and loads it.
     pub(super) fn edit(&mut self, requester: Requester, edit: &Edit) {
         // A peer repeats its command until it gets the reply.
-        let is_same =
-            |job: &Job| matches!(job, Job::Edit(from, it) if (from, it) == (&requester, edit));
-        if !self.requests.config.queue.iter().any(is_same) {
+        let is_queued = self.requests.config.queue.iter().any(
+            |job| matches!(job, Job::Edit(from, queued) if *from == requester && queued == edit),
+        );
+        if !is_queued {
             self.queue_job(Job::Edit(requester, edit.clone()));
         }
     }
@@ -129,12 +134,14 @@ impl Driver {
     /// them to this host.
     pub fn sync_config_files(&self) {
         let files = [self.context.file.clone(), self.context.secret_path()];
+
         // Unlike a blocking task, a detached thread is not waited for when the agent exits.
         let spawned = crate::util::runtime::thread("sync", move || {
-            files
-                .iter()
-                .filter_map(|file| sync(file))
-                .for_each(|warning| tracing::warn!("{warning}"));
+            for file in &files {
+                if let Some(warning) = sync(file) {
+                    tracing::warn!("{warning}");
+                }
+            }
         });
         if let Err(error) = spawned {
             tracing::warn!("{error}");
@@ -146,22 +153,23 @@ impl Driver {
         let result = match (result, self.requests.config.queue.front()) {
             (DiskResult::Read(files), Some(&Job::Reload { force, .. })) => {
                 let result = files.and_then(|files| self.load_files(files, force));
-                self.requests.config.undo.take_if(|_| result.is_ok());
+                if result.is_ok() {
+                    self.requests.config.undo = None;
+                }
                 result
             }
             (
                 DiskResult::Replaced(files, previous),
                 Some(Job::Edit(requester, Edit::Replace(text))),
             ) => {
-                let (requesters, text) = (self.requests.config.requesters_of(text), text.clone());
-                let config = self.agent.configs.loaded().clone();
                 let undo = Undo {
-                    requesters,
-                    text,
+                    requesters: self.requests.config.requesters_of(text),
+                    text: text.clone(),
                     file: previous,
-                    config,
+                    config: self.agent.configs.loaded().clone(),
                 };
                 let is_repeated = self.is_repeated(requester, &undo, &files.config);
+
                 match self.load_files(files, true) {
                     Ok(message) if is_repeated => Ok(message),
                     Ok(message) => {
@@ -169,15 +177,9 @@ impl Driver {
                         Ok(message)
                     }
                     Err(why) => {
-                        let file = self.context.file.clone();
-                        return self.requests.config.spawn(move || {
-                            DiskResult::Finished(Err(applied::undo(
-                                &file,
-                                &undo.text,
-                                &undo.file,
-                                why.to_string(),
-                            )))
-                        });
+                        // The job continues here once the file has been restored.
+                        self.restore_rejected_file(undo, why);
+                        return;
                     }
                 }
             }
@@ -187,101 +189,129 @@ impl Driver {
                 Err(failed!("the request was lost"))
             }
         };
+
         if let Some(job) = self.requests.config.queue.pop_front() {
             self.finish_job(job, result);
         }
         self.start_job();
     }
 
+    /// Starts restoring the config file, because its new contents could not be loaded.
+    fn restore_rejected_file(&mut self, undo: Undo, why: Failure) {
+        let file = self.context.file.clone();
+        self.requests.config.spawn(move || {
+            let refusal = applied::undo(&file, &undo.text, &undo.file, why.to_string());
+            DiskResult::Finished(Err(refusal))
+        });
+    }
+
     fn queue_job(&mut self, job: Job) {
         if self.requests.config.queue.len() >= MAX_QUEUED {
-            return self.finish_job(job, Err(Failure::failed(QUEUE_FULL)));
+            self.finish_job(job, Err(Failure::failed(QUEUE_FULL)));
+            return;
         }
+
         self.requests.config.queue.push_back(job);
         self.start_job();
     }
 
     /// Starts the disk I/O of the first job, unless it is already running.
     fn start_job(&mut self) {
-        let (jobs, configs) = (&mut self.requests.config, &self.agent.configs);
-        let Some(job) = jobs.queue.front().filter(|_| jobs.running.is_empty()) else {
+        if !self.requests.config.running.is_empty() {
+            return;
+        }
+        let Some(job) = self.requests.config.queue.front() else {
             return;
         };
-        let (file, secret) = (self.context.file.clone(), self.context.secret_path());
+
+        let file = self.context.file.clone();
+        let secret = self.context.secret_path();
         match job {
-            Job::Reload { .. } => jobs.spawn(move || DiskResult::Read(read(&file, &secret))),
+            Job::Reload { .. } => {
+                self.requests
+                    .config
+                    .spawn(move || DiskResult::Read(read(&file, &secret)));
+            }
             Job::Edit(_, Edit::Replace(text)) => {
-                let (text, loaded) = (text.clone(), configs.loaded().clone());
-                jobs.spawn(move || {
+                let text = text.clone();
+                let loaded = self.agent.configs.loaded().clone();
+                self.requests.config.spawn(move || {
                     replace(&file, &secret, &text, &loaded)
                         .unwrap_or_else(|why| DiskResult::Finished(Err(why)))
                 });
             }
             Job::Edit(requester, Edit::Rollback(text)) => {
-                let previous = jobs
-                    .undo
-                    .as_ref()
-                    .filter(|undo| undo.text == *text)
-                    .map(|undo| {
-                        // The previous configuration may contain a command that was deliberately
-                        // removed.
-                        if matches!(requester, Requester::Host(..)) {
-                            configs
-                                .admit_from_peer(&undo.config)
-                                .map_err(Refusal::Failed)?;
-                        }
-                        configs
-                            .admit(&self.agent, &undo.config, true)
-                            .map(|()| undo.file.clone())
-                    });
+                let previous = match &self.requests.config.undo {
+                    Some(undo) if undo.text == *text => Some(self.admit_rollback(requester, undo)),
+                    _ => None,
+                };
                 let text = text.clone();
-                jobs.spawn(move || roll_back(&file, &text, previous));
+                self.requests
+                    .config
+                    .spawn(move || roll_back(&file, &text, previous));
             }
         }
+    }
+
+    /// Returns the file to restore, if the requester may go back to the previous configuration.
+    fn admit_rollback(
+        &self,
+        requester: &Requester,
+        undo: &Undo,
+    ) -> std::result::Result<Previous, Refusal> {
+        let configs = &self.agent.configs;
+
+        // The previous configuration may contain a command that was deliberately removed.
+        if matches!(requester, Requester::Host(..)) {
+            configs
+                .admit_from_peer(&undo.config)
+                .map_err(Refusal::Failed)?;
+        }
+        configs.admit(&self.agent, &undo.config, true)?;
+
+        Ok(undo.file.clone())
     }
 
     /// Returns whether a command repeats the last one, whose rollback must remain possible.
     /// Applying the active configuration once more is a new change, and its rollback has nothing to
     /// undo.
     fn is_repeated(&self, requester: &Requester, new: &Undo, config: &ClusterConfig) -> bool {
-        self.requests.config.undo.as_ref().is_some_and(|last| {
-            (&last.text, &new.file, &new.config) == (&new.text, &Previous::Same, config)
-                && (last.requesters.contains(requester) || config != self.agent.configs.active())
-        })
+        let Some(last) = &self.requests.config.undo else {
+            return false;
+        };
+
+        let changes_nothing =
+            last.text == new.text && new.file == Previous::Same && new.config == *config;
+        let is_retry = last.requesters.contains(requester);
+        changes_nothing && (is_retry || config != self.agent.configs.active())
     }
 
-    fn load_files(
-        &mut self,
-        Files {
-            config,
-            secrets,
-            mut warnings,
-        }: Files,
-        force: bool,
-    ) -> Result<String> {
-        self.check_new_interfaces(&config)?;
-        let message = self.load(config, secrets, force)?;
-        warnings
-            .iter()
-            .for_each(|warning| tracing::warn!("{warning}"));
-        warnings.push(message);
-        Ok(warnings.join("; "))
+    fn load_files(&mut self, files: Files, force: bool) -> Result<String> {
+        self.check_new_interfaces(&files.config)?;
+        let message = self.load(files.config, files.secrets, force)?;
+
+        for warning in &files.warnings {
+            tracing::warn!("{warning}");
+        }
+
+        let mut reply = files.warnings;
+        reply.push(message);
+        Ok(reply.join("; "))
     }
 
     /// Rejects an address on a missing interface, which would make its service unhealthy. An
     /// interface that the active configuration already names may be missing, so that its failure
     /// does not block other changes.
     fn check_new_interfaces(&self, config: &ClusterConfig) -> Result<()> {
-        let (known, mut wanted) = (
-            setup::service_addresses(&self.context.config),
-            setup::service_addresses(config),
-        );
+        let known = setup::service_addresses(&self.context.config);
+        let mut wanted = setup::service_addresses(config);
         wanted.retain(|entry| {
             let may_serve = config
                 .service(&entry.service)
-                .is_none_or(|it| it.allows_host(&self.context.host.name));
-            may_serve && !known.iter().any(|it| it.interface == entry.interface)
+                .is_none_or(|service| service.allows_host(&self.context.host.name));
+            may_serve && !known.iter().any(|old| old.interface == entry.interface)
         });
+
         look_up_interfaces(&mut wanted);
         match wanted.iter().find(|entry| entry.index.is_none()) {
             Some(entry) => Err(failed!(
@@ -295,13 +325,8 @@ impl Driver {
     }
 
     fn load_previous_config(&mut self) -> String {
-        if let Some(config) = self
-            .requests
-            .config
-            .undo
-            .as_ref()
-            .map(|undo| undo.config.clone())
-        {
+        if let Some(undo) = &self.requests.config.undo {
+            let config = undo.config.clone();
             let now = self.now();
             self.agent.reload(now, config);
         }
@@ -309,48 +334,50 @@ impl Driver {
     }
 
     fn finish_job(&mut self, job: Job, result: Result<String>) {
-        match (job, result) {
-            (
-                Job::Reload {
-                    reply: Some(reply), ..
-                },
-                result,
-            ) => {
+        match job {
+            Job::Reload {
+                reply: Some(reply), ..
+            } => {
                 self.process_outputs();
                 self.run_in_order(Ordered::ReloadReply(reply, result));
             }
-            (Job::Reload { reply: None, .. }, Ok(message)) => tracing::info!("{message}"),
-            (Job::Reload { reply: None, .. }, Err(why)) => tracing::error!("{why}"),
-            (Job::Edit(requester, edit), result) => {
-                if let (Edit::Replace(text), Err(_)) | (Edit::Rollback(text), Ok(_)) =
-                    (&edit, &result)
-                {
-                    self.agent.configs.forget_applied(text);
-                    self.persist_state();
-                }
-                let result = result.map_err(|why| match why {
-                    Failure::Unconfirmed(why) => {
-                        tracing::error!("{why}");
-                        Refusal::Unconfirmed(why)
-                    }
-                    why => Refusal::Failed(why.to_string()),
-                });
-                // To a peer, an error means that nothing has changed. It learns of an unknown
-                // outcome from its timeout.
-                if !matches!(
-                    (&requester, &result),
-                    (Requester::Host(..), Err(Refusal::Unconfirmed(_)))
-                ) {
-                    self.agent.reply(requester, result);
-                }
-            }
+            Job::Reload { reply: None, .. } => match result {
+                Ok(message) => tracing::info!("{message}"),
+                Err(why) => tracing::error!("{why}"),
+            },
+            Job::Edit(requester, edit) => self.finish_edit(requester, &edit, result),
         }
+    }
+
+    fn finish_edit(&mut self, requester: Requester, edit: &Edit, result: Result<String>) {
+        if let (Edit::Replace(text), Err(_)) | (Edit::Rollback(text), Ok(_)) = (edit, &result) {
+            self.agent.configs.forget_applied(text);
+            self.persist_state();
+        }
+
+        let result = result.map_err(|why| match why {
+            Failure::Unconfirmed(why) => {
+                tracing::error!("{why}");
+                Refusal::Unconfirmed(why)
+            }
+            why => Refusal::Failed(why.to_string()),
+        });
+
+        // To a peer, an error means that nothing has changed. It learns of an unknown
+        // outcome from its timeout.
+        let is_peer = matches!(requester, Requester::Host(..));
+        if is_peer && matches!(result, Err(Refusal::Unconfirmed(_))) {
+            return;
+        }
+        self.agent.reply(requester, result);
     }
 }
 
 fn read(file: &Path, secret: &Path) -> Result<Files> {
-    let (config, secrets) = (setup::load_config(file)?, Secrets::load(secret)?);
+    let config = setup::load_config(file)?;
+    let secrets = Secrets::load(secret)?;
     check_addresses(&config)?;
+
     Ok(Files {
         config,
         secrets,
@@ -364,20 +391,23 @@ fn replace(
     text: &str,
     loaded: &ClusterConfig,
 ) -> std::result::Result<DiskResult, Refusal> {
-    let refused = |why: Failure| Refusal::Failed(why.to_string());
     let config = setup::load_config_text(file, text).map_err(refused)?;
     let secrets = Secrets::load(secret).map_err(refused)?;
     check_addresses(&config).map_err(refused)?;
+
     let (previous, mut warnings) = applied::replace(file, text, loaded)?;
     warnings.extend(sync(secret));
-    Ok(DiskResult::Replaced(
-        Files {
-            config,
-            secrets,
-            warnings,
-        },
-        previous,
-    ))
+
+    let files = Files {
+        config,
+        secrets,
+        warnings,
+    };
+    Ok(DiskResult::Replaced(files, previous))
+}
+
+fn refused(why: Failure) -> Refusal {
+    Refusal::Failed(why.to_string())
 }
 
 /// Rejects a configuration that lists one of this host's own addresses in a service's `addresses`.
@@ -392,10 +422,11 @@ fn roll_back(
     text: &str,
     previous: Option<std::result::Result<Previous, Refusal>>,
 ) -> DiskResult {
-    let restore =
-        |previous: Previous| applied::restore(file, text, &previous).map_err(Refusal::Failed);
-    match previous.map(|previous| previous.and_then(restore)) {
-        Some(Ok(())) => DiskResult::Restored,
+    match previous {
+        Some(Ok(previous)) => match applied::restore(file, text, &previous) {
+            Ok(()) => DiskResult::Restored,
+            Err(why) => DiskResult::Finished(Err(Refusal::Failed(why))),
+        },
         Some(Err(why)) => DiskResult::Finished(Err(why)),
         None if applied::contains(file, text) => {
             DiskResult::Finished(Err(Refusal::Failed(format!(

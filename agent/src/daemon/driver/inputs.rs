@@ -69,26 +69,33 @@ impl NoticeSources {
             control_requests,
             signals,
         } = self;
+
         let paths = stream::unfold(path, async |mut path| {
             path.changed().await.ok()?;
             let state = path.borrow_and_update().clone();
             Some((Notice::Path(state), path))
         });
-        let no_commits = Notice::Failed(failed!("the netfilter thread exited unexpectedly"));
+
+        let netfilter_exited = Notice::Failed(failed!("the netfilter thread exited unexpectedly"));
         let commits = stream::poll_fn(move |cx| commits.poll_recv(cx)).map(Notice::Committed);
-        let no_gossip = gossip_ended.map(|ended| {
-            let why = ended
-                .err()
-                .map_or_else(|| "unknown reason".into(), |e| format!("{e:#}"));
+
+        let gossip_exited = gossip_ended.map(|ended| {
+            let why = match ended {
+                Ok(()) => "unknown reason".into(),
+                Err(error) => format!("{error:#}"),
+            };
             Notice::Failed(failed!("gossip has stopped: {why}"))
         });
+
         stream::select_all([
             stream::poll_fn(move |cx| bodies.poll_recv(cx))
                 .map(Notice::GossipBody)
                 .boxed_local(),
             queue(frames).map(Notice::Frame).boxed_local(),
             paths.boxed_local(),
-            commits.chain(stream::iter([no_commits])).boxed_local(),
+            commits
+                .chain(stream::iter([netfilter_exited]))
+                .boxed_local(),
             queue(control_requests).map(Notice::Request).boxed_local(),
             caught(signals.hangup)
                 .map(|()| Notice::Hangup)
@@ -99,7 +106,7 @@ impl NoticeSources {
             caught(signals.interrupt)
                 .map(|()| Notice::Terminate)
                 .boxed_local(),
-            no_gossip.into_stream().boxed_local(),
+            gossip_exited.into_stream().boxed_local(),
         ])
     }
 }

@@ -4,6 +4,7 @@ use onemac_core::node::{Action, Change, Event, Input};
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Output;
+use onemac_decisions::exchange::Outgoing;
 
 use super::Driver;
 use super::activation::Ordered;
@@ -18,22 +19,37 @@ use crate::util::clock;
 impl Driver {
     /// Runs the work that follows every loop iteration.
     pub(super) async fn finish_iteration(&mut self) {
-        let Self {
-            probes,
-            context,
-            agent,
-            path,
-            kernel,
-            ..
-        } = self;
-        agent.faults = context
-            .warnings
-            .client_affecting()
-            .iter()
-            .map(ClientFault::encode)
-            .collect();
-        let seen = probes.tick(clock::now(), context, agent, path, kernel);
-        seen.into_iter().for_each(|input| self.handle(input));
+        let faults = self.context.warnings.client_affecting();
+        self.agent.faults = faults.iter().map(ClientFault::encode).collect();
+
+        self.run_probes();
+        self.process_outputs();
+        self.run_relay();
+
+        self.connections.scanner.schedule_if_needed(&self.agent);
+        self.store_persistent_drain();
+        self.run_housekeeping();
+        self.transports.publish_if_stable(clock::now()).await;
+
+        let restart = &mut self.requests.restart;
+        if !self.activation.is_installing() && restart.is_due(clock::now(), self.agent.is_settled())
+        {
+            self.restart().await;
+        }
+    }
+
+    fn run_probes(&mut self) {
+        let inputs = self.probes.tick(
+            clock::now(),
+            &self.context,
+            &self.agent,
+            &self.path,
+            &self.kernel,
+        );
+        for input in inputs {
+            self.handle(input);
+        }
+
         let now = self.now();
         self.probes.check_reachability(
             now,
@@ -42,77 +58,42 @@ impl Driver {
             &self.path,
             &self.kernel,
         );
-        self.process_outputs();
-        if !self.activation.is_installing() {
-            self.relay.update_routes(
-                clock::now(),
-                &self.context,
-                &self.agent,
-                &self.path,
-                &self.kernel,
-            );
-        }
-        self.relay.tick(
-            clock::now(),
-            &self.context,
-            &self.agent,
-            &self.path,
-            &self.kernel,
-        );
+    }
+
+    fn run_relay(&mut self) {
         let Self {
             relay,
             context,
             agent,
-            probes,
-            connections,
+            path,
+            kernel,
             ..
         } = self;
-        relay.apply_test_results(
-            clock::now(),
-            context,
-            agent,
-            probes,
-            &mut connections.scanner,
-        );
-        self.connections.scanner.schedule_if_needed(&self.agent);
-        self.store_persistent_drain();
-        self.run_housekeeping();
-        self.transports.publish_if_stable(clock::now()).await;
-        if !self.activation.is_installing()
-            && self
-                .requests
-                .restart
-                .is_due(clock::now(), self.agent.is_settled())
-        {
-            self.restart().await;
+
+        if !self.activation.is_installing() {
+            relay.update_routes(clock::now(), context, agent, path, kernel);
         }
+        relay.tick(clock::now(), context, agent, path, kernel);
+
+        let scanner = &mut self.connections.scanner;
+        relay.apply_test_results(clock::now(), context, agent, &mut self.probes, scanner);
     }
 
     pub(super) fn process_outputs(&mut self) {
         while let Some(output) = self.agent.poll(clock::now()) {
             match output {
-                Output::Report(_, outgoing) => {
-                    let at = clock::now();
-                    if self.transports.send_report(
-                        at,
-                        outgoing,
-                        &self.agent.frames,
-                        &self.path.name,
-                    ) {
-                        self.handle(Input::Sent { at });
-                    }
-                }
+                Output::Report(_, outgoing) => self.send_report(outgoing),
                 Output::Unicast(unicast) => self.transports.send_unicast(&unicast),
                 Output::TooLarge => {
                     tracing::error!(
                         "this host's heartbeat is too large to send, so its lease will expire"
-                    )
+                    );
                 }
                 Output::Command(host, id, command) => {
-                    self.send_sealed(&host, &PeerMessage::Command { id, command })
+                    self.send_sealed(&host, &PeerMessage::Command { id, command });
                 }
                 Output::Reply(requester, result) => {
-                    self.run_in_order(Ordered::Reply(requester, result))
+                    self.run_in_order(Ordered::Reply(requester, result));
                 }
                 Output::Edit(requester, edit) => self.edit(requester, &edit),
                 Output::ConfigApplied(sources) => self.activate(sources),
@@ -125,11 +106,22 @@ impl Driver {
                 Output::Action(action) => self.act(action),
             }
         }
+
         self.files.record(&mut self.agent, &self.context);
         if !self.activation.is_installing() {
             self.housekeeping
                 .roles
                 .update(&self.context, &self.agent, self.path.up);
+        }
+    }
+
+    fn send_report(&mut self, outgoing: Outgoing) {
+        let at = clock::now();
+        let was_sent =
+            self.transports
+                .send_report(at, outgoing, &self.agent.frames, &self.path.name);
+        if was_sent {
+            self.handle(Input::Sent { at });
         }
     }
 
@@ -173,64 +165,71 @@ impl Driver {
             .commit_started(clock::now(), &change);
         self.relay
             .prepare_change(&self.context, &self.agent, &self.kernel.netfilter);
-        let mac_of = |host: &str| self.agent.peer_mac(host);
-        let services = slice_states::services(&self.context.config, &change.slices, &mac_of);
-        let elsewhere = self
+
+        let services = slice_states::services(&self.context.config, &change.slices, &|host| {
+            self.agent.peer_mac(host)
+        });
+        let remote_connections = self
             .connections
             .lists
             .remote_connections(&change.slices)
             .copied()
             .collect();
-        self.kernel.netfilter.change(change.id, services, elsewhere);
+        self.kernel
+            .netfilter
+            .change(change.id, services, remote_connections);
     }
 
     /// Notifies systemd and runs housekeeping when they are due. No separate timer is needed,
     /// because the core's deadlines wake the loop several times per second.
     fn run_housekeeping(&mut self) {
-        let (now, state) = (clock::now(), self.agent.state());
+        let now = clock::now();
         self.transports.frame_watch.wake_if_silent(now);
         self.transports.excuse_new_hosts(&self.agent);
         self.housekeeping.report_shares(now, &self.agent);
-        if self
-            .housekeeping
-            .systemd
-            .due()
-            .is_some_and(|due| now >= due)
-        {
-            let line = match self.stop_wait(now) {
-                Some(wait) => wait.to_string(),
-                None => self.snapshot().status_line(),
-            };
-            self.housekeeping.systemd.notify(
-                now,
-                line,
-                state == HostState::Leaving || self.relay.is_lingering(now),
-            );
+
+        let systemd_due = self.housekeeping.systemd.due();
+        if systemd_due.is_some_and(|due| now >= due) {
+            self.notify_systemd(now);
         }
-        if self
+
+        let has_ticked = self
             .housekeeping
-            .tick(now, &self.context, &self.kernel, &self.agent)
-        {
-            self.transports
-                .update_rejection_counts(now, &mut self.agent.frames);
-            self.files.checkpoint.retry_write();
-            if self.agent.abandoned_slices().is_empty() {
-                let wait = self.stop_wait(now);
-                self.housekeeping.wait_log.update(now, wait);
-            }
-            let problems = self.snapshot().probe_problems(&self.agent.status(now));
-            let is_held_down = self.agent.grade_of(&self.context.host.name).is_held_down;
-            self.housekeeping
-                .fault_log
-                .update(now, is_held_down, &problems);
+            .tick(now, &self.context, &self.kernel, &self.agent);
+        if has_ticked {
+            self.run_once_per_second(now);
         }
     }
 
+    fn notify_systemd(&mut self, now: Time) {
+        let line = match self.stop_wait(now) {
+            Some(wait) => wait.to_string(),
+            None => self.snapshot().status_line(),
+        };
+        let is_leaving = self.agent.state() == HostState::Leaving || self.relay.is_lingering(now);
+        self.housekeeping.systemd.notify(now, line, is_leaving);
+    }
+
+    fn run_once_per_second(&mut self, now: Time) {
+        self.transports
+            .update_rejection_counts(now, &mut self.agent.frames);
+        self.files.checkpoint.retry_write();
+
+        if self.agent.abandoned_slices().is_empty() {
+            let wait = self.stop_wait(now);
+            self.housekeeping.wait_log.update(now, wait);
+        }
+
+        let problems = self.snapshot().probe_problems(&self.agent.status(now));
+        let is_held_down = self.agent.grade_of(&self.context.host.name).is_held_down;
+        self.housekeeping
+            .fault_log
+            .update(now, is_held_down, &problems);
+    }
+
     fn stop_wait(&self, now: Time) -> Option<StopWait> {
-        let (is_relaying, has_systemd) = (
-            self.relay.is_lingering(now),
-            self.housekeeping.systemd.is_present(),
-        );
+        let is_relaying = self.relay.is_lingering(now);
+        let has_systemd = self.housekeeping.systemd.is_present();
         StopWait::current(
             now,
             &self.agent,
@@ -243,12 +242,10 @@ impl Driver {
     /// Returns the connections of clients that have moved to other hosts, as of the last conntrack
     /// scan.
     fn open_connections(&self) -> LiveConnections {
-        let (moving, mut open) = (self.agent.moving_slices(), LiveConnections::default());
+        let mut open = LiveConnections::default();
         for ((service, slice), connections) in self.connections.scanner.live.iter().flatten() {
-            if moving
-                .get(service)
-                .is_some_and(|slices| slices.contains_key(slice))
-            {
+            let moving = self.agent.moving_slices().get(service);
+            if moving.is_some_and(|slices| slices.contains_key(slice)) {
                 open.merge(connections);
             }
         }
@@ -263,6 +260,7 @@ impl Driver {
         } else {
             self.agent.state()
         };
+
         let is_late =
             state == HostState::Leaving && self.housekeeping.systemd.is_stop_timeout_imminent(now);
         if is_late {
@@ -271,10 +269,12 @@ impl Driver {
                  connections will break"
             );
         }
+
         let is_forced = self
             .requests
             .exit_by
             .is_some_and(|deadline| now >= deadline);
+
         let has_left = state == HostState::Left && !self.activation.is_installing();
         if has_left && !self.agent.abandoned_slices().is_empty() {
             let is_interrupted = self.requests.exit_by.is_some();
@@ -283,6 +283,7 @@ impl Driver {
             }
             forget_connections(&self.context, self.agent.abandoned_slices());
         }
+
         is_late || is_forced || has_left
     }
 }

@@ -39,37 +39,42 @@ pub struct Requests {
 impl Driver {
     pub(super) fn handle_request(&mut self, control_request: ControlRequest) {
         match control_request {
-            ControlRequest::Backend(request, answer) => {
+            ControlRequest::Backend(request, reply_to) => {
                 let result = self.real_servers.apply_command(&self.context, request);
                 if result.is_ok() {
-                    let (message, peers) = (
-                        self.real_servers.changes_message(),
-                        self.agent.configs.peers(),
-                    );
-                    peers
-                        .values()
-                        .for_each(|host| self.transports.send(host, &message));
+                    self.broadcast_server_changes();
                 }
-                drop(answer.send(result));
+                let _ = reply_to.send(result);
             }
-            ControlRequest::Command(CommandRequest { host, command }, answer) => {
+            ControlRequest::Command(CommandRequest { host, command }, reply_to) => {
                 let now = self.now();
-                self.requests.commands.insert(
-                    self.agent.submit_command(now, host.as_deref(), command),
-                    answer,
-                );
+                let id = self.agent.submit_command(now, host.as_deref(), command);
+                self.requests.commands.insert(id, reply_to);
             }
-            ControlRequest::Reload(force, answer) => self.reload(force, answer),
-            ControlRequest::Restart(answer) => match self.can_restart() {
-                Ok(()) => self.requests.restart.check(&self.context, answer),
-                Err(why) => restart::refuse(answer, why),
+            ControlRequest::Reload(force, reply_to) => self.reload(force, reply_to),
+            ControlRequest::Restart(reply_to) => match self.can_restart() {
+                Ok(()) => self.requests.restart.check(&self.context, reply_to),
+                Err(why) => restart::refuse(reply_to, why),
             },
-            ControlRequest::Status(to) => drop(to.send(self.snapshot().status())),
-            ControlRequest::Config(to) => drop(to.send(self.agent.configs.active().to_yaml())),
-            ControlRequest::Slices(to) => drop(to.send(self.snapshot().slices())),
-            ControlRequest::Owner(client, port, service, to) => {
-                drop(to.send(self.snapshot().owner(client, port, service)));
+            ControlRequest::Status(reply_to) => {
+                let _ = reply_to.send(self.snapshot().status());
             }
+            ControlRequest::Config(reply_to) => {
+                let _ = reply_to.send(self.agent.configs.active().to_yaml());
+            }
+            ControlRequest::Slices(reply_to) => {
+                let _ = reply_to.send(self.snapshot().slices());
+            }
+            ControlRequest::Owner(client, port, service, reply_to) => {
+                let _ = reply_to.send(self.snapshot().owner(client, port, service));
+            }
+        }
+    }
+
+    fn broadcast_server_changes(&self) {
+        let message = self.real_servers.changes_message();
+        for host in self.agent.configs.peers().values() {
+            self.transports.send(host, &message);
         }
     }
 
@@ -91,21 +96,20 @@ impl Driver {
     fn send_reply(&mut self, requester: Requester, result: CommandResult) {
         match requester {
             Requester::Host(host, id) => {
-                self.send_sealed(
-                    &host,
-                    &PeerMessage::Reply {
-                        id,
-                        result: result.map_err(|why| why.to_string()),
-                    },
-                );
+                let result = result.map_err(|why| why.to_string());
+                self.send_sealed(&host, &PeerMessage::Reply { id, result });
             }
             Requester::Operator(id) => match (self.requests.commands.remove(&id), result) {
-                (Some(answer), result) => drop(answer.send(result.map_err(Into::into))),
+                (Some(reply_to), result) => {
+                    let _ = reply_to.send(result.map_err(Into::into));
+                }
                 (None, Ok(message)) => {
-                    tracing::info!("a returning host received the current configuration: {message}")
+                    tracing::info!(
+                        "a returning host received the current configuration: {message}"
+                    );
                 }
                 (None, Err(why)) => {
-                    tracing::warn!("a returning host rejected the current configuration: {why}")
+                    tracing::warn!("a returning host rejected the current configuration: {why}");
                 }
             },
         }
@@ -116,16 +120,14 @@ impl Driver {
     /// secrets, so one copy is sent per secret.
     pub(super) fn send_sealed(&self, host: &str, message: &PeerMessage) {
         if !self.agent.supports(host, Capability::SealedMessages) {
-            return self.transports.send(host, message);
+            self.transports.send(host, message);
+            return;
         }
-        for sealed in self
-            .context
-            .secrets
-            .frame_keys()
-            .iter()
-            .filter_map(|key| Sealed::new(message, key))
-        {
-            self.transports.send(host, &PeerMessage::Sealed(sealed));
+
+        for key in &self.context.secrets.frame_keys() {
+            if let Some(sealed) = Sealed::new(message, key) {
+                self.transports.send(host, &PeerMessage::Sealed(sealed));
+            }
         }
     }
 
@@ -135,13 +137,15 @@ impl Driver {
         self.housekeeping
             .systemd
             .stopping(now, self.context.config.timing.stop_timeout());
-        if let Some(cost) = quorum_loss_warning(&self.agent.configs, &self.agent.status(now)) {
+
+        if let Some(warning) = quorum_loss_warning(&self.agent.configs, &self.agent.status(now)) {
             tracing::warn!(
                 "{}; to cancel the shutdown, run `onemac resume`; {}",
-                cost.what,
-                cost.advice
+                warning.what,
+                warning.advice
             );
         }
+
         self.agent
             .leave(now, self.housekeeping.systemd.is_present());
     }
@@ -151,17 +155,14 @@ impl Driver {
     /// A host that only waits for its connections still leaves in order, so that the others do not
     /// report it as down.
     pub(super) fn stop_now(&mut self) -> ControlFlow<()> {
-        if self
-            .agent
-            .own_claims()
-            .values()
-            .any(|slices| !slices.is_empty())
-        {
+        let claims = self.agent.own_claims();
+        if claims.values().any(|slices| !slices.is_empty()) {
             tracing::warn!(
                 "received a second termination signal; exiting before another host has taken over"
             );
             return ControlFlow::Break(());
         }
+
         tracing::info!("received a second termination signal; exiting without waiting any longer");
         let now = self.now();
         self.agent.end_stop_wait(now);
@@ -171,10 +172,8 @@ impl Driver {
 
     /// Sends all real server changes to the next host in the rotation.
     pub(super) fn sync_next_host(&mut self) {
-        if let Some(host) = self
-            .real_servers
-            .next_peer(self.agent.configs.peers().into_values().collect())
-        {
+        let peers = self.agent.configs.peers().into_values().collect();
+        if let Some(host) = self.real_servers.next_peer(peers) {
             self.transports
                 .send(&host, &self.real_servers.changes_message());
         }
@@ -183,10 +182,11 @@ impl Driver {
     /// Sends pending unsolicited messages to the other directors.
     pub(super) fn notify_directors(&mut self) {
         for message in self.real_servers.take_messages() {
-            let peers = self.agent.configs.peers().into_values();
-            let directors =
-                peers.filter(|host| self.agent.supports(host, Capability::RealServerMessages));
-            directors.for_each(|host| self.transports.send(&host, &message));
+            for host in self.agent.configs.peers().values() {
+                if self.agent.supports(host, Capability::RealServerMessages) {
+                    self.transports.send(host, &message);
+                }
+            }
         }
     }
 
@@ -196,25 +196,18 @@ impl Driver {
         match message {
             PeerMessage::Command { id, command } => {
                 let description = format!("operator command forwarded by {from}: {command}");
-                match self.agent.handle_forwarded_command(now, from, id, command) {
-                    true => tracing::info!("{description}"),
-                    false => {
-                        tracing::debug!(
-                            "{description}; ignored, because it expired while this agent was \
-                             stalled"
-                        )
-                    }
+                if self.agent.handle_forwarded_command(now, from, id, command) {
+                    tracing::info!("{description}");
+                } else {
+                    tracing::debug!(
+                        "{description}; ignored, because it expired while this agent was stalled"
+                    );
                 }
             }
             PeerMessage::Reply { id, result } => self.agent.handle_reply(&from, id, result),
             PeerMessage::Sealed(sealed) => {
-                if let Some(message) = self
-                    .context
-                    .secrets
-                    .frame_keys()
-                    .iter()
-                    .find_map(|key| sealed.open(key))
-                {
+                let keys = self.context.secrets.frame_keys();
+                if let Some(message) = keys.iter().find_map(|key| sealed.open(key)) {
                     self.handle_peer_message(from, message);
                 }
             }
@@ -222,19 +215,16 @@ impl Driver {
             PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),
             PeerMessage::RealServers(changes) => self.real_servers.merge_changes(&from, changes),
             PeerMessage::ListConnections { round, slices } => {
-                if self
-                    .connections
-                    .lists
-                    .request(&self.agent, now, from, round, slices)
-                {
+                let lists = &mut self.connections.lists;
+                if lists.request(&self.agent, now, from, round, slices) {
                     self.connections.scanner.expedite();
                 }
             }
             PeerMessage::Connections(list) => {
-                if let Some(input) =
-                    self.connections
-                        .handle_list(&self.context, &self.agent, from, list)
-                {
+                let input = self
+                    .connections
+                    .handle_list(&self.context, &self.agent, from, list);
+                if let Some(input) = input {
                     self.handle(input);
                 }
             }
@@ -242,34 +232,18 @@ impl Driver {
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<'_> {
-        let Driver {
-            agent,
-            context,
-            path,
-            transports,
-            probes,
-            checks,
-            real_servers,
-            housekeeping,
-            ..
-        } = self;
-        let (now, scanner, xdp) = (
-            clock::now(),
-            &self.connections.scanner,
-            self.kernel.xdp.status(),
-        );
         Snapshot {
-            now,
-            context,
-            agent,
-            transports,
-            scanner,
-            checks,
-            real_servers,
-            housekeeping,
-            probes,
-            path,
-            xdp,
+            now: clock::now(),
+            context: &self.context,
+            agent: &self.agent,
+            transports: &self.transports,
+            scanner: &self.connections.scanner,
+            checks: &self.checks,
+            real_servers: &self.real_servers,
+            housekeeping: &self.housekeeping,
+            probes: &self.probes,
+            path: &self.path,
+            xdp: self.kernel.xdp.status(),
             receivers: &self.relay.role.receivers,
         }
     }

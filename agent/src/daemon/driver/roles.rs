@@ -12,19 +12,18 @@ impl Driver {
     /// Queues the `stopped` hooks, and waits until every hook has finished or timed out.
     pub(super) async fn stop_roles(&mut self) {
         self.housekeeping.roles.stop(&self.context);
+
+        let timeout = self.housekeeping.roles.pending_timeout();
         let waiting = format!(
             "waiting for role hooks to finish, for at most {} s; `systemctl kill --signal=KILL \
              {}` ends the wait and the hooks",
-            self.housekeeping
-                .roles
-                .pending_timeout()
-                .as_secs_f64()
-                .ceil(),
+            timeout.as_secs_f64().ceil(),
             names().unit
         );
         if self.housekeeping.roles.has_pending_hooks() {
             tracing::info!("{waiting}");
         }
+
         while self.housekeeping.roles.has_pending_hooks() {
             // Keep systemd's watchdog from killing the agent, and the hook with it.
             self.housekeeping

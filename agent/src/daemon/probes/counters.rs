@@ -36,12 +36,13 @@ impl Counters {
             }
             self.pending = None;
         }
+
+        let is_stale = self
+            .latest
+            .is_none_or(|latest| now.since(latest.at) >= POLL_INTERVAL);
         if !wanted.counters {
             self.latest = None;
-        } else if self
-            .latest
-            .is_none_or(|latest| now.since(latest.at) >= POLL_INTERVAL)
-        {
+        } else if is_stale {
             self.pending = Some((now, netfilter.probe_counters(wanted.trace)));
         }
         self.latest

@@ -17,7 +17,7 @@ mod tap;
 mod targets;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::delivery::relay::{Packet, RelayTests};
+use onemac_decisions::delivery::relay::{Packet, RelayTests, Request};
 use onemac_decisions::delivery::{
     DeliveryMonitor, Evidence, Probe, ProbeConfig, Round, TICK_INTERVAL, version_of, versions,
 };
@@ -39,6 +39,7 @@ use self::resolution::{ProbeContext, ResolutionProbes};
 use self::sockets::{LocalAddresses, Sockets};
 use self::tap::Tap;
 use super::context::Context;
+use crate::config::secret::Key;
 use crate::config::setup;
 use crate::gossip::{probe, relay_test};
 use crate::kernel::packet::PacketSocket;
@@ -51,7 +52,7 @@ pub struct Probes {
     own: LocalAddresses,
     send_socket: Option<PacketSocket>,
     /// MAC addresses of the hosts whose probes the rules accept.
-    from: BTreeSet<MacAddr>,
+    allowed_senders: BTreeSet<MacAddr>,
     counters: Counters,
     tap: Tap,
     relay_io: RelayTestIo,
@@ -70,7 +71,7 @@ impl Probes {
             sockets: Sockets::default(),
             own: LocalAddresses::default(),
             send_socket: None,
-            from: BTreeSet::new(),
+            allowed_senders: BTreeSet::new(),
             counters: Counters::default(),
             tap: Tap::default(),
             relay_io: RelayTestIo::default(),
@@ -101,12 +102,17 @@ impl Probes {
     /// pass only ARP and IP, which is all that relay mode needs.
     pub fn is_reachable_without_frames(&self, now: Time, host: &str) -> bool {
         let timeout = self.monitor.history().silence_timeout() * 3;
-        let has_probes = |version| {
-            self.age(now, host, version)
-                .is_some_and(|age| age < timeout)
-        };
-        self.flooding_config.is_none() && IpVersion::BOTH.into_iter().any(has_probes)
-            || self.monitor.relay.routed_peers().any(|peer| peer == host)
+        let has_probes = IpVersion::BOTH
+            .into_iter()
+            .filter_map(|version| self.age(now, host, version))
+            .any(|age| age < timeout);
+        let is_routed = self.monitor.relay.routed_peers().any(|peer| peer == host);
+
+        (self.is_relay_mode() && has_probes) || is_routed
+    }
+
+    fn is_relay_mode(&self) -> bool {
+        self.flooding_config.is_none()
     }
 
     /// Returns the next probe deadline for which a heartbeat would not wake the event loop anyway.
@@ -128,23 +134,19 @@ impl Probes {
         path: &PathState,
         kernel: &Kernel,
     ) -> Vec<Input> {
-        let Self {
-            resolution,
-            own,
-            monitor,
-            ..
-        } = self;
-        own.refresh(now, &path.name);
+        self.own.refresh(now, &path.name);
+
         // Run this first, so that when a host's probes resume after a stall, its replies have
         // already been processed.
-        let mut inputs = resolution.tick(&ProbeContext {
+        let mut inputs = self.resolution.tick(&ProbeContext {
             now,
             context,
             agent,
             path,
-            own,
-            seen: monitor.history(),
+            own: &self.own,
+            seen: self.monitor.history(),
         });
+
         if now >= self.monitor.next_deadline() {
             inputs.extend(self.poll_delivery(now, context, agent, path, kernel));
         }
@@ -165,42 +167,24 @@ impl Probes {
         }
         self.monitor.relay.shares_gossip_interface = self.own.contains(context.host.gossip.ip());
         self.monitor.begin_tick(now, agent, path.up);
+
         self.sockets.open(
             now,
             &config.vips,
             self.monitor.config().port,
             &context.warnings,
         );
-        if peers(now, config, agent).any(|(_, mac)| !self.from.contains(&MacAddr(mac))) {
-            self.from
-                .extend(peers(now, config, agent).map(|(_, mac)| MacAddr(mac)));
-            kernel.netfilter.allow_probes_from(self.from.clone());
-        }
-        let mut received = self.sockets.read(&context.secrets.keys());
-        if config.link == Link::Relay && !(path.up && self.read_test_packets(now, config, agent)) {
-            // The packets that these probes announce may have arrived unseen.
-            received
-                .iter_mut()
-                .flat_map(|probe| &mut probe.relay)
-                .for_each(|fields| fields.sent = None);
-        }
-        received
-            .iter()
-            .for_each(|probe| self.monitor.record(now, agent, probe));
+        self.allow_new_senders(now, config, agent, kernel);
+        self.receive(now, context, agent, path);
         self.warn_about_loss(agent, &context.warnings);
-        if self
-            .send_socket
-            .as_ref()
-            .is_none_or(|socket| !socket.is_bound_to(path.index))
-        {
-            // Use protocol 0, because the socket is only used for sending.
-            self.send_socket = PacketSocket::open(path.index, 0).ok();
-        }
+
+        self.ensure_send_socket(path.index);
         if self.send_socket.is_some()
             && let Some(round) = self.monitor.poll_round(now, agent)
         {
             self.send(now, round, context, agent, path);
         }
+
         let wanted = self.monitor.wanted_evidence(now, agent);
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
         let evidence = Evidence {
@@ -211,45 +195,93 @@ impl Probes {
         self.monitor.assess(now, agent, &evidence)
     }
 
+    /// Makes the rules accept probes from any peers whose MAC addresses are new.
+    fn allow_new_senders(
+        &mut self,
+        now: Time,
+        config: &ClusterConfig,
+        node: &Node,
+        kernel: &Kernel,
+    ) {
+        let mut has_new_sender = false;
+        for (_, mac) in peers(now, config, node) {
+            has_new_sender |= self.allowed_senders.insert(MacAddr(mac));
+        }
+
+        if has_new_sender {
+            kernel
+                .netfilter
+                .allow_probes_from(self.allowed_senders.clone());
+        }
+    }
+
+    /// Records the probes that have arrived, and in relay mode the packets of the relay test.
+    fn receive(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState) {
+        let mut probes = self.sockets.read(&context.secrets.keys());
+
+        if context.config.link == Link::Relay {
+            let has_all_packets = path.up && self.read_test_packets(now, &context.config, agent);
+            if !has_all_packets {
+                // The packets that these probes announce may have arrived unseen.
+                for fields in probes.iter_mut().flat_map(|probe| &mut probe.relay) {
+                    fields.sent = None;
+                }
+            }
+        }
+
+        for probe in &probes {
+            self.monitor.record(now, agent, probe);
+        }
+    }
+
+    fn ensure_send_socket(&mut self, interface: u32) {
+        let socket = self.send_socket.as_ref();
+        if socket.is_none_or(|socket| !socket.is_bound_to(interface)) {
+            // Use protocol 0, because the socket is only used for sending.
+            self.send_socket = PacketSocket::open(interface, 0).ok();
+        }
+    }
+
     /// Records the packets of the relay test. Returns `false` if some may have been missed.
     fn read_test_packets(&mut self, now: Time, config: &ClusterConfig, node: &Node) -> bool {
         self.relay_io.refresh(now, &config.vips);
         let port = self.monitor.config().port;
         self.monitor.relay.ports =
             relay::ports_to_test(config, &self.relay_io.listening_ports(), port);
+
         let Some(packets) = self.relay_io.read() else {
             return false;
         };
-        for relay_test::Received {
-            sender,
-            version,
-            packet,
-            client_port,
-        } in packets
-        {
-            if let Some((host, _)) = peers(now, config, node).find(|(_, mac)| *mac == sender) {
-                self.monitor
-                    .relay
-                    .record_packet(host, version, packet, client_port);
+        for received in packets {
+            let sender = peers(now, config, node).find(|(_, mac)| *mac == received.sender);
+            if let Some((host, _)) = sender {
+                let tests = &mut self.monitor.relay;
+                tests.record_packet(
+                    host,
+                    received.version,
+                    received.packet,
+                    received.client_port,
+                );
             }
         }
         true
     }
 
     fn send(&mut self, now: Time, round: Round, context: &Context, node: &Node, path: &PathState) {
-        let (Some(socket), config) = (&self.send_socket, &context.config) else {
+        let Some(socket) = &self.send_socket else {
             return;
         };
-        // Ignore errors. If the queue is full or the interface is down, the other hosts should see
-        // the probe as lost.
-        let send = |frame: Option<Vec<u8>>| drop(frame.map(|frame| socket.send(&frame)));
-        let (port, keys) = (self.monitor.config().port, context.secrets.keys());
-        let size = if round.is_large {
+
+        let config = &context.config;
+        let port = self.monitor.config().port;
+        let keys = context.secrets.keys();
+        let padded_size = if round.is_large {
             self.own.frame_size()
         } else {
             0
         };
         let syn_acks = self.monitor.relay.take_syn_acks();
+
         for probe in round.probes {
             let Some(&vip) = config.vips.iter().find(|vip| vip.is_ipv6() == probe.v6) else {
                 continue;
@@ -258,51 +290,75 @@ impl Probes {
             let Some(source) = self.own.address(version, &config.vips) else {
                 continue;
             };
-            let send_test = |mac, request, packet| {
-                send(relay_test::frame(
-                    (path.mac, mac),
-                    vip,
-                    port,
-                    request,
-                    packet,
-                ));
+            let sender = FrameSender {
+                socket,
+                own_mac: path.mac,
+                source,
+                vip,
+                port,
+                keys: &keys,
+                padded_size,
             };
-            let send_probe = |mac, probe: &Probe| {
-                let [from, to] = [source, vip].map(|address| SocketAddr::new(address, port));
-                send(
-                    probe::frame((path.mac, mac), from, to, &probe::sign(probe, &keys)).map(
-                        |mut frame| {
-                            // Pad the frame. The receiver discards everything after the IP packet.
-                            frame.resize(frame.len().max(size), 0);
-                            frame
-                        },
-                    ),
-                );
-            };
+
             if config.link != Link::Relay {
-                send_probe(config.mac.octets(), &probe);
+                sender.send_probe(config.mac.octets(), &probe);
                 continue;
             }
-            for (_, request) in syn_acks.iter().filter(|(of, _)| *of == version) {
-                send_test(path.mac, *request, Packet::SynAck);
+
+            for &(request_version, request) in &syn_acks {
+                if request_version == version {
+                    sender.send_test_packet(path.mac, request, Packet::SynAck);
+                }
             }
+
+            // Each peer gets its own probe, after the test packets that the probe announces.
             for (host, mac) in peers(now, config, node) {
                 let fields = self.monitor.relay.poll_fields(host, version);
                 if let Some(request) = fields.sent {
-                    request
-                        .step
-                        .packets()
-                        .iter()
-                        .for_each(|packet| send_test(mac, request, *packet));
+                    for packet in request.step.packets() {
+                        sender.send_test_packet(mac, request, *packet);
+                    }
                 }
-                send_probe(
-                    mac,
-                    &Probe {
-                        relay: Some(fields),
-                        ..probe.clone()
-                    },
-                );
+
+                let probe = Probe {
+                    relay: Some(fields),
+                    ..probe.clone()
+                };
+                sender.send_probe(mac, &probe);
             }
+        }
+    }
+}
+
+/// Sends the frames of one round for one IP version. Errors are ignored: if the queue is full or
+/// the interface is down, the other hosts should see the probe as lost.
+struct FrameSender<'a> {
+    socket: &'a PacketSocket,
+    own_mac: [u8; 6],
+    source: IpAddr,
+    vip: IpAddr,
+    port: u16,
+    keys: &'a [Key],
+    padded_size: usize,
+}
+
+impl FrameSender<'_> {
+    fn send_probe(&self, mac: [u8; 6], probe: &Probe) {
+        let from = SocketAddr::new(self.source, self.port);
+        let to = SocketAddr::new(self.vip, self.port);
+        let payload = probe::sign(probe, self.keys);
+
+        if let Some(mut frame) = probe::frame((self.own_mac, mac), from, to, &payload) {
+            // Pad the frame. The receiver discards everything after the IP packet.
+            frame.resize(frame.len().max(self.padded_size), 0);
+            let _ = self.socket.send(&frame);
+        }
+    }
+
+    fn send_test_packet(&self, mac: [u8; 6], request: Request, packet: Packet) {
+        let macs = (self.own_mac, mac);
+        if let Some(frame) = relay_test::frame(macs, self.vip, self.port, request, packet) {
+            let _ = self.socket.send(&frame);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! I/O for the agent's reachability probes ([`onemac_decisions::reachability`]): sends the probes
 //! and forwards received frames to the agent.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
@@ -44,6 +43,7 @@ impl Probes {
     ) {
         let config = &context.config;
         self.update_routers(now, config, agent, path, kernel);
+
         if agent.is_probing_due(now) {
             self.resolution.read(&ProbeContext {
                 now,
@@ -57,24 +57,38 @@ impl Probes {
         for (address, mac) in self.resolution.take_received() {
             agent.reachability.handle_reply(address, mac.0);
         }
+
         for frame in self.prober.clients.iter().flat_map(tap::frames) {
-            let frame = client_frame(&frame, path.mac, config, &self.own);
-            if let Some(frame) = frame.filter(|it| !targets::is_host(config, agent, it.mac)) {
+            if let Some(frame) = client_frame(&frame, path.mac, config, &self.own)
+                && !targets::is_host(config, agent, frame.mac)
+            {
                 agent.reachability.handle_client_frame(frame);
             }
         }
-        let probes = if agent.is_probing_due(now) {
-            agent.probe(now)
-        } else {
-            Vec::new()
-        };
-        for probe in probes {
-            let own = self.own.address(version_of(&probe.target), &config.vips);
-            let from = own.map(|own| (MacAddr(path.mac), own));
-            self.resolution
-                .send(from.and_then(|from| request(from, probe.target, probe.mac.map(MacAddr))));
+
+        if agent.is_probing_due(now) {
+            self.send_reachability_probes(now, config, agent, path);
         }
-        let is_wanted = agent.wants_client_frames(now);
+        self.update_client_socket(agent.wants_client_frames(now), config, path);
+    }
+
+    fn send_reachability_probes(
+        &self,
+        now: Time,
+        config: &ClusterConfig,
+        agent: &mut Agent,
+        path: &PathState,
+    ) {
+        for probe in agent.probe(now) {
+            if let Some(source) = self.own.address(version_of(&probe.target), &config.vips) {
+                let from = (MacAddr(path.mac), source);
+                let frame = request(from, probe.target, probe.mac.map(MacAddr));
+                self.resolution.send(frame);
+            }
+        }
+    }
+
+    fn update_client_socket(&mut self, is_wanted: bool, config: &ClusterConfig, path: &PathState) {
         self.prober
             .clients
             .take_if(|socket| !is_wanted || !socket.is_bound_to(path.index));
@@ -96,11 +110,13 @@ impl Probes {
             return;
         }
         self.prober.next_update = now + UPDATE;
+
         let mut routers = targets::routers(config, kernel.return_path.next_hops());
         // Routers may ignore a probe from outside their subnet, which would look like an outage.
         routers.retain(|router| {
             self.own.is_on_link(*router) || !targets::is_in_vip_subnet(config, *router)
         });
+
         let [v4, v6] = IpVersion::BOTH.map(|version| {
             path.carrier
                 && versions(&config.vips).contains(&version)
@@ -119,19 +135,18 @@ fn client_frame(
     config: &ClusterConfig,
     own: &LocalAddresses,
 ) -> Option<ClientFrame> {
-    let mac = frame
-        .get(6..)?
-        .first_chunk()
-        .copied()
-        .filter(|mac| *mac != own_mac)?;
-    let sender = match (parse_request(frame), frame.get(12..14)?) {
-        (Some(((_, sender), target)), _) => config.vips.contains(&target).then_some(sender)?,
-        _ if !tap::is_client_frame(frame, own_mac, config, own) => return None,
-        (_, [0x08, 0x00]) => IpAddr::from(*frame.get(26..)?.first_chunk::<4>()?),
-        (_, [0x86, 0xdd]) => IpAddr::from(*frame.get(22..)?.first_chunk::<16>()?),
+    let mac: [u8; 6] = *frame.get(6..)?.first_chunk()?;
+    if mac == own_mac {
+        return None;
+    }
+
+    let sender = match parse_request(frame) {
+        Some(((_, sender), target)) if config.vips.contains(&target) => sender,
+        None if tap::is_client_frame(frame, own_mac, config, own) => tap::source(frame)?,
         _ => return None,
     };
-    let neighbour =
-        Some(sender).filter(|it| own.is_on_link(*it) && !targets::is_member(config, *it));
+
+    let is_neighbour = own.is_on_link(sender) && !targets::is_member(config, sender);
+    let neighbour = is_neighbour.then_some(sender);
     Some(ClientFrame { mac, neighbour })
 }

@@ -27,35 +27,49 @@ const READ_MAX: usize = 128;
 #[derive(Default)]
 pub(super) struct RelayTestIo {
     socket: Option<PacketSocket>,
-    /// The index of the macvlan interface, and the TCP ports on which servers listen for the VIPs.
-    found: Arc<Mutex<(Option<u32>, Vec<u16>)>>,
+    info: Arc<Mutex<KernelInfo>>,
     next_refresh: Time,
+}
+
+#[derive(Default)]
+struct KernelInfo {
+    macvlan_index: Option<u32>,
+    /// The TCP ports on which servers listen for the VIPs.
+    listening_ports: Vec<u16>,
 }
 
 impl RelayTestIo {
     /// Periodically looks up the interface and the ports, on another thread because the kernel may
     /// be slow to respond.
     pub(super) fn refresh(&mut self, now: Time, vips: &[IpAddr]) {
-        if now >= self.next_refresh || self.socket.is_none() {
-            self.next_refresh = now + REFRESH_INTERVAL;
-            let (found, vips) = (Arc::clone(&self.found), vips.to_vec());
-            tokio::task::spawn_blocking(move || {
-                let index = nix::net::if_::if_nametoindex(names().vip_interface.as_str()).ok();
-                let ports = connection_reset::listening_ports(&vips).unwrap_or_default();
-                *found.lock() = (index, Vec::from_iter(ports));
-            });
+        if now < self.next_refresh && self.socket.is_some() {
+            return;
         }
+        self.next_refresh = now + REFRESH_INTERVAL;
+
+        let info = Arc::clone(&self.info);
+        let vips = vips.to_vec();
+        tokio::task::spawn_blocking(move || {
+            let index = nix::net::if_::if_nametoindex(names().vip_interface.as_str()).ok();
+            let ports = connection_reset::listening_ports(&vips).unwrap_or_default();
+            *info.lock() = KernelInfo {
+                macvlan_index: index,
+                listening_ports: Vec::from_iter(ports),
+            };
+        });
     }
 
     pub(super) fn listening_ports(&self) -> Vec<u16> {
-        self.found.lock().1.clone()
+        self.info.lock().listening_ports.clone()
     }
 
     /// Returns the packets that have arrived, or `None` if the socket may have missed some.
     pub(super) fn read(&mut self) -> Option<Vec<Received>> {
-        let index = self.found.lock().0?;
-        let (mut received, mut buffer) = (Vec::new(), [0; relay_test::LENGTH]);
+        let index = self.info.lock().macvlan_index?;
+
         if let Some(socket) = &self.socket {
+            let mut received = Vec::new();
+            let mut buffer = [0; relay_test::LENGTH];
             for _ in 0..READ_MAX {
                 let Ok(Some(length)) = socket.try_receive(&mut buffer) else {
                     break;
@@ -66,6 +80,7 @@ impl RelayTestIo {
                 return Some(received);
             }
         }
+
         self.socket = open(index).ok();
         None
     }
@@ -92,29 +107,27 @@ pub(super) fn ports_to_test(
     listening: &[u16],
     probe_port: u16,
 ) -> Vec<u16> {
-    let services = || {
-        config
-            .services
-            .iter()
-            .filter(|service| service.protocols.contains(&Protocol::Tcp))
-    };
-    let is_configured = |port: &u16| {
-        services()
-            .flat_map(|it| &it.ports)
-            .any(|range| range.contains(*port))
-    };
-    let (served, mut others): (Vec<u16>, Vec<u16>) =
-        listening.iter().copied().partition(is_configured);
+    let tcp_services = config
+        .services
+        .iter()
+        .filter(|service| service.protocols.contains(&Protocol::Tcp));
+    let ranges: Vec<_> = tcp_services
+        .clone()
+        .flat_map(|service| &service.ports)
+        .collect();
+
+    let (served, mut others): (Vec<u16>, Vec<u16>) = listening
+        .iter()
+        .copied()
+        .partition(|port| ranges.iter().any(|range| range.contains(*port)));
     // Intrusion detection systems take an interest in repeated connections to SSH.
     others.sort_by_key(|port| *port == 22);
-    let configured = services().filter_map(|service| service.probe_port(None));
+    let configured = tcp_services
+        .filter_map(|service| service.probe_port(None))
+        .collect();
+
     let mut ports = Vec::new();
-    for port in served
-        .into_iter()
-        .chain(configured)
-        .chain(others)
-        .chain([probe_port])
-    {
+    for port in [served, configured, others, vec![probe_port]].concat() {
         if ports.len() < PORTS_MAX && !ports.contains(&port) {
             ports.push(port);
         }

@@ -18,14 +18,11 @@ use crate::observe::warnings::Warnings;
 impl Probes {
     /// Returns the time since the last probe from `host`, in milliseconds.
     pub fn seen_ms(&self, now: Time, host: &str) -> PerVersion<Option<u64>> {
-        let ms = |version| {
-            self.age(now, host, version)
-                .map(|age| age.as_millis() as u64)
-        };
-        PerVersion {
-            v4: ms(IpVersion::V4),
-            v6: ms(IpVersion::V6),
-        }
+        let [v4, v6] = IpVersion::BOTH.map(|version| {
+            let age = self.age(now, host, version)?;
+            Some(age.as_millis() as u64)
+        });
+        PerVersion { v4, v6 }
     }
 
     /// Returns the worst result of the relay test for the packets that `host` relays to this host,
@@ -33,26 +30,33 @@ impl Probes {
     pub fn relay_test(&self, now: Time, host: &str) -> Option<String> {
         let outcomes =
             IpVersion::BOTH.map(|version| self.monitor.relay.outcome(now, host, version));
-        let cause = |outcome: &Outcome| match outcome {
-            Outcome::Passed => None,
-            Outcome::Failed { cause, .. } => Some(*cause),
-        };
-        let worst = outcomes.iter().flatten().filter_map(cause).min();
-        outcomes
+        if outcomes.iter().all(Option::is_none) {
+            return None;
+        }
+
+        let causes = outcomes
             .iter()
-            .any(Option::is_some)
-            .then(|| worst.map_or("passed", |cause| cause.as_str()).into())
+            .flatten()
+            .filter_map(|outcome| match outcome {
+                Outcome::Passed => None,
+                Outcome::Failed { cause, .. } => Some(*cause),
+            });
+        let worst = causes.min().map_or("passed", |cause| cause.as_str());
+        Some(worst.into())
     }
 
     /// Returns whether, in relay mode, machines may still be sending VIP traffic to `host`.
     pub fn has_vip_traffic(&self, now: Time, host: &str, me: &str) -> bool {
+        if !self.is_relay_mode() {
+            return false;
+        }
+
         let tests = &self.monitor.relay;
-        self.flooding_config.is_none()
-            && if host == me {
-                !tests.is_idle
-            } else {
-                tests.peer_has_traffic(now, host)
-            }
+        if host == me {
+            !tests.is_idle
+        } else {
+            tests.peer_has_traffic(now, host)
+        }
     }
 
     /// Returns which hosts receive probes from which others. The row for `me` uses local data, and
@@ -63,95 +67,115 @@ impl Probes {
         core: &Status,
         me: &str,
     ) -> BTreeMap<String, BTreeMap<String, ProbeAges>> {
-        let versions = super::versions(&self.monitor.config().vips);
-        let sees = |by: &HostStatus, of: &HostStatus| {
-            let seen_ms = match by.name == me {
-                true => self.seen_ms(now, &of.name),
-                false => PerVersion {
-                    v4: by.heard_ms,
-                    v6: by.heard_ms,
-                },
-            };
-            let age_ms = |version| {
-                let counts = by.alive && of.alive && versions.contains(&version);
-                seen_ms
-                    .get(version)
-                    .filter(|_| counts && by.report.delivery.receives_from(&of.name, version))
-            };
-            ProbeAges {
-                v4_ms: age_ms(IpVersion::V4),
-                v6_ms: age_ms(IpVersion::V6),
+        let mut matrix = BTreeMap::new();
+        for receiver in &core.hosts {
+            let mut row = BTreeMap::new();
+            for sender in core.hosts.iter().filter(|host| host.name != receiver.name) {
+                let ages = self.probe_ages(now, me, receiver, sender);
+                row.insert(sender.name.clone(), ages);
+            }
+            matrix.insert(receiver.name.clone(), row);
+        }
+        matrix
+    }
+
+    fn probe_ages(
+        &self,
+        now: Time,
+        me: &str,
+        receiver: &HostStatus,
+        sender: &HostStatus,
+    ) -> ProbeAges {
+        let seen_ms = if receiver.name == me {
+            self.seen_ms(now, &sender.name)
+        } else {
+            PerVersion {
+                v4: receiver.heard_ms,
+                v6: receiver.heard_ms,
             }
         };
-        let row = |by: &HostStatus| {
-            let others = core.hosts.iter().filter(|of| of.name != by.name);
-            (
-                by.name.clone(),
-                others.map(|of| (of.name.clone(), sees(by, of))).collect(),
-            )
-        };
-        core.hosts.iter().map(row).collect()
+
+        let versions = super::versions(&self.monitor.config().vips);
+        let delivery = &receiver.report.delivery;
+        let [v4_ms, v6_ms] = IpVersion::BOTH.map(|version| {
+            let is_expected = receiver.alive && sender.alive && versions.contains(&version);
+            if is_expected && delivery.receives_from(&sender.name, version) {
+                *seen_ms.get(version)
+            } else {
+                None
+            }
+        });
+        ProbeAges { v4_ms, v6_ms }
     }
 
     /// Returns problems for hosts that are not, or may not be, receiving client traffic.
     pub fn problems(&self, core: &Status, node: &Node) -> Vec<Condition> {
-        let port = self.monitor.config().port;
-        let alive = || core.hosts.iter().filter(|host| host.alive);
-        let receives_no_probes = |by: &HostStatus, version| {
-            let lost = matches!(
-                by.report.delivery.arrival,
-                Arrival::Unknown | Arrival::Nothing
-            );
-            lost && alive().all(|of| {
-                of.name == by.name || !by.report.delivery.receives_from(&of.name, version)
-            })
-        };
-        let reaches_no_host =
-            |version: &IpVersion| alive().all(|by| receives_no_probes(by, *version));
-        // If no host receives probes, no individual host is marked as having a delivery failure.
-        let no_host_reached = alive().nth(1).is_some()
-            && super::versions(&self.monitor.config().vips)
-                .iter()
-                .any(reaches_no_host);
-        let is_relay_mode = self.flooding_config.is_none();
-        let no_host_reached = no_host_reached.then(|| match self.flooding_config.clone() {
-            Some(config_file) => ProbeFault::NoHostReached { config_file },
-            None => ProbeFault::HostsIsolated { port },
-        });
+        let alive: Vec<&HostStatus> = core.hosts.iter().filter(|host| host.alive).collect();
+
         // A switch that has learned the cluster MAC on one port sends all traffic to that port.
-        let mut reached = alive().filter(|host| !host.report.no_delivery);
-        let alone = match (reached.next(), reached.next()) {
-            (Some(one), None) if alive().count() > 2 && !is_relay_mode => Some(&one.name),
+        let mut reached = alive.iter().filter(|host| !host.report.no_delivery);
+        let sole_receiver = match (reached.next(), reached.next()) {
+            (Some(host), None) if alive.len() > 2 && !self.is_relay_mode() => {
+                Some(host.name.as_str())
+            }
             _ => None,
         };
-        let problem = |status: &HostStatus| {
-            let host = status.name.clone();
-            Some(
-                match (status.report.no_delivery, status.report.delivery.arrival) {
-                    (true, Arrival::Dropped) => ProbeFault::DroppedOnHost { host },
-                    (true, _) if node.grade_of(&host).has_fault() => {
-                        ProbeFault::DroppedOnHost { host }
-                    }
-                    (true, _) => match alone {
-                        Some(alone) => ProbeFault::ClusterMacLearned {
-                            host,
-                            receiver: alone.clone(),
-                        },
-                        None => ProbeFault::HostNotReached {
-                            host,
-                            is_relay_mode,
-                        },
-                    },
-                    (false, Arrival::Filtered) => ProbeFault::ProbesFiltered { host, port },
-                    _ => return None,
-                },
-            )
-        };
-        alive()
-            .filter_map(problem)
-            .chain(no_host_reached)
+
+        alive
+            .iter()
+            .filter_map(|host| self.host_fault(host, node, sole_receiver))
+            .chain(self.cluster_fault(&alive))
             .map(Condition::Probe)
             .collect()
+    }
+
+    fn host_fault(
+        &self,
+        status: &HostStatus,
+        node: &Node,
+        sole_receiver: Option<&str>,
+    ) -> Option<ProbeFault> {
+        let host = status.name.clone();
+        let arrival = status.report.delivery.arrival;
+
+        if !status.report.no_delivery {
+            let port = self.monitor.config().port;
+            return (arrival == Arrival::Filtered)
+                .then_some(ProbeFault::ProbesFiltered { host, port });
+        }
+
+        if arrival == Arrival::Dropped || node.grade_of(&host).has_fault() {
+            Some(ProbeFault::DroppedOnHost { host })
+        } else if let Some(receiver) = sole_receiver {
+            Some(ProbeFault::ClusterMacLearned {
+                host,
+                receiver: receiver.to_owned(),
+            })
+        } else {
+            Some(ProbeFault::HostNotReached {
+                host,
+                is_relay_mode: self.is_relay_mode(),
+            })
+        }
+    }
+
+    /// Returns a fault if no host receives the probes of an IP version. In that case, no individual
+    /// host is marked as having a delivery failure.
+    fn cluster_fault(&self, alive: &[&HostStatus]) -> Option<ProbeFault> {
+        let config = self.monitor.config();
+        let reaches_no_host = super::versions(&config.vips).iter().any(|version| {
+            alive
+                .iter()
+                .all(|host| receives_no_probes(host, alive, *version))
+        });
+        if alive.len() < 2 || !reaches_no_host {
+            return None;
+        }
+
+        Some(match self.flooding_config.clone() {
+            Some(config_file) => ProbeFault::NoHostReached { config_file },
+            None => ProbeFault::HostsIsolated { port: config.port },
+        })
     }
 
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
@@ -159,12 +183,24 @@ impl Probes {
         // With a slower heartbeat, probes are sent less often than expected, so do not count any as
         // lost.
         let history = self.monitor.history();
-        let loss = history.loss(agent.reachability.has_partial_loss());
-        let loss = loss.filter(|_| self.monitor.config().heartbeat < history.interval);
-        let fault = |loss| match loss {
+        let loss = if self.monitor.config().heartbeat < history.interval {
+            history.loss(agent.reachability.has_partial_loss())
+        } else {
+            None
+        };
+
+        let fault = loss.map(|loss| match loss {
             Loss::Here => ClientFault::InboundLoss,
             Loss::From(hosts) => ClientFault::LossFrom { hosts },
-        };
-        warnings.set(&PACKET_LOSS, loss.map(fault));
+        });
+        warnings.set(&PACKET_LOSS, fault);
     }
+}
+
+fn receives_no_probes(receiver: &HostStatus, alive: &[&HostStatus], version: IpVersion) -> bool {
+    let delivery = &receiver.report.delivery;
+    let mut senders = alive.iter().filter(|host| host.name != receiver.name);
+
+    matches!(delivery.arrival, Arrival::Unknown | Arrival::Nothing)
+        && !senders.any(|sender| delivery.receives_from(&sender.name, version))
 }

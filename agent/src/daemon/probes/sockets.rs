@@ -46,6 +46,7 @@ impl Sockets {
         if now < self.next_try {
             return;
         }
+
         for version in super::versions(vips) {
             let Some(vip) = vips.iter().find(|vip| version_of(vip) == version) else {
                 continue;
@@ -54,6 +55,7 @@ impl Sockets {
             if self.open.contains_key(&at) {
                 continue;
             }
+
             match listen(at) {
                 Ok(socket) => {
                     self.open.insert(at, socket);
@@ -74,6 +76,7 @@ impl Sockets {
     pub(super) fn read(&self, keys: &[Key]) -> Vec<Probe> {
         let mut probes = Vec::new();
         let mut buffer = [0; 512];
+
         for (at, socket) in &self.open {
             for _ in 0..READ_MAX {
                 match socket.recv(&mut buffer) {
@@ -100,6 +103,7 @@ fn listen(at: SocketAddr) -> io::Result<UdpSocket> {
             socket.set_freebind_v6(true)?;
         }
     }
+
     socket.set_nonblocking(true)?;
     socket.bind(&at.into())?;
     Ok(socket.into())
@@ -107,63 +111,76 @@ fn listen(at: SocketAddr) -> io::Result<UdpSocket> {
 
 fn subnets_of(interfaces: [&str; 2]) -> Vec<IpNet> {
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    all.filter(|it| interfaces.contains(&it.interface_name.as_str()))
-        .filter_map(|it| {
-            IpNet::with_netmask(addresses::ip(&it.address?)?, addresses::ip(&it.netmask?)?).ok()
+    all.filter(|entry| interfaces.contains(&entry.interface_name.as_str()))
+        .filter_map(|entry| {
+            let address = addresses::ip(&entry.address?)?;
+            let netmask = addresses::ip(&entry.netmask?)?;
+            IpNet::with_netmask(address, netmask).ok()
         })
         .collect()
+}
+
+#[derive(Default)]
+struct InterfaceInfo {
+    addresses: PerVersion<Vec<IpAddr>>,
+    /// The MTU in bytes, or 0 if it is unknown.
+    mtu: usize,
+}
+
+fn refresh_interface_info(device: &str, info: &Mutex<InterfaceInfo>) {
+    let mtu = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok();
+    let (v4, mut v6): (Vec<_>, Vec<_>) = addresses::list(Some(device)).partition(IpAddr::is_ipv4);
+    // Put the link-local addresses last.
+    v6.sort_by_key(|address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()));
+
+    let mut info = info.lock();
+    info.mtu = mtu.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+
+    // Keep sending from an address even after it is removed. Otherwise the other hosts would
+    // mistake the missing probes for a network fault.
+    if !v4.is_empty() {
+        info.addresses.v4 = v4;
+    }
+    if !v6.is_empty() {
+        info.addresses.v6 = v6;
+    }
 }
 
 /// The host's own addresses on the service interface.
 #[derive(Default)]
 pub(super) struct LocalAddresses {
-    /// The addresses, and the interface's MTU in bytes (0 if unknown).
-    found: Arc<Mutex<(PerVersion<Vec<IpAddr>>, usize)>>,
+    info: Arc<Mutex<InterfaceInfo>>,
     /// The subnets of the interface and of the VIPs.
     subnets: Arc<Mutex<Vec<IpNet>>>,
-    of: String,
-    next: Time,
+    interface: String,
+    next_refresh: Time,
 }
 
 impl LocalAddresses {
     /// Periodically refreshes the addresses. This runs on another thread because the kernel may be
     /// slow to respond.
     pub(super) fn refresh(&mut self, now: Time, device: &str) {
-        if now < self.next && self.of == device {
+        if now < self.next_refresh && self.interface == device {
             return;
         }
-        (self.next, self.of) = (now + ADDRESS_REFRESH_INTERVAL, device.to_owned());
-        let (found, subnets, device) = (
-            Arc::clone(&self.found),
-            Arc::clone(&self.subnets),
-            device.to_owned(),
-        );
+        self.next_refresh = now + ADDRESS_REFRESH_INTERVAL;
+        self.interface = device.to_owned();
+
+        let info = Arc::clone(&self.info);
+        let subnets = Arc::clone(&self.subnets);
+        let device = device.to_owned();
         tokio::task::spawn_blocking(move || {
             let present = subnets_of([&device, &crate::config::instance::names().vip_interface]);
             *subnets.lock() = present;
-            let read = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok();
-            let (v4, mut v6): (Vec<_>, Vec<_>) =
-                addresses::list(Some(&device)).partition(IpAddr::is_ipv4);
-            v6.sort_by_key(
-                |address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()),
-            );
-            let (found, mtu) = &mut *found.lock();
-            *mtu = read.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-            // Keep sending from an address even after it is removed. Otherwise the other hosts
-            // would mistake the missing probes for a network fault.
-            for (found, addresses) in [(&mut found.v4, v4), (&mut found.v6, v6)] {
-                if !addresses.is_empty() {
-                    *found = addresses;
-                }
-            }
+            refresh_interface_info(&device, &info);
         });
     }
 
     /// Returns whether an address is one of this host's own on the service interface.
     pub(super) fn contains(&self, address: IpAddr) -> bool {
-        self.found
+        self.info
             .lock()
-            .0
+            .addresses
             .get(version_of(&address))
             .contains(&address)
     }
@@ -179,7 +196,7 @@ impl LocalAddresses {
 
     /// Returns the interface's maximum frame size, excluding any VLAN tag, or 0 if it is unknown.
     pub(super) fn frame_size(&self) -> usize {
-        let mtu = self.found.lock().1;
+        let mtu = self.info.lock().mtu;
         if mtu > 0 {
             mtu.min(FRAME_MAX) + ETHERNET
         } else {
@@ -189,9 +206,9 @@ impl LocalAddresses {
 
     /// Returns a local address of the given IP version that is not a VIP.
     pub(super) fn address(&self, version: IpVersion, vips: &[IpAddr]) -> Option<IpAddr> {
-        self.found
+        self.info
             .lock()
-            .0
+            .addresses
             .get(version)
             .iter()
             .find(|address| !vips.contains(address))

@@ -18,6 +18,9 @@ use crate::kernel::packet_filter::{
     REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load,
 };
 
+const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
+const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
+
 #[derive(Default)]
 pub(super) struct Tap {
     socket: Option<PacketSocket>,
@@ -33,33 +36,31 @@ impl Tap {
         config: &ClusterConfig,
         own: &LocalAddresses,
     ) -> Option<PerVersion<bool>> {
-        if self
+        let is_stale = self
             .socket
-            .take_if(|socket| !wanted || !socket.is_bound_to(path.index))
-            .is_some()
-            || !wanted
-        {
+            .as_ref()
+            .is_some_and(|socket| !socket.is_bound_to(path.index));
+        if !wanted || is_stale {
+            self.socket = None;
             return None;
         }
+
         if self.socket.is_none() {
-            self.socket = PacketSocket::open_with_filter(
-                path.index,
-                libc::ETH_P_ALL as u16,
-                &frames_to(client_mac(config, path.mac)),
-            )
-            .ok();
+            let filter = frames_to(client_mac(config, path.mac));
+            self.socket =
+                PacketSocket::open_with_filter(path.index, libc::ETH_P_ALL as u16, &filter).ok();
         }
+
         let mut arrived = PerVersion::default();
-        for frame in frames(self.socket.as_ref()?)
-            .iter()
-            .filter(|frame| is_client_frame(frame, path.mac, config, own))
-        {
-            let is_ipv6 = frame.get(12..14) == Some(&(libc::ETH_P_IPV6 as u16).to_be_bytes()[..]);
-            *if is_ipv6 {
-                &mut arrived.v6
+        for frame in frames(self.socket.as_ref()?) {
+            if !is_client_frame(&frame, path.mac, config, own) {
+                continue;
+            }
+            if ethertype(&frame) == Some(ETHERTYPE_IPV6) {
+                arrived.v6 = true;
             } else {
-                &mut arrived.v4
-            } = true;
+                arrived.v4 = true;
+            }
         }
         Some(arrived)
     }
@@ -82,16 +83,34 @@ pub(super) fn is_client_frame(
     config: &ClusterConfig,
     own: &LocalAddresses,
 ) -> bool {
-    let is_served = |to: IpAddr| config.vips.contains(&to) || config.router && !own.is_on_link(to);
-    frame.starts_with(&client_mac(config, own_mac))
-        && !probe::is_probe(frame)
-        && (config.link != Link::Relay || destination(frame).is_some_and(is_served))
+    if !frame.starts_with(&client_mac(config, own_mac)) || probe::is_probe(frame) {
+        return false;
+    }
+    if config.link != Link::Relay {
+        return true;
+    }
+
+    destination(frame)
+        .is_some_and(|to| config.vips.contains(&to) || (config.router && !own.is_on_link(to)))
+}
+
+fn ethertype(frame: &[u8]) -> Option<[u8; 2]> {
+    frame.get(12..)?.first_chunk().copied()
+}
+
+/// Returns the source address of the IP packet in a frame.
+pub(super) fn source(frame: &[u8]) -> Option<IpAddr> {
+    match ethertype(frame)? {
+        ETHERTYPE_IPV4 => Some(IpAddr::from(*frame.get(26..)?.first_chunk::<4>()?)),
+        ETHERTYPE_IPV6 => Some(IpAddr::from(*frame.get(22..)?.first_chunk::<16>()?)),
+        _ => None,
+    }
 }
 
 fn destination(frame: &[u8]) -> Option<IpAddr> {
-    match frame.get(12..14)? {
-        [0x08, 0x00] => Some(IpAddr::from(*frame.get(30..)?.first_chunk::<4>()?)),
-        [0x86, 0xdd] => Some(IpAddr::from(*frame.get(38..)?.first_chunk::<16>()?)),
+    match ethertype(frame)? {
+        ETHERTYPE_IPV4 => Some(IpAddr::from(*frame.get(30..)?.first_chunk::<4>()?)),
+        ETHERTYPE_IPV6 => Some(IpAddr::from(*frame.get(38..)?.first_chunk::<16>()?)),
         _ => None,
     }
 }

@@ -22,6 +22,7 @@ pub(super) fn is_member(config: &ClusterConfig, address: IpAddr) -> bool {
         .iter()
         .filter_map(|service| service.backends.as_ref());
     let mut servers = backends.flat_map(|backends| &backends.servers);
+
     config.vips.contains(&address)
         || config.hosts.iter().any(|host| host.gossip.ip() == address)
         || servers.any(|server| server.address == ServerAddress::Ip(address))

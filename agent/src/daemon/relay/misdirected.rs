@@ -26,42 +26,47 @@ impl Misdirected {
         path: &PathState,
         netfilter: &Netfilter,
     ) {
-        let is_member = |name: &&str| {
-            node.live_report(name)
-                .is_some_and(|it| it.state != HostState::Left)
-        };
         let peers: Vec<&str> = config
             .hosts
             .iter()
             .map(|host| host.name.as_str())
-            .filter(is_member)
+            .filter(|name| is_member(node, name))
             .collect();
         let mut macs: BTreeSet<_> = peers
             .iter()
             .filter_map(|name| node.peer_mac(name))
             .map(MacAddr)
             .collect();
+
         // The kernel must know a host before it hands a slice over. Its packets would otherwise be
         // sent back to it.
         if !macs.is_subset(&self.peers) {
             self.peers.extend(&macs);
             netfilter.allow_probes_from(macs.clone());
         }
+
         // Only a settled host knows all of its peers, and a transaction at any other time could
         // delay a failover.
         if !node.is_settled() {
             return;
         }
+
         macs.insert(MacAddr(path.mac));
-        if peers
+        let all_can_relay = peers
             .iter()
-            .any(|name| !node.supports(name, Capability::MisdirectedRelay))
-        {
+            .all(|name| node.supports(name, Capability::MisdirectedRelay));
+        if !all_can_relay {
             macs.clear();
         }
+
         if self.relaying.as_ref() != Some(&macs) {
             netfilter.set_relaying_hosts(macs.clone());
             self.relaying = Some(macs);
         }
     }
+}
+
+fn is_member(node: &Node, host: &str) -> bool {
+    node.live_report(host)
+        .is_some_and(|report| report.state != HostState::Left)
 }

@@ -53,24 +53,26 @@ impl HookThread {
             file,
         };
         let inherited = completed.parse();
-        let ((queue, transitions), (report, finished)) = (channel(), channel());
+
+        let (queue, transitions) = channel();
+        let (report, finished) = channel();
         thread("role-hooks", move || {
-            run_all(&transitions, &report, &addresses, completed)
+            run_all(&transitions, &report, &addresses, completed);
         })?;
-        Ok((
-            HookThread {
-                queue,
-                finished,
-                pending: VecDeque::new(),
-            },
-            inherited,
-        ))
+
+        let hook_thread = HookThread {
+            queue,
+            finished,
+            pending: VecDeque::new(),
+        };
+        Ok((hook_thread, inherited))
     }
 
     pub fn queue(&mut self, transition: Transition) {
         let timeout: Duration = transition.hooks.iter().map(|hook| hook.timeout).sum();
-        self.pending
-            .extend(self.queue.send(transition).is_ok().then_some(timeout));
+        if self.queue.send(transition).is_ok() {
+            self.pending.push_back(timeout);
+        }
     }
 
     pub fn poll(&mut self) -> Option<Finished> {
@@ -97,28 +99,13 @@ fn run_all(
     if let Err(error) = drop_realtime_priority() {
         tracing::warn!("role hooks will run at the agent's real-time priority: {error}");
     }
+
     for transition in transitions {
-        let Transition {
-            service,
-            role,
-            hooks,
-            ..
-        } = &transition;
+        let Transition { service, role, .. } = &transition;
         completed.set(service, None);
         addresses.wait_until_settled(service);
-        let mut failure = None;
-        for hook in hooks {
-            let runtime = runtime().map_err(|error| error.to_string());
-            let result =
-                runtime.and_then(|runtime| runtime.block_on(run_role_hook(hook, service, *role)));
-            let program = hook
-                .command
-                .iter()
-                .find(|word| *word != "/usr/bin/env")
-                .cloned()
-                .unwrap_or_default();
-            failure = failure.or(result.err().map(|error| (program, error)));
-        }
+        let failure = run_hooks(&transition);
+
         // After a failure, the next agent tries again.
         completed.set(service, failure.is_none().then_some(*role));
         let _ = report.send(Finished {
@@ -126,6 +113,32 @@ fn run_all(
             failure,
         });
     }
+}
+
+/// Runs all hooks of a transition, even after a failure. Returns the program and the error of the
+/// first one that failed.
+fn run_hooks(transition: &Transition) -> Option<(String, String)> {
+    let Transition { service, role, .. } = transition;
+
+    let mut first_failure = None;
+    for hook in &transition.hooks {
+        let result = match runtime() {
+            Ok(runtime) => runtime.block_on(run_role_hook(hook, service, *role)),
+            Err(error) => Err(error.to_string()),
+        };
+
+        if let Err(error) = result
+            && first_failure.is_none()
+        {
+            let program = hook.command.iter().find(|word| *word != "/usr/bin/env");
+            first_failure = Some((program.cloned().unwrap_or_default(), error));
+        }
+    }
+    first_failure
+}
+
+fn parse_role(word: &str) -> Option<Role> {
+    Role::ALL.iter().copied().find(|role| role.as_str() == word)
 }
 
 /// For each service, the role whose hooks have all succeeded.
@@ -136,17 +149,18 @@ struct Completed {
 
 impl Completed {
     fn parse(&self) -> BTreeMap<String, Role> {
-        let role = |word: &str| Role::ALL.iter().copied().find(|role| role.as_str() == word);
         self.roles
             .iter()
-            .filter_map(|(service, word)| Some((service.clone(), role(word)?)))
+            .filter_map(|(service, word)| Some((service.clone(), parse_role(word)?)))
             .collect()
     }
 
     fn set(&mut self, service: &str, role: Option<Role>) {
-        self.roles.remove(service);
-        self.roles
-            .extend(role.map(|role| (service.to_owned(), role.to_string())));
+        match role {
+            Some(role) => self.roles.insert(service.to_owned(), role.to_string()),
+            None => self.roles.remove(service),
+        };
+
         // Without the file, the next agent runs the hooks again. With an outdated one, it might
         // skip them.
         if files::write(&self.file, &self.roles).is_err() {

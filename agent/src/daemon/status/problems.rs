@@ -25,6 +25,7 @@ impl Snapshot<'_> {
             snapshot: self,
             core,
         };
+
         let conditions = [
             Vec::from_iter(detector.hold()),
             detector.config_mismatches(),
@@ -40,6 +41,7 @@ impl Snapshot<'_> {
             detector.pending_config(),
             detector.rejected_messages(),
         ];
+
         conditions
             .into_iter()
             .flatten()

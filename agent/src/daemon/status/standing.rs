@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use onemac_config::{Check, CheckKind, Keyword, PortRange, Service};
+use onemac_config::{CheckKind, Keyword, PortRange, Service};
 use onemac_core::node::HostStatus;
 use onemac_core::service::Ineligible;
 use onemac_core::slices::SliceSet;
@@ -21,31 +21,32 @@ pub fn ports(service: &Service) -> Vec<String> {
         .map(|protocol| protocol.as_str())
         .collect();
     let protocols = protocols.join("+");
-    let range = |&PortRange { first, last }: &PortRange| match first == last {
-        true => format!("{first}/{protocols}"),
-        false => format!("{first}-{last}/{protocols}"),
-    };
-    service
-        .ports
-        .iter()
-        .map(range)
-        .chain(service.portless.iter().map(ToString::to_string))
-        .collect()
+
+    let ranges = service.ports.iter().map(|PortRange { first, last }| {
+        if first == last {
+            format!("{first}/{protocols}")
+        } else {
+            format!("{first}-{last}/{protocols}")
+        }
+    });
+    let portless = service.portless.iter().map(ToString::to_string);
+    ranges.chain(portless).collect()
 }
 
 /// Returns the ports that a service's checks test, if they leave some of its ports untested. What a
 /// command tests is unknown.
 pub fn checked_ports(service: &Service) -> Vec<u16> {
-    let port = |check: &Check| match check.kind {
-        CheckKind::Exec { .. } => None,
-        _ => check.port.or(service.probe_port(None)),
-    };
-    let checked: BTreeSet<u16> = service
-        .check
-        .iter()
-        .map(port)
-        .collect::<Option<_>>()
-        .unwrap_or_default();
+    let mut checked = BTreeSet::new();
+    for check in &service.check {
+        if matches!(check.kind, CheckKind::Exec { .. }) {
+            return Vec::new();
+        }
+        let Some(port) = check.port.or(service.probe_port(None)) else {
+            return Vec::new();
+        };
+        checked.insert(port);
+    }
+
     let mut ports = service
         .ports
         .iter()
@@ -65,35 +66,73 @@ impl Snapshot<'_> {
         let services = setup::services(&self.context.config);
         services
             .into_iter()
-            .map(|s| (s.clone(), self.eligibility(host, &s)))
+            .map(|service| (service.clone(), self.eligibility(host, &service)))
             .collect()
     }
 
     /// Returns the latest health check error for a service on a host, if the service is unhealthy
     /// there.
     pub(super) fn health_reason(&self, host: &HostStatus, service: &str) -> Option<Unhealthy> {
-        match host.name == self.context.host.name {
-            true => self.agent.healths.unhealthy_reason(service),
-            false => host.report.health_failures.get(service).cloned(),
+        if host.name == self.context.host.name {
+            self.agent.healths.unhealthy_reason(service)
+        } else {
+            host.report.health_failures.get(service).cloned()
         }
     }
 
     /// Returns whether a host may serve a service and, if not, why.
     pub(super) fn eligibility(&self, host: &HostStatus, service: &str) -> ServiceEligibility {
+        use Exclusion::{Check, HeldDown, LinkedService, NoDelivery, Standby};
+
+        let exclusion = match host.ineligible.get(service) {
+            Some(ineligible) => Some(exclusion(*ineligible)),
+            // A newly started incarnation has no view yet.
+            None if !host.report.state.is_serving() => Some(Exclusion::Absent),
+            None => None,
+        };
+        let reason = self.health_reason(host, service);
+        let reason = reason.as_ref();
+        let moving = if host.alive {
+            host.report.moving.get(service).map_or(0, SliceSet::len)
+        } else {
+            0
+        };
+
+        ServiceEligibility {
+            eligible: matches!(
+                exclusion,
+                None | Some(NoDelivery | LinkedService | Check | HeldDown | Standby)
+            ),
+            healthy: reason.is_none_or(Unhealthy::is_standby),
+            why: self.explain_exclusion(host, service, exclusion, reason),
+            excluded: exclusion,
+            check: Some(self.check_state(host, service, reason)),
+            moving: Some(moving),
+        }
+    }
+
+    /// Says why a host does not serve a service, or serves it only as a last resort.
+    fn explain_exclusion(
+        &self,
+        host: &HostStatus,
+        service: &str,
+        exclusion: Option<Exclusion>,
+        reason: Option<&Unhealthy>,
+    ) -> Option<String> {
         use Exclusion::{
             Absent, Check, Drained, HeldDown, LinkedService, NoDelivery, NotListed, Off, Standby,
             WeightZero,
         };
-        // A newly started incarnation has no view yet.
-        let exclusion = host.ineligible.get(service).copied().map(exclusion);
-        let exclusion = exclusion.or((!host.report.state.is_serving()).then_some(Absent));
-        let reason = self.health_reason(host, service);
-        let reason = reason.as_ref();
-        let health = reason.map(|reason| match reason.is_fault() {
-            true => format!("unhealthy: {reason}"),
-            false => reason.to_string(),
+
+        let health = reason.map(|reason| {
+            if reason.is_fault() {
+                format!("unhealthy: {reason}")
+            } else {
+                reason.to_string()
+            }
         });
-        let why = match exclusion {
+
+        match exclusion {
             Some(Off) => Some("the service is disabled (`mode: off`)".into()),
             Some(NotListed) => Some("the host is not listed in the service's `hosts`".into()),
             Some(Absent) => Some(self.absence_reason(host)),
@@ -110,23 +149,6 @@ impl Snapshot<'_> {
             None => health
                 .or_else(|| excluded(host, service).map(|excluded| format!("the host {excluded}")))
                 .map(|why| format!("{why}; still serving because no other host is available")),
-        };
-        ServiceEligibility {
-            eligible: matches!(
-                exclusion,
-                None | Some(NoDelivery | LinkedService | Check | HeldDown | Standby)
-            ),
-            healthy: reason.is_none_or(Unhealthy::is_standby),
-            why,
-            excluded: exclusion,
-            check: Some(self.check_state(host, service, reason)),
-            moving: Some(
-                host.report
-                    .moving
-                    .get(service)
-                    .filter(|_| host.alive)
-                    .map_or(0, SliceSet::len),
-            ),
         }
     }
 
@@ -142,15 +164,12 @@ impl Snapshot<'_> {
             .get(service)
             .is_some_and(|slices| !slices.is_empty());
         let is_checked = self.context.config.service(service).is_some_and(|service| {
-            service
-                .check
-                .iter()
-                .any(|check| is_active || !check.active_only)
-                || service
-                    .backends
-                    .iter()
-                    .any(|backends| backends.check.is_some())
+            let mut checks = service.check.iter();
+            let backends = service.backends.as_ref();
+            checks.any(|check| is_active || !check.active_only)
+                || backends.is_some_and(|backends| backends.check.is_some())
         });
+
         match reason {
             Some(Unhealthy::Pending) => CheckState::Pending,
             Some(Unhealthy::Standby(_)) => CheckState::NotPrimary,
@@ -176,29 +195,31 @@ impl Snapshot<'_> {
 
     /// Names the service that keeps `service` off a host.
     fn linked_reason(&self, host: &HostStatus, service: &str) -> String {
-        let config = &self.context.config;
-        let leader = |name: &str| {
-            config
-                .service(name)
-                .and_then(|it| it.follows.clone())
-                .unwrap_or_else(|| name.into())
-        };
-        let services = setup::services(config).into_iter();
-        let mut linked =
-            services.filter(|other| other != service && leader(other) == leader(service));
-        let reason = linked.find_map(|other| {
+        let leader = self.leader_of(service);
+        let services = setup::services(&self.context.config).into_iter();
+        let linked = services.filter(|other| other != service && self.leader_of(other) == leader);
+
+        for other in linked {
             let state = match host.report.health_failures.get(&other) {
                 _ if host.report.drained.contains(&other) => "drained",
                 Some(reason) if reason.is_fault() => "unhealthy",
                 Some(_) => "not active",
-                None => return None,
+                None => continue,
             };
-            Some(format!(
+            return format!(
                 "it moves together with {other}, which is {state} on {}",
                 host.name
-            ))
-        });
-        reason.unwrap_or_else(|| "it moves together with another service".into())
+            );
+        }
+
+        "it moves together with another service".into()
+    }
+
+    /// Returns the service that `service` follows, or else `service` itself.
+    fn leader_of(&self, service: &str) -> String {
+        let configured = self.context.config.service(service);
+        let leader = configured.and_then(|service| service.follows.clone());
+        leader.unwrap_or_else(|| service.into())
     }
 }
 

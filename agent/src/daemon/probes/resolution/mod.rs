@@ -69,11 +69,12 @@ pub struct ResolutionProbes {
 impl ResolutionProbes {
     /// Reads received replies and sends the frames that are due. Returns inputs for the core. Never
     /// blocks.
-    pub(super) fn tick(&mut self, here: &ProbeContext<'_>) -> Vec<Input> {
-        if here.now < self.monitor.next_deadline() {
+    pub(super) fn tick(&mut self, probe_context: &ProbeContext<'_>) -> Vec<Input> {
+        if probe_context.now < self.monitor.next_deadline() {
             return Vec::new();
         }
-        let ProbeContext { context, path, .. } = here;
+
+        let ProbeContext { context, path, .. } = probe_context;
         let was_open = self
             .sockets
             .as_ref()
@@ -82,21 +83,28 @@ impl ResolutionProbes {
             self.sockets = ReplySockets::open(path.index).ok();
         }
         if path.carrier {
-            self.read(here);
+            self.read(probe_context);
         }
-        let Some(sockets) = self.sockets.as_ref().filter(|_| path.carrier) else {
-            return Vec::from_iter(
-                here.with_state(|local| self.monitor.tick_without_socket(local, path.carrier)),
-            );
+
+        let sockets = match &self.sockets {
+            Some(sockets) if path.carrier => sockets,
+            _ => {
+                let input = probe_context
+                    .with_state(|local| self.monitor.tick_without_socket(local, path.carrier));
+                return Vec::from_iter(input);
+            }
         };
+
         let faults = context
             .warnings
             .client_affecting()
             .into_iter()
             .map(Fault::from)
             .collect();
-        let (config, mac) = (&context.config, MacAddr(path.mac));
-        here.with_state(|local| {
+        let config = &context.config;
+        let mac = MacAddr(path.mac);
+
+        probe_context.with_state(|local| {
             let (frames, inputs) = self
                 .monitor
                 .tick(local, !was_open, faults, &mut BUDGET.lock());
@@ -106,28 +114,23 @@ impl ResolutionProbes {
                     FrameKind::Proof => test_reply((mac, source), vip, config.mac.octets().into()),
                 });
             }
-            let answer = (&config.vips[..], config.mac.octets().into(), config.router);
-            let is_unanswered = |client| self.monitor.answers_for_owner(local, client);
-            self.proxy.update(
-                self.monitor.is_proxy(),
-                (path.index, mac),
-                answer,
-                sockets,
-                is_unanswered,
-            );
+
+            self.proxy
+                .update_socket(self.monitor.is_proxy(), path.index);
+            self.proxy
+                .reply_to_requests(config, mac, sockets, |client| {
+                    self.monitor.answers_for_owner(local, client)
+                });
             inputs
         })
     }
 
     /// Reads the frames that have arrived.
-    pub(super) fn read(&mut self, here: &ProbeContext<'_>) {
-        for frame in self
-            .sockets
-            .as_ref()
-            .map(ReplySockets::read)
-            .unwrap_or_default()
-        {
-            let received = self.handle_reply(here, &frame);
+    pub(super) fn read(&mut self, probe_context: &ProbeContext<'_>) {
+        let Some(sockets) = &self.sockets else { return };
+
+        for frame in sockets.read() {
+            let received = self.handle_reply(probe_context, &frame);
             self.received.extend(received);
         }
     }
@@ -151,37 +154,41 @@ impl ResolutionProbes {
 
     /// Processes an ARP reply or neighbour advertisement. Returns its sender if it may answer a
     /// router probe.
-    fn handle_reply(&mut self, here: &ProbeContext<'_>, frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
+    fn handle_reply(
+        &mut self,
+        probe_context: &ProbeContext<'_>,
+        frame: &[u8],
+    ) -> Option<(IpAddr, MacAddr)> {
         let (address, mac) = parse_reply(frame)?;
         let sender: [u8; 6] = *frame.get(6..)?.first_chunk()?;
-        if sender == here.path.mac {
+        if sender == probe_context.path.mac {
             return None;
         }
-        if !here.context.config.vips.contains(&address) {
-            if here
-                .agent
-                .reachability
-                .router_states()
-                .any(|(router, _)| router == address)
-            {
+
+        if !probe_context.context.config.vips.contains(&address) {
+            let mut routers = probe_context.agent.reachability.router_states();
+            if routers.any(|(router, _)| router == address) {
                 self.routers.insert(address, mac.0);
             }
-            return frame.starts_with(&here.path.mac).then_some((address, mac));
+            let is_for_this_host = frame.starts_with(&probe_context.path.mac);
+            return is_for_this_host.then_some((address, mac));
         }
+
         // The router of a routed network answers for every address, including a VIP that it
         // delivers to another host.
         if self.routers.values().any(|router| *router == mac.0)
-            && moves_vips_by_hook(&here.context.config)
+            && moves_vips_by_hook(&probe_context.context.config)
         {
             return None;
         }
+
         let reply = Reply {
             vip: address,
             advertised: mac.0,
             sender,
             is_multicast: frame[0] & 1 == 1,
         };
-        here.with_state(|local| self.monitor.record_reply(local, reply));
+        probe_context.with_state(|local| self.monitor.record_reply(local, reply));
         None
     }
 }

@@ -26,6 +26,7 @@ pub fn problems(me: &str, core: &Status, agent: &Agent, config: &ClusterConfig) 
         .iter()
         .filter(|host| host.report.state.is_serving() && !host.report.no_delivery);
     let serving: Vec<&str> = serving.map(|host| host.name.as_str()).collect();
+
     let mut problems = all.foreign_hosts();
     problems.extend(all.blocked_replies(&serving, config));
     // Skip routers if this host has lost the service network, because then it cannot reach any of
@@ -36,6 +37,7 @@ pub fn problems(me: &str, core: &Status, agent: &Agent, config: &ClusterConfig) 
     ) {
         problems.extend(all.lost_routers());
     }
+
     problems
         .into_iter()
         .map(Condition::Probe)
@@ -65,6 +67,7 @@ impl HostResults<'_> {
             .filter_map(|results| results.foreign_host.as_ref())
             .map(|ForeignHost { address, mac }| (address.as_str(), *mac))
             .collect();
+
         foreign
             .into_iter()
             .map(|(vip, mac)| ProbeFault::ForeignHost {
@@ -82,11 +85,14 @@ impl HostResults<'_> {
             .map(String::as_str)
             .collect();
         let proxy = select_proxy(serving, &blocked);
-        let fault = |host: &&str| {
-            let is_arp = self
-                .hosts
-                .values()
-                .any(|results| results.cannot_send.get(*host).is_some_and(|it| it.v4));
+
+        let faults = blocked.iter().map(|host| {
+            let is_arp = self.hosts.values().any(|results| {
+                results
+                    .cannot_send
+                    .get(*host)
+                    .is_some_and(|blocked| blocked.v4)
+            });
             ProbeFault::RepliesBlocked {
                 host: (*host).into(),
                 missed_by: self.hosts_where(|results| results.cannot_send.contains_key(*host)),
@@ -94,8 +100,8 @@ impl HostResults<'_> {
                 proxy: proxy.map(str::to_owned),
                 cluster_mac: MacAddr(config.mac.octets()),
             }
-        };
-        blocked.iter().map(fault).collect()
+        });
+        faults.collect()
     }
 
     /// Returns the faults reported by other hosts. The local host's faults are already among its
@@ -103,12 +109,12 @@ impl HostResults<'_> {
     fn peer_faults(&self, me: &str, agent: &Agent) -> Vec<Condition> {
         let peers = self.hosts.iter().filter(|(host, _)| **host != me);
         let reported = peers.map(|(host, results)| {
-            (
-                *host,
-                ReportedFault::list(&agent.details_of(host).faults, &results.faults),
-            )
+            let faults = ReportedFault::list(&agent.details_of(host).faults, &results.faults);
+            (*host, faults)
         });
-        ReportedFault::group(reported, &ReportedFault::list(&agent.faults, &[]))
+
+        let own = ReportedFault::list(&agent.faults, &[]);
+        ReportedFault::group(reported, &own)
     }
 
     fn lost_routers(&self) -> Vec<ProbeFault> {
@@ -117,16 +123,20 @@ impl HostResults<'_> {
             .values()
             .flat_map(|results| results.routers.keys())
             .collect();
-        let fault = |router: &String| {
-            let [unanswered, answered] = [false, true].map(|replies| {
-                self.hosts_where(|results| results.routers.get(router) == Some(&replies))
-            });
-            (!unanswered.is_empty()).then(|| ProbeFault::GatewayUnreachable {
-                router: router.clone(),
-                unanswered,
-                answered,
-            })
-        };
-        routers.into_iter().filter_map(fault).collect()
+
+        let mut faults = Vec::new();
+        for router in routers {
+            let unanswered =
+                self.hosts_where(|results| results.routers.get(router) == Some(&false));
+            let answered = self.hosts_where(|results| results.routers.get(router) == Some(&true));
+            if !unanswered.is_empty() {
+                faults.push(ProbeFault::GatewayUnreachable {
+                    router: router.clone(),
+                    unanswered,
+                    answered,
+                });
+            }
+        }
+        faults
     }
 }

@@ -6,6 +6,7 @@
 
 use std::net::IpAddr;
 
+use onemac_config::ClusterConfig;
 use onemac_rules::MacAddr;
 
 use super::sockets::{ReplySockets, frames, open_request_socket};
@@ -19,31 +20,33 @@ pub struct ReplyProxy {
 }
 
 impl ReplyProxy {
-    /// If this host is the proxy, replies to the clients of hosts whose replies are blocked.
-    pub fn update(
-        &mut self,
-        is_ours: bool,
-        (index, mac): (u32, MacAddr),
-        (vips, cluster_mac, is_router): (&[IpAddr], MacAddr, bool),
-        wire: &ReplySockets,
-        is_unanswered: impl Fn(IpAddr) -> bool,
-    ) {
+    /// Keeps the socket open for as long as this host is the proxy.
+    pub fn update_socket(&mut self, is_proxy: bool, index: u32) {
         self.requests
-            .take_if(|socket| !is_ours || !socket.is_bound_to(index));
-        if is_ours && self.requests.is_none() {
+            .take_if(|socket| !is_proxy || !socket.is_bound_to(index));
+        if is_proxy && self.requests.is_none() {
             self.requests = open_request_socket(index).ok();
         }
+    }
+
+    /// If this host is the proxy, replies to the clients of hosts whose replies are blocked.
+    pub fn reply_to_requests(
+        &self,
+        config: &ClusterConfig,
+        own_mac: MacAddr,
+        sockets: &ReplySockets,
+        is_unanswered: impl Fn(IpAddr) -> bool,
+    ) {
+        let cluster_mac = MacAddr(config.mac.octets());
+
         for frame in self.requests.iter().flat_map(frames) {
-            let Some((requester, vip)) =
-                parse_request(&frame).filter(|(_, vip)| vips.contains(vip))
-            else {
+            let Some(((client_mac, client), vip)) = parse_request(&frame) else {
                 continue;
             };
-            if requester.0 != mac && is_unanswered(requester.1) {
-                wire.send(
-                    reply(mac, (vip, cluster_mac), requester)
-                        .and_then(|it| with_router_flag(it, is_router)),
-                );
+
+            if config.vips.contains(&vip) && client_mac != own_mac && is_unanswered(client) {
+                let frame = reply(own_mac, (vip, cluster_mac), (client_mac, client));
+                sockets.send(frame.and_then(|frame| with_router_flag(frame, config.router)));
             }
         }
     }

@@ -15,6 +15,11 @@ const READ_MAX: usize = 256;
 /// Number of bytes captured per frame, enough for a neighbour advertisement with its options.
 pub const LENGTH: usize = 128;
 
+/// Offsets of header fields in an Ethernet frame.
+const ARP_OPERATION: u32 = 20;
+const IPV6_NEXT_HEADER: u32 = 20;
+const ICMPV6_TYPE: u32 = 54;
+
 /// Sockets for incoming replies. Packets dropped by the rules never reach them, so those add no
 /// overhead.
 pub struct ReplySockets {
@@ -24,18 +29,23 @@ pub struct ReplySockets {
 
 impl ReplySockets {
     pub fn open(index: u32) -> io::Result<Self> {
-        let (yes, no) = (|| capture(LENGTH as u32), || capture(0));
-        let of_arp = [load(2, 20), jump_if_equal(REPLY, 0, 1), yes(), no()];
-        let advertisements = [
-            load(1, 20),
-            jump_if_equal(ICMPV6, 0, 3),
-            load(1, 54),
-            jump_if_equal(ADVERTISEMENT, 0, 1),
-            yes(),
-            no(),
+        let arp_replies = [
+            load(2, ARP_OPERATION),
+            jump_if_equal(REPLY, 0, 1),
+            capture(LENGTH as u32),
+            capture(0),
         ];
+        let advertisements = [
+            load(1, IPV6_NEXT_HEADER),
+            jump_if_equal(ICMPV6, 0, 3),
+            load(1, ICMPV6_TYPE),
+            jump_if_equal(ADVERTISEMENT, 0, 1),
+            capture(LENGTH as u32),
+            capture(0),
+        ];
+
         Ok(ReplySockets {
-            arp: PacketSocket::open_with_filter(index, libc::ETH_P_ARP as u16, &of_arp)?,
+            arp: PacketSocket::open_with_filter(index, libc::ETH_P_ARP as u16, &arp_replies)?,
             advertisements: PacketSocket::open_with_filter(
                 index,
                 libc::ETH_P_IPV6 as u16,
@@ -59,7 +69,9 @@ impl ReplySockets {
     /// Sends a frame. Errors caused by a full queue or a down interface are ignored, since clients
     /// get no replies in that case either.
     pub fn send(&self, frame: Option<Vec<u8>>) {
-        let _ = frame.map(|frame| self.arp.send(&frame));
+        if let Some(frame) = frame {
+            let _ = self.arp.send(&frame);
+        }
     }
 }
 
@@ -79,9 +91,11 @@ pub fn open_request_socket(index: u32) -> io::Result<PacketSocket> {
 /// Returns the frames queued on a socket.
 pub fn frames(socket: &PacketSocket) -> Vec<Vec<u8>> {
     let mut buffer = [0; LENGTH];
-    let next = || {
-        let length = socket.try_receive(&mut buffer).ok()??;
-        Some(buffer[..length.min(LENGTH)].to_vec())
-    };
-    std::iter::from_fn(next).take(READ_MAX).collect()
+    let mut frames = Vec::new();
+    while frames.len() < READ_MAX
+        && let Ok(Some(length)) = socket.try_receive(&mut buffer)
+    {
+        frames.push(buffer[..length.min(LENGTH)].to_vec());
+    }
+    frames
 }

@@ -18,19 +18,27 @@ pub fn departed_hosts(core: &CoreStatus) -> impl Iterator<Item = Condition> {
 
 fn departed(host: &HostStatus) -> Option<Condition> {
     let absent_s = host.heard_ms? / 1000;
-    // A host that has left is ineligible for every service, so this map lists them all.
-    let is_expected = |(service, why): (&String, &Ineligible)| {
-        !matches!(why, Ineligible::Off | Ineligible::NotListed)
-            && !host.report.drained.contains(service)
-    };
-    let is_drained = !host.report.drained.is_empty() && !host.ineligible.iter().any(is_expected);
-    (host.report.state == HostState::Left && !is_drained && absent_s >= NOTE_AFTER_S).then(|| {
-        Condition::HostLeft {
-            host: host.name.clone(),
-            absent_s,
-            is_overdue: absent_s >= WARNING_AFTER_S,
-        }
+    if host.report.state != HostState::Left || is_drained(host) || absent_s < NOTE_AFTER_S {
+        return None;
+    }
+
+    Some(Condition::HostLeft {
+        host: host.name.clone(),
+        absent_s,
+        is_overdue: absent_s >= WARNING_AFTER_S,
     })
+}
+
+/// Returns whether a host that has left was drained for every service that it could serve.
+fn is_drained(host: &HostStatus) -> bool {
+    let drained = &host.report.drained;
+
+    // A host that has left is ineligible for every service, so this map lists them all.
+    let mut services = host
+        .ineligible
+        .iter()
+        .filter(|(_, why)| !matches!(why, Ineligible::Off | Ineligible::NotListed));
+    !drained.is_empty() && services.all(|(service, _)| drained.contains(service))
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ impl Detector<'_> {
         let unlisted = unlisted
             .filter(|host| !self.is_named_by_hold(host))
             .collect();
+
         let conditions = [
             about_hosts(listed, |hosts| Condition::ConfigMismatch {
                 keys: self.differing_keys(&hosts),
@@ -40,10 +41,14 @@ impl Detector<'_> {
             .staged()
             .map(|(_, hosts)| Vec::from_iter(hosts))
             .unwrap_or_default();
-        let (active, staged) = (agent.config(), agent.staged().map(|(id, _)| id));
-        let is_unknown = |id| id != active && Some(id) != staged;
-        let ahead =
-            self.peer_names(|host| host.alive && host.report.staged.is_some_and(is_unknown));
+
+        let active = agent.config();
+        let staged = agent.staged().map(|(id, _)| id);
+        let ahead = self.peer_names(|host| {
+            let theirs = host.report.staged;
+            host.alive && theirs.is_some_and(|id| id != active && Some(id) != staged)
+        });
+
         let conditions = [
             about_hosts(behind, |hosts| Condition::ConfigPendingOnPeers { hosts }),
             about_hosts(ahead, |hosts| Condition::ConfigPendingHere { hosts }),
@@ -64,6 +69,7 @@ impl Detector<'_> {
                 &agent.details_of(host).config_keys,
             )
         });
+
         keys.collect::<BTreeSet<&str>>()
             .into_iter()
             .map(String::from)

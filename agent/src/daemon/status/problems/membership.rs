@@ -15,7 +15,9 @@ const SLOW_MS: u64 = 250;
 impl Detector<'_> {
     pub(super) fn hold(&self) -> Option<Condition> {
         let reason = self.core.hold.clone()?;
-        let (now, path) = (self.snapshot.now, self.snapshot.path);
+
+        let now = self.snapshot.now;
+        let path = self.snapshot.path;
         let last_frame = self.snapshot.transports.frame_watch.last_frame_time();
         let context = HoldContext {
             interface: Some(path.name.clone()),
@@ -27,6 +29,7 @@ impl Detector<'_> {
             },
             partitioned: self.is_partitioned(),
         };
+
         let outage = !self
             .core
             .hosts
@@ -43,10 +46,13 @@ impl Detector<'_> {
         if !self.can_receive() {
             return Vec::new();
         }
-        let (partitioned, serving) = (self.is_partitioned(), self.is_serving());
+
+        let partitioned = self.is_partitioned();
+        let serving = self.is_serving();
         let down = self
             .peers()
             .filter(|host| self.is_down(host) && !self.is_named_by_hold(&host.name));
+
         down.map(|host| Condition::HostDown {
             host: host.name.clone(),
             silent_s: (host.heard_ms.unwrap_or_default() / 1000).max(1),
@@ -58,72 +64,91 @@ impl Detector<'_> {
 
     /// Finds peers that still send heartbeats but have dropped out of the cluster.
     pub(super) fn impaired_peers(&self) -> Vec<Condition> {
-        let is_impaired = |host: &HostStatus| {
-            self.core.hold.is_none() && self.has_dropped_out(host) && !self.is_silent(host)
-        };
+        if self.core.hold.is_some() {
+            return Vec::new();
+        }
+
         // If a peer's last reply is older than this, the peer is not receiving at all rather than
         // slow.
         let limit_ms = self.snapshot.context.config.timing.lease.as_millis() as u64 * 3;
-        let delay_ms = |host: &HostStatus| {
-            host.ack_delay_ms
-                .filter(|ms| (SLOW_MS..limit_ms).contains(ms))
-        };
-        let impaired = self.peers().filter(|host| is_impaired(host));
-        let delays_ms: Vec<_> = impaired
-            .filter_map(|host| Some((host.name.clone(), delay_ms(host)?)))
-            .collect();
-        let slow = (!delays_ms.is_empty()).then_some(Condition::SlowPeers { delays_ms });
-        let one_way = self.peer_names(|host| {
-            is_impaired(host) && host.heard_ms.is_some() && delay_ms(host).is_none()
-        });
-        slow.into_iter()
-            .chain(about_hosts(one_way, |hosts| Condition::CannotReceive {
-                hosts,
-            }))
-            .collect()
+
+        let mut delays_ms = Vec::new();
+        let mut one_way = Vec::new();
+        for host in self.peers() {
+            if !self.has_dropped_out(host) || self.is_silent(host) {
+                continue;
+            }
+            match host.ack_delay_ms {
+                Some(ms) if (SLOW_MS..limit_ms).contains(&ms) => {
+                    delays_ms.push((host.name.clone(), ms));
+                }
+                _ if host.heard_ms.is_some() => one_way.push(host.name.clone()),
+                _ => {}
+            }
+        }
+
+        let mut conditions = Vec::new();
+        if !delays_ms.is_empty() {
+            conditions.push(Condition::SlowPeers { delays_ms });
+        }
+        if !one_way.is_empty() {
+            conditions.push(Condition::CannotReceive { hosts: one_way });
+        }
+        conditions
     }
 
     /// Finds peers that have not joined yet or are unable to join.
     pub(super) fn absent_peers(&self) -> Vec<Condition> {
-        let names = |matches: &dyn Fn(&HostStatus) -> bool| {
-            self.peer_names(|host| matches(host) && !self.is_named_by_hold(&host.name))
-        };
-        let wrong_secret = |host: &HostStatus| self.core.unauthenticated.contains(&host.name);
-        let wrong_protocol = |host: &HostStatus| self.core.other_version.contains(&host.name);
-        let joining = names(&|host| {
+        let wrong_secret = &self.core.unauthenticated;
+        let wrong_protocol = &self.core.other_version;
+
+        let joining = self.unreported_peers(|host| {
             host.alive && host.report.state == HostState::Joining && !self.has_other_config(host)
         });
-        let never_seen =
-            names(&|host| host.heard_ms.is_none() && !wrong_secret(host) && !wrong_protocol(host));
+        let never_seen = self.unreported_peers(|host| {
+            host.heard_ms.is_none()
+                && !wrong_secret.contains(&host.name)
+                && !wrong_protocol.contains(&host.name)
+        });
+        let incompatible = self.unreported_peers(|host| wrong_protocol.contains(&host.name));
         // A peer that is alive again must now have the correct secret.
-        let unauthenticated = names(&|host| wrong_secret(host) && !host.alive);
+        let unauthenticated =
+            self.unreported_peers(|host| wrong_secret.contains(&host.name) && !host.alive);
+
         let conditions = [
             about_hosts(joining, |hosts| Condition::Joining { hosts }),
             about_hosts(never_seen, |hosts| Condition::NeverSeen {
                 hosts,
                 gossip_port: self.gossip_port(),
             }),
-            about_hosts(names(&wrong_protocol), |hosts| {
-                Condition::ProtocolMismatch { hosts }
-            }),
+            about_hosts(incompatible, |hosts| Condition::ProtocolMismatch { hosts }),
             about_hosts(unauthenticated, |hosts| Condition::SecretMismatch { hosts }),
         ];
         conditions.into_iter().flatten().collect()
+    }
+
+    /// Returns the matching peers, without those that this host's hold reason already names.
+    fn unreported_peers(&self, matches: impl Fn(&HostStatus) -> bool) -> Vec<String> {
+        self.peer_names(|host| matches(host) && !self.is_named_by_hold(&host.name))
     }
 
     pub(super) fn lease_and_agreement(&self, lease_ms: u64) -> Vec<Condition> {
         if !self.is_serving() {
             return Vec::new();
         }
-        let mut conditions = Vec::from_iter((lease_ms == 0).then_some(Condition::LeaseExpired));
+
+        let mut conditions = Vec::new();
+        if lease_ms == 0 {
+            conditions.push(Condition::LeaseExpired);
+        }
+
         let since_agreement = self.snapshot.now.since(self.snapshot.agent.last_agreed);
         if !self.core.agreed && since_agreement > self.expiry() * SETTLE_EXPIRIES {
-            let disagrees = |host: &HostStatus| {
-                host.report.view.is_none() || host.report.view != self.core.view
-            };
-            conditions.push(Condition::NoAgreement {
-                hosts: self.peer_names(|host| host.alive && disagrees(host)),
+            let hosts = self.peer_names(|host| {
+                let disagrees = host.report.view.is_none() || host.report.view != self.core.view;
+                host.alive && disagrees
             });
+            conditions.push(Condition::NoAgreement { hosts });
         }
         conditions
     }
@@ -142,10 +167,8 @@ impl Detector<'_> {
 
     /// Whether so many hosts are down at once that a network partition is the likely cause.
     fn is_partitioned(&self) -> bool {
-        let (down, all) = (
-            self.peers().filter(|host| self.is_down(host)).count(),
-            self.core.hosts.len(),
-        );
+        let down = self.peers().filter(|host| self.is_down(host)).count();
+        let all = self.core.hosts.len();
         self.can_receive() && all > 2 && down * 2 >= all
     }
 

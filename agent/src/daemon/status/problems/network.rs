@@ -1,7 +1,5 @@
 //! Detects problems with the links between hosts.
 
-use onemac_core::node::HostStatus;
-
 use super::{Detector, Snapshot, about_hosts};
 use crate::daemon::transports::expects_unknown_senders;
 use crate::observe::conditions::Condition;
@@ -19,21 +17,24 @@ impl Detector<'_> {
             probes,
             ..
         } = *self.snapshot;
+
         let small_mtu = agent
             .exchange
             .small_mtu_hosts(now)
             .map(String::from)
             .collect();
+
         let limit = context.config.timing.heartbeat * MISSED_FRAMES;
         let can_tell = self.is_serving() && now.since(agent.started) > limit;
-        let sends_no_frames = |host: &HostStatus| {
-            agent
-                .exchange
-                .last_frame_from(&host.name)
-                .is_none_or(|at| now.since(at) > limit)
+        let elsewhere = self.peer_names(|host| {
+            let last_frame = agent.exchange.last_frame_from(&host.name);
+            let sends_no_frames = last_frame.is_none_or(|at| now.since(at) > limit);
+            can_tell
+                && host.alive
+                && sends_no_frames
                 && !probes.is_reachable_without_frames(now, &host.name)
-        };
-        let elsewhere = self.peer_names(|host| can_tell && host.alive && sends_no_frames(host));
+        });
+
         let interface = context.host.interface.clone();
         let conditions = [
             about_hosts(small_mtu, |hosts| Condition::SmallMtu { hosts }),
@@ -50,11 +51,13 @@ impl Detector<'_> {
             agent, transports, ..
         } = *self.snapshot;
         let [forged, replayed, unknown, undecodable] = transports.refusals.recent();
+        let last_sender = if unknown > 0 && !expects_unknown_senders(agent) {
+            transports.socket.last_unknown_sender()
+        } else {
+            None
+        };
+
         let mut conditions = Vec::new();
-        let last_sender = transports
-            .socket
-            .last_unknown_sender()
-            .filter(|_| unknown > 0 && !expects_unknown_senders(agent));
         if replayed > 0 || last_sender.is_some() {
             let last_sender = last_sender.map(|address| address.to_string());
             conditions.push(Condition::RejectedDatagrams {
@@ -65,6 +68,7 @@ impl Detector<'_> {
                 gossip_port: self.gossip_port(),
             });
         }
+
         if undecodable > 0 {
             conditions.push(Condition::UndecodableMessages { count: undecodable });
         }

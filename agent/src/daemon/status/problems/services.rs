@@ -19,41 +19,53 @@ pub fn excluded(host: &HostStatus, service: &str) -> Option<Excluded> {
 
 impl Detector<'_> {
     pub(super) fn unserved_services(&self) -> Vec<Condition> {
-        let core = self.core;
-        let is_unserved = |service: &&String| {
-            let reasons = || core.hosts.iter().map(|host| host.ineligible.get(*service));
-            reasons().all(|reason| reason.is_some())
-                && !reasons().all(|reason| reason == Some(&Ineligible::Off))
-        };
-        let services = core
+        if !self.core.agreed || !self.core.state.is_serving() {
+            return Vec::new();
+        }
+
+        self.core
             .services
             .iter()
-            .filter(|_| core.agreed && core.state.is_serving())
-            .map(|s| &s.name);
-        services
-            .filter(is_unserved)
+            .filter(|service| self.is_unserved(&service.name))
             .map(|service| Condition::ServiceUnserved {
-                service: service.clone(),
+                service: service.name.clone(),
             })
             .collect()
     }
 
+    /// Returns whether no host may serve a service, although it has not been turned off.
+    fn is_unserved(&self, service: &str) -> bool {
+        let hosts = &self.core.hosts;
+        let is_off = hosts
+            .iter()
+            .all(|host| host.ineligible.get(service) == Some(&Ineligible::Off));
+        !is_off
+            && hosts
+                .iter()
+                .all(|host| host.ineligible.contains_key(service))
+    }
+
     pub(super) fn last_resorts(&self) -> Vec<Condition> {
-        let last_resort = |host: &HostStatus| {
-            let services = self.core.services.iter().map(|service| &service.name);
-            let mut served = services.filter(|service| !host.ineligible.contains_key(*service));
-            let (service, excluded) =
-                served.find_map(|service| Some((service, excluded(host, service)?)))?;
-            Some(Condition::LastResort {
-                host: host.name.clone(),
-                service: service.clone(),
-                excluded,
-            })
-        };
+        if !self.core.agreed {
+            return Vec::new();
+        }
         self.alive()
-            .filter(|_| self.core.agreed)
-            .filter_map(last_resort)
+            .filter_map(|host| self.last_resort(host))
             .collect()
+    }
+
+    /// Reports the first service that a host serves only because no other host can.
+    fn last_resort(&self, host: &HostStatus) -> Option<Condition> {
+        let services = self.core.services.iter().map(|service| &service.name);
+        let mut served = services.filter(|service| !host.ineligible.contains_key(*service));
+        let (service, excluded) =
+            served.find_map(|service| Some((service, excluded(host, service)?)))?;
+
+        Some(Condition::LastResort {
+            host: host.name.clone(),
+            service: service.clone(),
+            excluded,
+        })
     }
 
     pub(super) fn unhealthy_services(&self) -> Vec<Condition> {
@@ -68,10 +80,10 @@ impl Detector<'_> {
                         .snapshot
                         .health_reason(host, service)
                         .unwrap_or_else(|| reported.clone());
-                    let (service, host) = (service.clone(), host.name.clone());
+
                     conditions.push(Condition::ServiceUnhealthy {
-                        service,
-                        host,
+                        service: service.clone(),
+                        host: host.name.clone(),
                         reason: reason.encode(),
                         failover,
                     });
@@ -82,38 +94,23 @@ impl Detector<'_> {
     }
 
     pub(super) fn unhealthy_real_servers(&self) -> Vec<Condition> {
+        let services = &self.snapshot.context.config.services;
+
         let mut conditions = Vec::new();
-        for service in self
-            .snapshot
-            .context
-            .config
-            .services
-            .iter()
-            .filter(|s| s.backends.is_some())
-        {
-            for server in self
-                .snapshot
-                .real_servers
-                .for_service(&service.name)
-                .listed
-                .iter()
-                .filter(|s| s.weight > 0)
-            {
-                let Some(reason) = server
-                    .why
-                    .clone()
-                    .filter(|why| Unhealthy::decode(why).is_fault())
-                else {
+        for service in services.iter().filter(|service| service.backends.is_some()) {
+            for server in self.snapshot.real_servers.for_service(&service.name).listed {
+                let Some(reason) = server.why else { continue };
+                if server.weight == 0 || !Unhealthy::decode(&reason).is_fault() {
                     continue;
-                };
+                }
+
                 let port = server
                     .port
                     .map(|port| format!(" port {port}"))
                     .unwrap_or_default();
-                let (service, server) = (service.name.clone(), format!("{}{port}", server.address));
                 conditions.push(Condition::RealServerUnhealthy {
-                    service,
-                    server,
+                    service: service.name.clone(),
+                    server: format!("{}{port}", server.address),
                     reason,
                 });
             }
@@ -124,15 +121,16 @@ impl Detector<'_> {
     /// Returns what has happened to an unhealthy host's clients, or `None` if the host would not
     /// serve them anyway.
     fn failover(&self, host: &HostStatus, service: &str) -> Option<Failover> {
-        let is_healthy_but_drained = |host: &HostStatus| {
+        let is_healthy_host_drained = self.alive().any(|host| {
             host.report.drained.contains(service)
                 && !host.report.health_failures.contains_key(service)
-        };
+        });
         let is_served = self
             .alive()
             .any(|host| !host.ineligible.contains_key(service));
+
         match host.ineligible.get(service) {
-            None if self.alive().any(is_healthy_but_drained) => Some(Failover::HealthyHostDrained),
+            None if is_healthy_host_drained => Some(Failover::HealthyHostDrained),
             None => Some(Failover::NoHealthyHost),
             Some(Ineligible::Unhealthy) if is_served => Some(Failover::Moved),
             Some(Ineligible::Unhealthy) => Some(Failover::Unserved),
