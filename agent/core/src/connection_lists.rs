@@ -63,7 +63,7 @@ pub enum StoreOutcome {
 }
 
 impl<C: Clone> ConnectionLists<C> {
-    /// Creates an empty store that holds at most `room` connections.
+    /// Creates an empty store that holds at most `capacity` connections.
     pub fn new(capacity: usize) -> Self {
         ConnectionLists {
             requests: BTreeMap::new(),
@@ -112,11 +112,13 @@ impl<C: Clone> ConnectionLists<C> {
         if node.is_stale_round(list.round) {
             return StoreOutcome::Late;
         }
+
         self.known
             .retain(|(host, service, slice), _| node.needs_list(host, service, *slice));
         if !self.keep(&from, &list) {
             return StoreOutcome::Full;
         }
+
         let slices = [(list.service, list.slices)].into();
         StoreOutcome::Stored(Input::ConnectionsListed {
             host: from,
@@ -127,14 +129,10 @@ impl<C: Clone> ConnectionLists<C> {
 
     /// Returns the connections handled by other hosts, to be installed in the kernel.
     pub fn remote_connections(&self, slices: &SliceStates) -> impl Iterator<Item = &C> {
-        let wanted = |host: &String, service: &String, slice| {
+        let lists = self.known.iter().filter(|((host, service, slice), _)| {
             let listed = slices.get(service).and_then(|held| held.listed.get(host));
-            listed.is_some_and(|slices| slices.contains(slice))
-        };
-        let lists = self
-            .known
-            .iter()
-            .filter(move |((host, service, slice), _)| wanted(host, service, *slice));
+            listed.is_some_and(|listed| listed.contains(*slice))
+        });
         lists.flat_map(|(_, connections)| connections)
     }
 
@@ -142,20 +140,21 @@ impl<C: Clone> ConnectionLists<C> {
     /// the existing lists are left unchanged.
     fn keep(&mut self, host: &str, list: &List<C>) -> bool {
         let key = |slice: u32| (host.into(), list.service.clone(), slice);
+
         let replaced: usize = list
             .slices
             .iter()
             .filter_map(|slice| self.known.get(&key(slice)).map(Vec::len))
             .sum();
-        let others = self.known.values().map(Vec::len).sum::<usize>() - replaced;
-        if others + list.connections.values().map(Vec::len).sum::<usize>() > self.capacity {
+        let stored: usize = self.known.values().map(Vec::len).sum();
+        let added: usize = list.connections.values().map(Vec::len).sum();
+        if stored - replaced + added > self.capacity {
             return false;
         }
+
         for slice in list.slices.iter() {
-            self.known.insert(
-                key(slice),
-                list.connections.get(&slice).cloned().unwrap_or_default(),
-            );
+            let connections = list.connections.get(&slice).cloned().unwrap_or_default();
+            self.known.insert(key(slice), connections);
         }
         true
     }

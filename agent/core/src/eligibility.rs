@@ -11,8 +11,11 @@ use crate::view::{Cluster, Member, View};
 impl View {
     /// Computes the ownership table of every service for this view.
     pub fn tables(&self, cluster: &Cluster) -> BTreeMap<String, Table> {
-        let table = |s: &Service| (s.name.clone(), s.table(cluster, &self.members));
-        cluster.services.iter().map(table).collect()
+        cluster
+            .services
+            .iter()
+            .map(|service| (service.name.clone(), service.table(cluster, &self.members)))
+            .collect()
     }
 }
 
@@ -37,28 +40,28 @@ impl Service {
     pub fn table(&self, cluster: &Cluster, members: &BTreeMap<String, Member>) -> Table {
         let ineligible = self.ineligible(cluster, members);
         let leader = self.leader(cluster);
-        let candidate = |host: &String| {
+
+        let mut hosts = BTreeMap::new();
+        for host in cluster.hosts.keys() {
             let eligible = !ineligible.contains_key(host);
             let weight = match leader.mode {
                 // A single host owns every slice regardless of its weight, so the home table is not
                 // needed.
-                Mode::Single { .. } => eligible.then_some(1)?,
-                _ => leader.weight(cluster, members, host)?,
+                Mode::Single { .. } => eligible.then_some(1),
+                _ => leader.weight(cluster, members, host),
             };
-            Some((host.clone(), Candidate { weight, eligible }))
-        };
-        let mut hosts: BTreeMap<String, Candidate> =
-            cluster.hosts.keys().filter_map(candidate).collect();
-        if hosts
-            .values()
-            .all(|host| !host.eligible || host.weight == 0)
-        {
-            // If only zero-weight hosts are left to serve, they get equal shares.
-            hosts
-                .values_mut()
-                .filter(|host| host.eligible)
-                .for_each(|host| host.weight = 1);
+            if let Some(weight) = weight {
+                hosts.insert(host.clone(), Candidate { weight, eligible });
+            }
         }
+
+        // If only zero-weight hosts are left to serve, they get equal shares.
+        if !hosts.values().any(|host| host.eligible && host.weight > 0) {
+            for host in hosts.values_mut().filter(|host| host.eligible) {
+                host.weight = 1;
+            }
+        }
+
         ownership::table(&cluster.name, &leader.name, &hosts, cluster.slices)
     }
 
@@ -70,72 +73,68 @@ impl Service {
         members: &BTreeMap<String, Member>,
     ) -> BTreeMap<String, Ineligible> {
         let leader = self.leader(cluster);
-        let unable = |host: &String| {
-            Some((
-                host.clone(),
-                self.unconditional_exclusion(leader, cluster, members, host)?,
-            ))
-        };
-        let mut ineligible: BTreeMap<String, Ineligible> =
-            cluster.hosts.keys().filter_map(unable).collect();
-        // The remaining hosts, most preferred first.
-        let able =
-            |host: &String| cluster.hosts.contains_key(host) && !ineligible.contains_key(host);
-        let mut left: Vec<(&String, &Member)> =
-            members.iter().filter(|(host, _)| able(host)).collect();
-        left.sort_by_key(|(host, _)| leader.hosts.iter().position(|(name, _)| name == *host));
-        let mut exclude = |why, spares_last, is_out: &dyn Fn(&String, &Member) -> bool| {
-            // Skip a criterion that would exclude every remaining host.
-            if spares_last && left.iter().all(|(host, member)| is_out(host, member)) {
-                return;
-            }
-            let out = left.extract_if(.., |(host, member)| is_out(host, member));
-            ineligible.extend(out.map(|(host, _)| (host.clone(), why)));
-        };
-        exclude(Ineligible::NotServing, true, &|_, member| !member.eligible);
-        exclude(Ineligible::NoDelivery, true, &|_, member| {
+        let mut hosts = self.shortlist(leader, cluster, members);
+
+        // The criteria are in order of importance.
+        hosts.avoid(Ineligible::NotServing, |_, member| !member.eligible);
+        hosts.avoid(Ineligible::NoDelivery, |_, member| {
             member.serves_no_clients()
         });
-        exclude(
-            Ineligible::Unhealthy,
-            self.serve_when_all_unhealthy,
-            &|_, member| member.unhealthy.contains(&self.name),
-        );
+
+        let is_unhealthy = |_: &str, member: &Member| member.unhealthy.contains(&self.name);
+        if self.serve_when_all_unhealthy {
+            hosts.avoid(Ineligible::Unhealthy, is_unhealthy);
+        } else {
+            hosts.exclude(Ineligible::Unhealthy, is_unhealthy);
+        }
+
         // Serving the clients of one IP version is better than failing the health check.
-        exclude(Ineligible::NoDelivery, true, &|_, member| {
-            member.no_delivery
-        });
-        exclude(Ineligible::Drained, true, &|_, member| {
+        hosts.avoid(Ineligible::NoDelivery, |_, member| member.no_delivery);
+        hosts.avoid(Ineligible::Drained, |_, member| {
             member.drained.contains(&self.name)
         });
-        exclude(Ineligible::NoWeight, true, &|host, _| {
+        hosts.avoid(Ineligible::NoWeight, |host, _| {
             leader.weight(cluster, members, host) == Some(0)
         });
+
         // Linked services move off a host together, unless that would leave no host to serve them.
-        exclude(Ineligible::LinkedService, true, &|_, member| {
-            let out = |s: &Service| {
-                member.unhealthy.contains(&s.name) || member.drained.contains(&s.name)
-            };
-            cluster.linked_services(self).any(out)
+        hosts.avoid(Ineligible::LinkedService, |_, member| {
+            cluster.linked_services(self).any(|linked| {
+                member.unhealthy.contains(&linked.name) || member.drained.contains(&linked.name)
+            })
         });
-        exclude(Ineligible::HeldDown, true, &|_, member| {
-            member.is_held_down()
-        });
+        hosts.avoid(Ineligible::HeldDown, |_, member| member.is_held_down());
+
         if let Mode::Single { preempt } = leader.mode {
-            let holds =
-                |(_, member): &&(&String, &Member)| !preempt && member.holds.contains(&leader.name);
-            let one = left
-                .iter()
-                .find(holds)
-                .or(left.first())
-                .map(|(host, _)| (*host).clone());
-            left.retain(|(host, _)| Some(*host) != one.as_ref());
-            ineligible.extend(
-                left.into_iter()
-                    .map(|(host, _)| (host.clone(), Ineligible::Standby)),
-            );
+            hosts.keep_one(|member| !preempt && member.holds.contains(&leader.name));
         }
-        ineligible
+        hosts.ineligible
+    }
+
+    /// Separates the hosts that could serve this service from those that cannot in any case.
+    fn shortlist<'a>(
+        &self,
+        leader: &Service,
+        cluster: &Cluster,
+        members: &'a BTreeMap<String, Member>,
+    ) -> Shortlist<'a> {
+        let mut ineligible = BTreeMap::new();
+        for host in cluster.hosts.keys() {
+            if let Some(reason) = self.unconditional_exclusion(leader, cluster, members, host) {
+                ineligible.insert(host.clone(), reason);
+            }
+        }
+
+        let mut remaining: Vec<_> = members
+            .iter()
+            .filter(|&(host, _)| cluster.hosts.contains_key(host) && !ineligible.contains_key(host))
+            .collect();
+        remaining.sort_by_key(|(host, _)| leader.hosts.iter().position(|(name, _)| name == *host));
+
+        Shortlist {
+            remaining,
+            ineligible,
+        }
     }
 
     /// Whether the config allows a host to serve this service.
@@ -162,8 +161,11 @@ impl Service {
         members: &BTreeMap<String, Member>,
         host: &str,
     ) -> Option<Ineligible> {
+        if leader.mode == Mode::Off {
+            return Some(Ineligible::Off);
+        }
+
         match (leader.weight(cluster, members, host), members.get(host)) {
-            _ if leader.mode == Mode::Off => Some(Ineligible::Off),
             (None, _) => Some(Ineligible::NotListed),
             (_, None) => Some(Ineligible::Absent),
             (_, Some(member)) if member.is_last_resort() => None,
@@ -184,13 +186,54 @@ impl Service {
         members: &BTreeMap<String, Member>,
         host: &str,
     ) -> Option<u8> {
-        let own = members
-            .get(host)
-            .map_or(*cluster.hosts.get(host)?, |member| member.weight);
+        let configured = *cluster.hosts.get(host)?;
+        let host_weight = members.get(host).map_or(configured, |member| member.weight);
         if self.hosts.is_empty() {
-            return Some(own);
+            return Some(host_weight);
         }
-        let (_, weight) = self.hosts.iter().find(|(name, _)| name == host)?;
-        Some(weight.filter(|_| own > 0).unwrap_or(own))
+
+        let (_, service_weight) = self.hosts.iter().find(|(name, _)| name == host)?;
+        match *service_weight {
+            Some(weight) if host_weight > 0 => Some(weight),
+            _ => Some(host_weight),
+        }
+    }
+}
+
+/// The hosts of a service, which are narrowed down by one criterion after another.
+struct Shortlist<'a> {
+    /// The hosts that are still eligible, most preferred first.
+    remaining: Vec<(&'a String, &'a Member)>,
+    ineligible: BTreeMap<String, Ineligible>,
+}
+
+impl Shortlist<'_> {
+    /// Excludes the matching hosts.
+    fn exclude(&mut self, reason: Ineligible, matches: impl Fn(&str, &Member) -> bool) {
+        let excluded = self
+            .remaining
+            .extract_if(.., |(host, member)| matches(host, member));
+        for (host, _) in excluded {
+            self.ineligible.insert(host.clone(), reason);
+        }
+    }
+
+    /// Excludes the matching hosts, unless that would leave none.
+    fn avoid(&mut self, reason: Ineligible, matches: impl Fn(&str, &Member) -> bool) {
+        let all_match = self
+            .remaining
+            .iter()
+            .all(|(host, member)| matches(host, member));
+        if !all_match {
+            self.exclude(reason, matches);
+        }
+    }
+
+    /// Keeps the current holder, or else the most preferred host. The others become standbys.
+    fn keep_one(&mut self, is_holder: impl Fn(&Member) -> bool) {
+        let holder = self.remaining.iter().find(|(_, member)| is_holder(member));
+        if let Some(&(active, _)) = holder.or(self.remaining.first()) {
+            self.exclude(Ineligible::Standby, |host, _| host != active);
+        }
     }
 }

@@ -46,12 +46,14 @@ impl Grade {
 
     /// Returns whether `other` gets replies that this host does not, and not the other way round.
     pub fn is_worse_than(&self, other: &Grade) -> bool {
-        let lacks = |a: &Grade, b: &Grade| {
-            IpVersion::BOTH
-                .iter()
-                .any(|v| (*a.probes.get(*v), *b.probes.get(*v)) == (Some(false), Some(true)))
-        };
-        lacks(self, other) && !lacks(other, self)
+        self.lacks_replies_of(other) && !other.lacks_replies_of(self)
+    }
+
+    /// Returns whether, for some IP version, this host's probes fail and `other`'s are answered.
+    fn lacks_replies_of(&self, other: &Grade) -> bool {
+        IpVersion::BOTH.into_iter().any(|version| {
+            *self.probes.get(version) == Some(false) && *other.probes.get(version) == Some(true)
+        })
     }
 }
 

@@ -156,7 +156,7 @@ impl Health {
     #[must_use]
     pub fn is_held_down(&self, now: Time) -> bool {
         self.state == State::Unhealthy
-            && self.has_enough(true)
+            && self.is_passing()
             && self.held_until.is_some_and(|end| now < end)
     }
 
@@ -186,7 +186,7 @@ impl Health {
     /// Returns whether enough consecutive checks have failed to make the service unhealthy.
     #[must_use]
     pub fn is_failing(&self) -> bool {
-        self.has_enough(false)
+        !self.last_ok && self.run >= self.rules.fall.max(1)
     }
 
     /// Returns when [`Self::tick`] must be called if no check result arrives first.
@@ -195,7 +195,7 @@ impl Health {
         match self.state {
             State::Healthy => Some(self.last + self.result_timeout()),
             // The deadline only applies if the checks will not have timed out by then.
-            State::Unknown | State::Unhealthy if self.has_enough(true) => self
+            State::Unknown | State::Unhealthy if self.is_passing() => self
                 .held_until
                 .filter(|end| *end < self.last + self.result_timeout()),
             State::Unknown | State::Unhealthy => None,
@@ -204,19 +204,23 @@ impl Health {
 
     /// Records a check result. Results must be passed in chronological order.
     pub fn record_check(&mut self, now: Time, ok: bool) -> Option<Change> {
-        let silent = self.check_timeout(now);
+        let timed_out = self.check_timeout(now);
+
         self.run = if self.last_ok == ok {
             self.run.saturating_add(1)
         } else {
             1
         };
-        (self.last, self.last_ok) = (now, ok);
-        if self.state != State::Unhealthy && self.has_enough(false) {
+        self.last = now;
+        self.last_ok = ok;
+
+        if self.state != State::Unhealthy && self.is_failing() {
             return Some(self.fall(now));
         }
+
         // Report one transition at a time. If a timeout has just made the service unhealthy, it can
         // only recover on a later result.
-        silent.or_else(|| self.rise_if_due(now))
+        timed_out.or_else(|| self.rise_if_due(now))
     }
 
     /// Applies time-based transitions. Call this at [`Self::next_deadline`].
@@ -229,26 +233,36 @@ impl Health {
         if now < self.last + self.result_timeout() {
             return None;
         }
+
         self.run = 0;
-        self.is_healthy().then(|| self.fall(now))
+        if self.is_healthy() {
+            Some(self.fall(now))
+        } else {
+            None
+        }
     }
 
     fn rise_if_due(&mut self, now: Time) -> Option<Change> {
         let held = self.held_until.is_some_and(|end| now < end);
-        if self.state == State::Healthy || held || !self.has_enough(true) {
+        if self.state == State::Healthy || held || !self.is_passing() {
             return None;
         }
-        (self.state, self.since, self.held_until) = (State::Healthy, now, None);
+
+        self.state = State::Healthy;
+        self.since = now;
+        self.held_until = None;
         Some(Change::BecameHealthy)
     }
 
     fn fall(&mut self, now: Time) -> Change {
         if self.state == State::Healthy {
             self.count_strike(now.since(self.since));
-            let pause = self.hold_down_time();
-            self.held_until = (!pause.is_zero()).then(|| now + pause);
+            let hold_down = self.hold_down_time();
+            self.held_until = (!hold_down.is_zero()).then(|| now + hold_down);
         }
-        (self.state, self.since) = (State::Unhealthy, now);
+
+        self.state = State::Unhealthy;
+        self.since = now;
         Change::BecameUnhealthy
     }
 
@@ -260,6 +274,7 @@ impl Health {
             }
             return;
         }
+
         let mut left = healthy_for;
         while self.strikes > 0 && left >= self.flap_window() {
             left -= self.flap_window();
@@ -274,13 +289,11 @@ impl Health {
         let Some(doublings) = self.strikes.checked_sub(1) else {
             return Duration::ZERO;
         };
-        let first = self
-            .rules
-            .interval
-            .saturating_mul(2 * u32::from(self.rules.rise.max(1)));
-        first
-            .saturating_mul(1_u32.checked_shl(doublings.into()).unwrap_or(u32::MAX))
-            .min(MAX_HOLD_DOWN)
+
+        let rise = u32::from(self.rules.rise.max(1));
+        let first = self.rules.interval.saturating_mul(2 * rise);
+        let factor = 1_u32.checked_shl(doublings.into()).unwrap_or(u32::MAX);
+        first.saturating_mul(factor).min(MAX_HOLD_DOWN)
     }
 
     /// Returns the window after a recovery in which a failure counts as a strike.
@@ -288,13 +301,10 @@ impl Health {
     /// It includes the `fall` check intervals that are needed to detect a failure. A service that
     /// was held down for a long time must also stay healthy for longer.
     fn flap_window(&self) -> Duration {
-        let seen = self
-            .rules
-            .slowest_interval()
-            .saturating_mul(self.rules.fall.max(1).into());
-        FLAP_WINDOW
-            .max(self.hold_down_time() * 2)
-            .saturating_add(seen)
+        let fall = u32::from(self.rules.fall.max(1));
+        let detection_time = self.rules.slowest_interval().saturating_mul(fall);
+        let window = FLAP_WINDOW.max(self.hold_down_time() * 2);
+        window.saturating_add(detection_time)
     }
 
     /// Returns how long the checks may produce no results before they are considered broken.
@@ -305,13 +315,13 @@ impl Health {
             .saturating_add(CHECK_GRACE_PERIOD)
     }
 
-    fn has_enough(&self, ok: bool) -> bool {
-        let enough = match ok {
-            true if self.state == State::Unknown => 1,
-            true => self.rules.rise,
-            false => self.rules.fall,
+    /// Returns whether enough consecutive checks have passed to make the service healthy.
+    fn is_passing(&self) -> bool {
+        let required = match self.state {
+            State::Unknown => 1,
+            State::Healthy | State::Unhealthy => self.rules.rise.max(1),
         };
-        self.last_ok == ok && self.run >= enough.max(1)
+        self.last_ok && self.run >= required
     }
 }
 

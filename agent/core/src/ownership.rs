@@ -15,6 +15,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 /// Domain separation string for the scores. It must change whenever the algorithm does.
 const CONTEXT: &[u8] = b"onemac/ownership/1";
@@ -32,9 +33,8 @@ const NO_OWNER: u16 = u16::MAX;
 impl Table {
     /// Returns the owner of `slice`, or `None` if no host is eligible or the slice does not exist.
     pub fn owner(&self, slice: u32) -> Option<&str> {
-        self.hosts
-            .get(usize::from(*self.owners.get(slice as usize)?))
-            .map(String::as_str)
+        let index = *self.owners.get(slice as usize)?;
+        self.hosts.get(usize::from(index)).map(String::as_str)
     }
 
     /// Returns the slices owned by `host`, in ascending order.
@@ -75,21 +75,19 @@ pub fn table(
         .map(|host| scores(cluster, service, host, slices))
         .collect();
     let weights: Vec<u64> = hosts.values().map(|c| u64::from(c.weight)).collect();
-    let eligible: Vec<u64> = hosts
+    let eligible_weights: Vec<u64> = hosts
         .values()
         .map(|c| if c.eligible { u64::from(c.weight) } else { 0 })
         .collect();
 
     let mut home = vec![NO_OWNER; slices as usize];
-    assign_unowned(
-        &mut home,
-        &scores,
-        quotas(&weights, &vec![0; weights.len()], slices),
-    );
-    let owners = if weights == eligible {
+    let home_quotas = quotas(&weights, &vec![0; weights.len()], slices);
+    assign_unowned(&mut home, &scores, home_quotas);
+
+    let owners = if weights == eligible_weights {
         home
     } else {
-        refill(&home, &scores, &eligible, slices)
+        refill(&home, &scores, &eligible_weights, slices)
     };
     Table {
         hosts: hosts.keys().cloned().collect(),
@@ -105,17 +103,20 @@ fn refill(home: &[u16], scores: &[Vec<u64>], weights: &[u64], slices: u32) -> Ve
             held[usize::from(host)].push(slice as u32);
         }
     }
+
     let counts: Vec<u64> = held.iter().map(|h| h.len() as u64).collect();
     let mut quotas = quotas(weights, &counts, slices);
+
     let mut owners = vec![NO_OWNER; home.len()];
-    for (host, mut mine) in held.into_iter().enumerate() {
-        mine.sort_by_key(|&s| (core::cmp::Reverse(scores[host][s as usize]), s));
-        mine.truncate(quotas[host] as usize);
-        quotas[host] -= mine.len() as u64;
-        for slice in mine {
+    for (host, mut kept) in held.into_iter().enumerate() {
+        kept.sort_by_key(|&slice| (Reverse(scores[host][slice as usize]), slice));
+        kept.truncate(quotas[host] as usize);
+        quotas[host] -= kept.len() as u64;
+        for slice in kept {
             owners[slice as usize] = host as u16;
         }
     }
+
     assign_unowned(&mut owners, scores, quotas);
     owners
 }
@@ -129,23 +130,26 @@ fn assign_unowned(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>)
     let mut free: Vec<usize> = (0..owners.len()).collect();
     let mut pairs: Vec<(u64, u16, u32)> = Vec::new();
     let mut highest = u64::MAX;
+
     loop {
         free.retain(|&slice| owners[slice] == NO_OWNER);
-        let open: Vec<usize> = (0..quotas.len()).filter(|&host| quotas[host] > 0).collect();
-        if free.is_empty() || open.is_empty() {
+        let below_quota: Vec<usize> = (0..quotas.len()).filter(|&host| quotas[host] > 0).collect();
+        if free.is_empty() || below_quota.is_empty() {
             return;
         }
-        let lowest = highest.saturating_sub((highest / open.len() as u64).saturating_mul(4));
-        for host in open {
-            let pair = |&slice: &usize| (scores[host][slice], host as u16, slice as u32);
-            pairs.extend(
-                free.iter()
-                    .map(pair)
-                    .filter(|(score, ..)| (lowest..=highest).contains(score)),
-            );
+
+        let band_width = (highest / below_quota.len() as u64).saturating_mul(4);
+        let lowest = highest.saturating_sub(band_width);
+        for host in below_quota {
+            for &slice in &free {
+                let score = scores[host][slice];
+                if (lowest..=highest).contains(&score) {
+                    pairs.push((score, host as u16, slice as u32));
+                }
+            }
         }
-        pairs
-            .sort_unstable_by_key(|&(score, host, slice)| (core::cmp::Reverse(score), host, slice));
+
+        pairs.sort_unstable_by_key(|&(score, host, slice)| (Reverse(score), host, slice));
         for (_, host, slice) in pairs.drain(..) {
             let quota = &mut quotas[usize::from(host)];
             if owners[slice as usize] == NO_OWNER && *quota > 0 {
@@ -153,6 +157,7 @@ fn assign_unowned(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>)
                 *quota -= 1;
             }
         }
+
         let Some(next) = lowest.checked_sub(1) else {
             return;
         };
@@ -170,16 +175,24 @@ fn quotas(weights: &[u64], held: &[u64], slices: u32) -> Vec<u64> {
     if total == 0 {
         return vec![0; weights.len()];
     }
-    let product = |host: usize| u64::from(slices) * weights[host];
-    let mut quotas: Vec<u64> = (0..weights.len()).map(|h| product(h) / total).collect();
-    let mut order: Vec<usize> = (0..weights.len()).filter(|&h| weights[h] > 0).collect();
-    order.sort_by_key(|&h| {
-        let remainder = product(h) % total;
-        let keeps = held[h] > quotas[h] && remainder > 0;
-        (core::cmp::Reverse(keeps), core::cmp::Reverse(remainder), h)
+
+    let slices = u64::from(slices);
+    let mut quotas: Vec<u64> = weights
+        .iter()
+        .map(|weight| slices * weight / total)
+        .collect();
+
+    let mut rounding_order: Vec<usize> = (0..weights.len())
+        .filter(|&host| weights[host] > 0)
+        .collect();
+    rounding_order.sort_by_key(|&host| {
+        let remainder = (slices * weights[host]) % total;
+        let avoids_move = held[host] > quotas[host] && remainder > 0;
+        (Reverse(avoids_move), Reverse(remainder), host)
     });
-    let left = u64::from(slices) - quotas.iter().sum::<u64>();
-    for &host in order.iter().take(left as usize) {
+
+    let left_over = slices - quotas.iter().sum::<u64>();
+    for &host in rounding_order.iter().take(left_over as usize) {
         quotas[host] += 1;
     }
     quotas
@@ -195,10 +208,10 @@ fn scores(cluster: &str, service: &str, host: &str, slices: u32) -> Vec<u64> {
         hasher.update(&[name.len() as u8]);
         hasher.update(name.as_bytes());
     }
+
     let mut bytes = vec![0u8; slices as usize * 8];
     hasher.finalize_xof().fill(&mut bytes);
-    bytes
-        .chunks_exact(8)
-        .map(|c| u64::from_le_bytes([c[0], c[1], c[2], c[3], c[4], c[5], c[6], c[7]]))
-        .collect()
+
+    let (words, _) = bytes.as_chunks::<8>();
+    words.iter().copied().map(u64::from_le_bytes).collect()
 }

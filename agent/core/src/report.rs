@@ -81,12 +81,12 @@ pub(crate) fn service_slices<'a>(claims: &'a Claims, service: &str) -> &'a Slice
 
 /// Merges `more` into `claims`, service by service.
 pub(crate) fn merge_claims(claims: &mut Claims, more: &Claims) {
-    more.iter().for_each(|(service, slices)| {
+    for (service, slices) in more {
         claims
             .entry(service.clone())
             .or_default()
-            .union_with(slices)
-    });
+            .union_with(slices);
+    }
 }
 
 /// Maximum length in bytes of a health check failure reason in a report.
@@ -159,16 +159,28 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns whether the host promises to declare no peer down without notice.
+    pub fn has_promised(&self) -> bool {
+        self.isolated
+    }
+
+    /// Returns whether the host is out of the view, holds no slices and has yet to start listening.
+    pub(crate) fn is_out_of_view(&self) -> bool {
+        self.has_promised() && self.state == HostState::Joining
+    }
+
     /// Returns the host's serving role.
     pub fn serving_role(&self) -> ServingRole {
-        let holds =
-            || !self.relayed.is_empty() || self.claims.values().any(|slices| !slices.is_empty());
         match self.state {
             HostState::Serving | HostState::Draining => ServingRole::Serving,
-            HostState::Leaving if holds() => ServingRole::Serving,
+            HostState::Leaving if self.holds_slices() => ServingRole::Serving,
             HostState::Joining if self.candidate => ServingRole::Candidate,
             HostState::Joining | HostState::Leaving | HostState::Left => ServingRole::None,
         }
+    }
+
+    fn holds_slices(&self) -> bool {
+        !self.relayed.is_empty() || self.claims.values().any(|slices| !slices.is_empty())
     }
 
     /// Returns the sets of slices in which the host may have connections.

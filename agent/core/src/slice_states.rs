@@ -4,15 +4,22 @@
 //! The table shows a planned move of a slice from host A to host B, in which no packet is lost or
 //! served twice:
 //!
-//! | Step | A's kernel | B's kernel | Triggered by |
-//! |---|---|---|---|
-//! | 0 | accepts | drops | – |
-//! | 1 | accepts | *incoming*: accepts packets sent to its own MAC, and known connections | agreement on the view |
-//! | 2 | *relaying*: accepts its own connections, forwards the rest to B's MAC | incoming | B's `ready` |
-//! | 3 | relaying | *taking*: accepts, and drops duplicate packets | A's claims |
-//! | 4 | *moving*: accepts its own connections | taking | B no longer `ready` |
-//! | 5 | moving, until no connection is left | *shared*: accepts, silently drops unknown connections | A's `relayed` |
-//! | 6 | drops | accepts, and resets connections that no host knows | A's `moving` |
+//! | Step | A's kernel                            | B's kernel | Triggered by          |
+//! |------|---------------------------------------|------------|-----------------------|
+//! | 0    | accepts                               | drops      | –                     |
+//! | 1    | accepts                               | *incoming* | agreement on the view |
+//! | 2    | *relaying*                            | *incoming* | B's `ready`           |
+//! | 3    | *relaying*                            | *taking*   | A's claims            |
+//! | 4    | *moving*                              | *taking*   | B no longer `ready`   |
+//! | 5    | *moving*, until no connection is left | *shared*   | A's `relayed`         |
+//! | 6    | drops                                 | *own*      | A's `moving`          |
+//!
+//! - *incoming*: accepts packets sent to its own MAC, and known connections.
+//! - *relaying*: accepts its own connections, and forwards the rest to B's MAC.
+//! - *taking*: accepts, and drops duplicate packets.
+//! - *moving*: accepts its own connections.
+//! - *shared*: accepts, and silently drops unknown connections.
+//! - *own*: accepts, and resets connections that no host knows.
 //!
 //! At any moment, exactly one host decides what happens to a flooded packet: A up to step 2, and B
 //! from step 3 onwards. During step 2, A's decision is to let B serve the packet.
@@ -80,25 +87,35 @@ impl ServiceSlices {
     /// Returns the state of `slice`.
     pub fn state(&self, slice: u32) -> SliceState<'_> {
         if self.accepted.contains(slice) {
-            return match () {
-                () if self.taking.contains(slice) => SliceState::Taking,
-                () if self.successor.contains(slice) => SliceState::Successor,
-                () if self.shared.contains(slice) => SliceState::Shared,
-                () => SliceState::Own,
-            };
+            self.accepted_state(slice)
+        } else if let Some(new_owner) = self.relay_target(slice) {
+            SliceState::Relaying(new_owner)
+        } else if self.incoming.contains(slice) {
+            SliceState::Incoming
+        } else if self.moving.contains(slice) {
+            SliceState::Moving
+        } else {
+            SliceState::Foreign
         }
-        if let Some((to, _)) = self
-            .relaying
+    }
+
+    fn accepted_state(&self, slice: u32) -> SliceState<'_> {
+        if self.taking.contains(slice) {
+            SliceState::Taking
+        } else if self.successor.contains(slice) {
+            SliceState::Successor
+        } else if self.shared.contains(slice) {
+            SliceState::Shared
+        } else {
+            SliceState::Own
+        }
+    }
+
+    fn relay_target(&self, slice: u32) -> Option<&str> {
+        self.relaying
             .iter()
             .find(|(_, slices)| slices.contains(slice))
-        {
-            return SliceState::Relaying(to);
-        }
-        match () {
-            () if self.incoming.contains(slice) => SliceState::Incoming,
-            () if self.moving.contains(slice) => SliceState::Moving,
-            () => SliceState::Foreign,
-        }
+            .map(|(host, _)| host.as_str())
     }
 
     /// Returns all slices that are being relayed to any host.
@@ -142,42 +159,46 @@ impl ServiceSlices {
 /// service on every host. Any other service starts with only its own connections and those of its
 /// sources. It accepts nothing new until the hosts agree, because a host that has not switched yet
 /// still classifies some of its traffic using other slices. A service whose connections are not
-/// tracked (`followed`) starts empty.
+/// `tracked` starts empty.
 pub fn inherit(
     states: &mut SliceStates,
     sources: &BTreeMap<String, BTreeSet<String>>,
-    followed: &BTreeSet<String>,
+    tracked: &BTreeSet<String>,
 ) {
     let before = states.clone();
-    for (service, from) in sources {
-        let former = before.get(service);
-        let others: Vec<&ServiceSlices> =
-            from.iter().filter_map(|other| before.get(other)).collect();
-        let next = match (former, &others[..]) {
+    for (service, source_names) in sources {
+        let own_state = before.get(service);
+        let source_states: Vec<&ServiceSlices> = source_names
+            .iter()
+            .filter_map(|source| before.get(source))
+            .collect();
+
+        let next = if own_state.is_none()
+            && let [source] = source_states[..]
+        {
             // The connection lists were built for the other service.
-            (None, [one]) => ServiceSlices {
+            ServiceSlices {
                 successor: SliceSet::new(),
                 listed: BTreeMap::new(),
-                ..(*one).clone()
-            },
-            _ => {
-                let all = others.into_iter().chain(former);
-                let lived = |slices: SliceSet, held: &ServiceSlices| {
-                    slices
-                        .union(&held.accepted)
-                        .union(&held.connection_only_slices())
-                };
-                let moving = all
-                    .filter(|_| followed.contains(service))
-                    .fold(SliceSet::new(), lived);
-                ServiceSlices {
-                    moving,
-                    ..ServiceSlices::default()
-                }
+                ..source.clone()
             }
+        } else if tracked.contains(service) {
+            connections_of(source_states.into_iter().chain(own_state))
+        } else {
+            ServiceSlices::default()
         };
         states.insert(service.clone(), next);
     }
+}
+
+/// Returns a state that accepts only the connections that any of the given states may have.
+fn connections_of<'a>(states: impl Iterator<Item = &'a ServiceSlices>) -> ServiceSlices {
+    let mut merged = ServiceSlices::default();
+    for state in states {
+        merged.moving.union_with(&state.accepted);
+        merged.moving.union_with(&state.connection_only_slices());
+    }
+    merged
 }
 
 /// Returns the per-host union of two maps of slice sets.

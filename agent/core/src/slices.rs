@@ -36,6 +36,7 @@ impl SliceSet {
         if self.bits.len() <= byte {
             self.bits.resize(byte + 1, 0);
         }
+
         let new = !self.contains(slice);
         self.bits[byte] |= 1 << (slice % 8);
         new
@@ -44,10 +45,9 @@ impl SliceSet {
     /// Adds all slices of `other`.
     pub fn union_with(&mut self, other: &SliceSet) {
         self.bits.resize(self.bits.len().max(other.bits.len()), 0);
-        self.bits
-            .iter_mut()
-            .zip(&other.bits)
-            .for_each(|(a, b)| *a |= b);
+        for (ours, theirs) in self.bits.iter_mut().zip(&other.bits) {
+            *ours |= theirs;
+        }
     }
 
     /// Returns the number of slices in the set.
@@ -72,24 +72,18 @@ impl SliceSet {
     /// Returns the slices that are in this set but not in `other`.
     pub fn difference(&self, other: &SliceSet) -> SliceSet {
         let mut set = self.clone();
-        set.bits
-            .iter_mut()
-            .zip(&other.bits)
-            .for_each(|(a, b)| *a &= !b);
+        for (ours, theirs) in set.bits.iter_mut().zip(&other.bits) {
+            *ours &= !theirs;
+        }
         set.trim();
         set
     }
 
     /// Returns the slices that are in both sets.
     pub fn intersection(&self, other: &SliceSet) -> SliceSet {
-        let mut set = SliceSet {
-            bits: self
-                .bits
-                .iter()
-                .zip(&other.bits)
-                .map(|(a, b)| a & b)
-                .collect(),
-        };
+        let pairs = self.bits.iter().zip(&other.bits);
+        let bits = pairs.map(|(ours, theirs)| ours & theirs).collect();
+        let mut set = SliceSet { bits };
         set.trim();
         set
     }
@@ -129,9 +123,11 @@ impl From<SliceSet> for Vec<u8> {
             gaps.push(gap as u8);
             next = slice + 1;
         }
-        match gaps.len() <= set.bits.len() {
-            true => gaps,
-            false => [vec![BITMAP], set.bits].concat(),
+
+        if gaps.len() <= set.bits.len() {
+            gaps
+        } else {
+            [vec![BITMAP], set.bits].concat()
         }
     }
 }
@@ -140,37 +136,42 @@ impl TryFrom<Vec<u8>> for SliceSet {
     type Error = &'static str;
 
     fn try_from(bytes: Vec<u8>) -> Result<Self, Self::Error> {
-        let (&form, body) = bytes.split_first().ok_or("no form")?;
-        let mut set = SliceSet::new();
-        match form {
+        let (&encoding, body) = bytes.split_first().ok_or("no form")?;
+        match encoding {
             BITMAP if body.len() <= SLICES_MAX as usize / 8 => {
-                set.bits = body.into();
+                let mut set = SliceSet { bits: body.into() };
                 set.trim();
+                Ok(set)
             }
-            GAPS => {
-                let mut body = body.iter();
-                let mut next = 0u32;
-                while let Some(&first) = body.next() {
-                    let mut gap = u32::from(first & 0x7f);
-                    if first & 0x80 != 0 {
-                        let &second = body
-                            .next()
-                            .filter(|&&b| b & 0x80 == 0)
-                            .ok_or("a gap without an end")?;
-                        gap |= u32::from(second) << 7;
-                    }
-                    let slice = next + gap;
-                    if slice >= SLICES_MAX {
-                        return Err("more slices than there can be");
-                    }
-                    set.insert(slice);
-                    next = slice + 1;
-                }
-            }
-            _ => return Err("an unknown form of a set"),
+            GAPS => decode_gaps(body),
+            _ => Err("an unknown form of a set"),
         }
-        Ok(set)
     }
+}
+
+/// Decodes the gaps between the members of a set. Each is a varint of one or two bytes.
+fn decode_gaps(body: &[u8]) -> Result<SliceSet, &'static str> {
+    let mut set = SliceSet::new();
+    let mut bytes = body.iter();
+    let mut next = 0u32;
+
+    while let Some(&first) = bytes.next() {
+        let mut gap = u32::from(first & 0x7f);
+        if first & 0x80 != 0 {
+            match bytes.next() {
+                Some(&second) if second & 0x80 == 0 => gap |= u32::from(second) << 7,
+                _ => return Err("a gap without an end"),
+            }
+        }
+
+        let slice = next + gap;
+        if slice >= SLICES_MAX {
+            return Err("more slices than there can be");
+        }
+        set.insert(slice);
+        next = slice + 1;
+    }
+    Ok(set)
 }
 
 impl FromIterator<u32> for SliceSet {

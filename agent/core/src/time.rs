@@ -30,22 +30,20 @@ impl Time {
 
 impl Add<Duration> for Time {
     type Output = Time;
-    fn add(self, d: Duration) -> Time {
-        Time(
-            self.0
-                .saturating_add(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)),
-        )
+    fn add(self, duration: Duration) -> Time {
+        Time(self.0.saturating_add(saturating_nanos(duration)))
     }
 }
 
 impl Sub<Duration> for Time {
     type Output = Time;
-    fn sub(self, d: Duration) -> Time {
-        Time(
-            self.0
-                .saturating_sub(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)),
-        )
+    fn sub(self, duration: Duration) -> Time {
+        Time(self.0.saturating_sub(saturating_nanos(duration)))
     }
+}
+
+fn saturating_nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Protocol timing parameters.

@@ -111,16 +111,12 @@ impl Member {
 
     /// Ranks the host by its grade.
     pub fn set_grade(&mut self, grade: &Grade) {
-        let markers = [
-            (grade.is_held_down, HELD_DOWN),
-            (grade.serves_some_clients, SERVES_SOME_CLIENTS),
-        ];
-        self.drained.extend(
-            markers
-                .into_iter()
-                .filter(|(applies, _)| *applies)
-                .map(|(_, it)| it.into()),
-        );
+        if grade.is_held_down {
+            self.drained.insert(HELD_DOWN.into());
+        }
+        if grade.serves_some_clients {
+            self.drained.insert(SERVES_SOME_CLIENTS.into());
+        }
     }
 
     /// Returns whether the host is held down after repeated faults.
@@ -150,6 +146,7 @@ impl View {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"onemac/view/4");
         hasher.update(&cluster.config.0);
+
         for (name, member) in &members {
             hasher.update(&[name.len() as u8]);
             hasher.update(name.as_bytes());
@@ -159,6 +156,7 @@ impl View {
                 u8::from(member.eligible),
                 u8::from(member.no_delivery),
             ]);
+
             for services in [&member.drained, &member.unhealthy, &member.holds] {
                 hasher.update(&[services.len() as u8]);
                 for service in services {
@@ -167,6 +165,7 @@ impl View {
                 }
             }
         }
+
         let mut id = [0; 16];
         id.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
         View {

@@ -53,11 +53,13 @@ impl From<Details> for Layout {
             grade,
             faults,
         } = details;
+
         let v9 = V9Fields {
             generation,
             self_check_failed: grade.has_failed(),
             ..V9Fields::default()
         };
+
         Layout {
             v8: V8Fields {
                 protocol,
@@ -84,11 +86,13 @@ impl From<Layout> for Details {
             faults,
             grade,
         } = layout;
+
         let grade = if Capability::Grades.is_in(protocol) {
             grade
         } else {
             derive_grade(&probe_results, v9)
         };
+
         Details {
             protocol,
             config_keys,
@@ -111,6 +115,7 @@ fn derive_grade(results: &ProbeResults, v9: V9Fields) -> Grade {
             .map(|(_, replies)| *replies && !v9.self_check_failed)
             .max()
     });
+
     Grade {
         probes: PerVersion { v4, v6 },
         ..Grade::default()
@@ -121,10 +126,8 @@ impl Details {
     /// Returns what is left of these details between hosts of which one has only this protocol
     /// version.
     pub fn limited_to(self, protocol: u8) -> Self {
-        Layout::from(Details {
-            protocol: self.protocol.min(protocol),
-            ..self
-        })
-        .into()
+        let protocol = self.protocol.min(protocol);
+        let on_the_wire = Layout::from(Details { protocol, ..self });
+        Details::from(on_the_wire)
     }
 }

@@ -31,6 +31,7 @@ impl Upgrade {
             .entry(host.clone())
             .or_insert_with(|| Details::UNKNOWN.into());
         change(layout);
+
         Input::Details {
             host,
             details: Box::new(layout.clone().into()),
