@@ -41,7 +41,9 @@ impl Node {
     pub(super) fn drain(&mut self, service: Option<String>) {
         let before = self.drained.clone();
         match service {
-            Some(service) => drop(self.drained.insert(service)),
+            Some(service) => {
+                self.drained.insert(service);
+            }
             None => self.drained.extend(self.cluster.service_names().cloned()),
         }
         self.admin_changed(before != self.drained);
@@ -52,14 +54,18 @@ impl Node {
     pub(super) fn resume(&mut self, service: Option<String>) {
         let before = self.drained.clone();
         match &service {
-            Some(service) => drop(self.drained.remove(service)),
+            Some(service) => {
+                self.drained.remove(service);
+            }
             None => self.drained.clear(),
         }
-        let stays = service.is_none() && matches!(self.phase, Phase::Leaving(_));
-        if stays {
+
+        let cancels_leave = service.is_none() && matches!(self.phase, Phase::Leaving(_));
+        if cancels_leave {
             self.cancel_leave();
         }
-        self.admin_changed(stays || before != self.drained);
+
+        self.admin_changed(cancels_leave || before != self.drained);
     }
 
     /// Records a health check result. `why` is the failure reason, or `None` if the service is
@@ -73,10 +79,12 @@ impl Node {
         {
             return;
         }
+
         match reason {
-            Some(reason) => drop(self.health_failures.insert(service.clone(), reason)),
-            None => drop(self.health_failures.remove(&service)),
-        }
+            Some(reason) => self.health_failures.insert(service.clone(), reason),
+            None => self.health_failures.remove(&service),
+        };
+
         self.agreement.stale = true;
         self.outbox.queue_broadcast();
         self.emit(Event::Health {
@@ -96,6 +104,7 @@ impl Node {
         if changed {
             self.agreement.stale = true;
             self.outbox.queue_broadcast();
+
             let drained = self.drained.iter().cloned().collect();
             self.emit(Event::AdminChange {
                 host: None,
@@ -167,90 +176,103 @@ impl Node {
         let Some((id, waiting)) = self.staged() else {
             return;
         };
-        let leads = |p: &super::membership::Peer| {
-            p.alive && p.report.config == id && p.report.state.is_serving()
-        };
+
         let all_have_it = waiting.is_empty() && self.has_listened(now);
-        if !all_have_it && !self.membership.peers.values().any(leads) {
+        if !all_have_it && !self.peer_serves_with(id) {
             return;
         }
-        let Some(staged) = self.staged.take() else {
-            return;
-        };
-        let (all, drained) = (self.is_drained(), core::mem::take(&mut self.drained));
-        let before: BTreeSet<String> = self.cluster.service_names().cloned().collect();
-        let weight = |cluster: &Cluster| cluster.hosts.get(&self.me).copied();
-        let after = weight(&staged.cluster);
-        if let Some(weight) = after.filter(|_| after != weight(&self.cluster)) {
+
+        if let Some(staged) = self.staged.take() {
+            self.switch_config(staged);
+        }
+    }
+
+    fn peer_serves_with(&self, config: ConfigId) -> bool {
+        self.membership
+            .live_peers()
+            .any(|peer| peer.report.config == config && peer.report.state.is_serving())
+    }
+
+    /// Makes the staged config the active one.
+    fn switch_config(&mut self, staged: Box<Staged>) {
+        let old_weight = self.cluster.hosts.get(&self.me).copied();
+        let new_weight = staged.cluster.hosts.get(&self.me).copied();
+        if new_weight != old_weight
+            && let Some(weight) = new_weight
+        {
             self.weight = weight;
         }
+
         // Peers do not follow a joining host, because it may have switched before hearing from any
         // of them.
         self.previous_config = self
             .serves()
             .then_some((self.cluster.config, self.last_step));
-        slice_states::inherit(
-            &mut self.handover.held,
-            &staged.sources,
-            &staged.follow.services,
-        );
-        if let Some(pending) = &mut self.handover.pending {
-            slice_states::inherit(
-                &mut pending.target,
-                &staged.sources,
-                &staged.follow.services,
-            );
-        }
-        self.handover.ready.clear();
+
+        self.carry_over_slices(&staged);
+        self.drained = self.drained_after_switch(&staged);
+        self.health_failures
+            .retain(|service, _| staged.cluster.service(service).is_some());
+        self.holds
+            .retain(|service| staged.cluster.service(service).is_some());
+
         self.cluster = staged.cluster.clone();
         // The caller supplies the new config's generation.
         self.generation = None;
         self.connections.follow = staged.follow.clone();
-        // A new service starts out drained if all services were drained, or if all services whose
-        // traffic it takes over were.
-        let was = |s: &&String| {
-            if before.contains(*s) {
-                drained.contains(*s)
-            } else {
-                all || inherits_drain(&staged.sources, s, &drained)
-            }
-        };
-        self.drained = staged
-            .cluster
-            .service_names()
-            .filter(was)
-            .cloned()
-            .collect();
-        self.health_failures
-            .retain(|s, _| staged.cluster.service(s).is_some());
-        self.holds.retain(|s| staged.cluster.service(s).is_some());
         self.outbox.resize(self.cluster.hosts.len());
+
         self.agreement.tables.clear();
         self.orphans.clear_lists(self.stamp.seq + 1);
-        self.agreement.view = None;
-        self.agreement.stale = true;
+        self.agreement.reset();
         self.handover.stale = true;
-        self.agreement.agreed = false;
+
         self.outbox.queue_broadcast();
         self.emit(Event::ConfigChanged);
         self.uninstalled_configs += 1;
         self.actions.push_back(Action::ConfigApplied(staged));
-        match after {
-            Some(_) => self.cancel_config_leave(),
-            None => self.leave(self.last_step, Cause::Removed),
+
+        if self.cluster.hosts.contains_key(&self.me) {
+            self.cancel_config_leave();
+        } else {
+            self.leave(self.last_step, Cause::Removed);
         }
+    }
+
+    /// Translates the slice states to the services of the staged config.
+    fn carry_over_slices(&mut self, staged: &Staged) {
+        let tracked = &staged.follow.services;
+        slice_states::inherit(&mut self.handover.held, &staged.sources, tracked);
+        if let Some(pending) = &mut self.handover.pending {
+            slice_states::inherit(&mut pending.target, &staged.sources, tracked);
+        }
+        self.handover.ready.clear();
+    }
+
+    /// Returns the services of the staged config that will be drained. A new service starts out
+    /// drained if all services are drained, or if all services whose traffic it takes over are.
+    fn drained_after_switch(&self, staged: &Staged) -> BTreeSet<String> {
+        let all_drained = self.is_drained();
+        let existing: BTreeSet<&String> = self.cluster.service_names().collect();
+
+        let drained = staged.cluster.service_names().filter(|&service| {
+            if existing.contains(service) {
+                self.drained.contains(service)
+            } else {
+                all_drained || inherits_drain(&staged.sources, service, &self.drained)
+            }
+        });
+        drained.cloned().collect()
     }
 }
 
 /// Makes the reason for a failed health check fit into a report.
 fn shorten_reason(reason: &str) -> String {
-    let without_remark = reason
-        .rsplit_once(OTHER_FAILURES)
-        .filter(|_| reason.len() > MAX_REASON_LEN);
-    truncate_with_ellipsis(
-        without_remark.map_or(reason, |(first, _)| first),
-        MAX_REASON_LEN,
-    )
+    let essential = match reason.rsplit_once(OTHER_FAILURES) {
+        Some((first_failure, _)) if reason.len() > MAX_REASON_LEN => first_failure,
+        _ => reason,
+    };
+    truncate_with_ellipsis(essential, MAX_REASON_LEN)
 }
 
 /// Truncates `text` to at most `bytes` bytes, replacing the remainder with an ellipsis.
@@ -258,6 +280,7 @@ fn truncate_with_ellipsis(text: &str, bytes: usize) -> String {
     if text.len() <= bytes {
         return text.into();
     }
+
     let room = bytes.saturating_sub('…'.len_utf8());
     let end = (0..=room)
         .rev()

@@ -11,7 +11,7 @@ use crate::compat::Capability;
 use crate::ownership::Table;
 use crate::report::{Report, ServingRole, service_slices};
 use crate::service::Mode;
-use crate::view::{Member, View, ViewId};
+use crate::view::{Cluster, Member, View, ViewId};
 
 /// Number of table sets to cache, so that nothing is recomputed when a host flaps or leaves and
 /// returns.
@@ -38,6 +38,27 @@ impl Tables {
     pub(super) fn current(&self) -> Option<&BTreeMap<String, Table>> {
         self.kept.first().map(|(_, tables)| tables)
     }
+
+    /// Makes the tables for `view` the current ones, and computes them unless they are cached.
+    fn select(&mut self, view: &View, cluster: &Cluster) {
+        if self.view_id == Some(view.id) {
+            return;
+        }
+        self.view_id = Some(view.id);
+
+        let mut shares: Shares = view.members.clone();
+        for member in shares.values_mut() {
+            member.incarnation = 0;
+        }
+
+        match self.kept.iter().position(|(key, _)| *key == shares) {
+            Some(index) => self.kept[..=index].rotate_right(1),
+            None => {
+                self.kept.insert(0, (shares, view.tables(cluster)));
+                self.kept.truncate(TABLES_KEPT);
+            }
+        }
+    }
 }
 
 /// This host's view, and whether its peers agree on it.
@@ -62,7 +83,9 @@ pub(super) struct Agreement {
 impl Agreement {
     /// Drops the view, so that the hosts have to agree on a new one.
     pub(super) fn reset(&mut self) {
-        (self.view, self.stale, self.agreed) = (None, true, false);
+        self.view = None;
+        self.stale = true;
+        self.agreed = false;
     }
 }
 
@@ -76,39 +99,48 @@ impl Node {
             return;
         }
         self.agreement.stale = false;
-        let peers = self.membership.peers.iter().filter(|(_, p)| p.alive);
-        let same = peers.filter(|(_, p)| p.report.config == self.cluster.config);
-        let mut members: BTreeMap<String, Member> = same
+
+        let members = self.current_members();
+        let current = self.agreement.view.as_ref();
+        if current.is_none_or(|view| view.members != members) {
+            self.enter_view(View::new(&self.cluster, members));
+        }
+    }
+
+    /// Returns the view entries of this host and of the live peers that have the same config.
+    fn current_members(&self) -> BTreeMap<String, Member> {
+        let peers = self.membership.peers.iter();
+        let mut members: BTreeMap<String, Member> = peers
+            .filter(|(_, peer)| peer.alive && peer.report.config == self.cluster.config)
             .map(|(name, peer)| (name.clone(), member(&peer.report)))
             .collect();
         members.insert(self.me.clone(), self.as_member());
         self.mark_last_resort(&mut members);
-        if members
+
+        let all_compare_grades = members
             .keys()
-            .all(|host| *host == self.me || self.supports(host, Capability::Grades))
-        {
-            members
-                .iter_mut()
-                .for_each(|(host, member)| member.set_grade(&self.grade_of(host)));
+            .all(|host| *host == self.me || self.supports(host, Capability::Grades));
+        if all_compare_grades {
+            for (host, member) in &mut members {
+                member.set_grade(&self.grade_of(host));
+            }
         }
-        if self
-            .agreement
-            .view
-            .as_ref()
-            .is_some_and(|v| v.members == members)
-        {
-            return;
-        }
-        let view = View::new(&self.cluster, members);
+        members
+    }
+
+    /// Switches to a view that the hosts have yet to agree on.
+    fn enter_view(&mut self, view: View) {
         self.record_merge(&view);
         let hosts = view.members.keys().cloned().collect();
         self.emit(Event::ViewChanged {
             view: view.id,
             hosts,
         });
+
         if !self.view_is_complete() {
             self.agreement.complete_view_seq = self.stamp.seq + 1;
         }
+
         self.agreement.view = Some(view);
         self.agreement.agreed = false;
         self.handover.stale = true;
@@ -136,36 +168,29 @@ impl Node {
     /// active, and the previous holder may be back by then.
     pub(super) fn update_holds(&mut self) {
         let mut holds = self.holds.clone();
-        for service in self
-            .cluster
-            .services
-            .iter()
-            .filter(|s| s.mode == Mode::Single { preempt: false })
-        {
+        for service in &self.cluster.services {
+            if service.mode != (Mode::Single { preempt: false }) {
+                continue;
+            }
             let name = &service.name;
             let Some(table) = self.table(name) else {
                 continue;
             };
+
             let is_mine = table.owner(0) == Some(self.me.as_str());
-            let accepted = self
-                .handover
-                .held
-                .get(name)
-                .map_or(0, |held| held.accepted.len());
+            let held = self.handover.held.get(name);
+            let accepted = held.map_or(0, |held| held.accepted.len());
+            let accepts_nothing = accepted == 0 && self.handover.pending.is_none();
             // A host that is rejoining still has the table of its previous incarnation.
-            let has_moved = || {
-                self.live_reports()
-                    .any(|it| !service_slices(&it.claims, name).is_empty())
-            };
+            let has_moved = !is_mine || (!self.serves() && self.is_claimed_by_others(name));
+
             if is_mine && accepted == table.slice_count() {
                 holds.insert(name.clone());
-            } else if accepted == 0
-                && self.handover.pending.is_none()
-                && (!is_mine || !self.serves() && has_moved())
-            {
+            } else if accepts_nothing && has_moved {
                 holds.remove(name);
             }
         }
+
         if holds != self.holds {
             self.holds = holds;
             self.agreement.stale = true;
@@ -173,42 +198,16 @@ impl Node {
         }
     }
 
+    /// Returns whether another live host claims any slice of a service.
+    fn is_claimed_by_others(&self, service: &str) -> bool {
+        self.live_reports()
+            .any(|report| !service_slices(&report.claims, service).is_empty())
+    }
+
     /// Computes the tables for the current view, unless they are cached.
     pub(super) fn update_tables(&mut self) {
-        let Some(view) = self
-            .agreement
-            .view
-            .as_ref()
-            .filter(|v| self.agreement.tables.view_id != Some(v.id))
-        else {
-            return;
-        };
-        self.agreement.tables.view_id = Some(view.id);
-        let without_incarnation = |(h, m): (&String, &Member)| {
-            (
-                h.clone(),
-                Member {
-                    incarnation: 0,
-                    ..m.clone()
-                },
-            )
-        };
-        let shares: Shares = view.members.iter().map(without_incarnation).collect();
-        match self
-            .agreement
-            .tables
-            .kept
-            .iter()
-            .position(|(of, _)| *of == shares)
-        {
-            Some(i) => self.agreement.tables.kept[..=i].rotate_right(1),
-            None => {
-                self.agreement
-                    .tables
-                    .kept
-                    .insert(0, (shares, view.tables(&self.cluster)));
-                self.agreement.tables.kept.truncate(TABLES_KEPT);
-            }
+        if let Some(view) = &self.agreement.view {
+            self.agreement.tables.select(view, &self.cluster);
         }
     }
 
@@ -220,18 +219,22 @@ impl Node {
         let Some(view) = &self.agreement.view else {
             return false;
         };
-        let entry = self.view_entry_seq();
+
+        let entry_seq = self.view_entry_seq();
         !self.unlisted_hosts_serve()
-            && self.membership.live_peers().all(|p| {
-                let r = &p.report;
-                let same = if r.config == self.cluster.config {
-                    r.view == Some(view.id)
-                } else {
-                    r.serving_role() != ServingRole::Serving
-                        || self.is_rule_disabled(Broken::IgnoreOtherConfigs)
-                };
-                same && p.acked_seq >= Some(entry)
+            && self.membership.live_peers().all(|peer| {
+                self.consents_to(&peer.report, view) && peer.acked_seq >= Some(entry_seq)
             })
+    }
+
+    /// Returns whether a peer votes for the view, or has another config and holds no slices.
+    fn consents_to(&self, report: &Report, view: &View) -> bool {
+        if report.config == self.cluster.config {
+            report.view == Some(view.id)
+        } else {
+            report.serving_role() != ServingRole::Serving
+                || self.is_rule_disabled(Broken::IgnoreOtherConfigs)
+        }
     }
 
     /// Returns the sequence number that a peer must acknowledge to prove that it knows we entered
@@ -249,11 +252,11 @@ impl Node {
     /// There is none while the kernel still has the rules of an earlier config. Our claims then do
     /// not describe what the kernel accepts, so no peer may acquire slices.
     pub(super) fn vote(&self) -> Option<ViewId> {
-        let view = self
-            .agreement
-            .view
-            .as_ref()
-            .filter(|_| self.uninstalled_configs == 0)?;
+        if self.uninstalled_configs != 0 {
+            return None;
+        }
+
+        let view = self.agreement.view.as_ref()?;
         self.view_covers_serving_peers(view).then_some(view.id)
     }
 
@@ -263,12 +266,13 @@ impl Node {
     /// That includes hosts that our config does not list. A peer that has only just started may not
     /// have heard from them.
     pub(super) fn view_covers_serving_peers(&self, view: &View) -> bool {
-        let outside = |(name, peer): (&String, &super::Peer)| {
+        let omits_serving_peer = self.membership.peers.iter().any(|(name, peer)| {
             peer.alive
                 && peer.report.serving_role() == ServingRole::Serving
                 && !view.members.contains_key(name)
-        };
-        !self.membership.peers.iter().any(outside) && !self.unlisted_hosts_serve()
+        });
+
+        (!omits_serving_peer && !self.unlisted_hosts_serve())
             || self.is_rule_disabled(Broken::AlwaysVote)
     }
 }

@@ -123,31 +123,50 @@ impl Node {
         checkpoint: Checkpoint,
         lease_until: Option<Time>,
     ) {
-        let Checkpoint {
-            incarnation,
-            seq_limit,
-            weight,
-            drained,
-            members,
-            down,
-            known,
-            ..
-        } = checkpoint;
-        self.orphans
-            .resume(seq_limit, checkpoint.orphaned, checkpoint.orphaned_until);
-        if !self.orphans.slices().is_empty() {
-            // The host was declared down one expiry after its last heartbeat.
-            let recorded = checkpoint.orphaned_until - self.connections.follow.drain_timeout;
-            self.orphans.inherited_failure = Some(recorded - self.timing.expiry());
-        }
+        let incarnation = checkpoint.incarnation;
         self.stamp = Stamp {
             incarnation,
-            seq: seq_limit,
+            seq: checkpoint.seq_limit,
         };
         self.phase = Phase::Serving;
-        self.weight = weight;
-        self.drained = drained;
-        if let Some(me) = members.get(&self.me) {
+        self.restore_orphans(&checkpoint);
+        self.restore_own_member(&checkpoint);
+
+        self.lease.granted = lease_until;
+        self.lease.confirmed = lease_until;
+        self.isolation.isolated = false;
+        self.isolation.last_frame = now - checkpoint.no_frame;
+        self.connections
+            .update_from_kernel(now, &self.handover.held);
+
+        self.restore_peers(now, &checkpoint);
+        self.restore_view(now, checkpoint);
+
+        self.outbox.queue_broadcast();
+        self.emit(Event::Resumed { incarnation });
+    }
+
+    fn restore_orphans(&mut self, checkpoint: &Checkpoint) {
+        self.orphans.resume(
+            checkpoint.seq_limit,
+            checkpoint.orphaned.clone(),
+            checkpoint.orphaned_until,
+        );
+
+        if !self.orphans.slices().is_empty() {
+            // The host was declared down one expiry after its last heartbeat.
+            let declared_down_at =
+                checkpoint.orphaned_until - self.connections.follow.drain_timeout;
+            self.orphans.inherited_failure = Some(declared_down_at - self.timing.expiry());
+        }
+    }
+
+    /// Restores the state that makes up this host's entry in the view.
+    fn restore_own_member(&mut self, checkpoint: &Checkpoint) {
+        self.weight = checkpoint.weight;
+        self.drained = checkpoint.drained.clone();
+
+        if let Some(me) = checkpoint.members.get(&self.me) {
             self.health_failures = me
                 .unhealthy
                 .iter()
@@ -156,45 +175,40 @@ impl Node {
             self.holds = me.holds.clone();
             self.delivery.has_failed = me.no_delivery;
         }
-        (self.lease.granted, self.lease.confirmed) = (lease_until, lease_until);
-        self.isolation.isolated = false;
-        self.isolation.last_frame = now - checkpoint.no_frame;
-        self.connections
-            .update_from_kernel(now, &self.handover.held);
-        for (name, member) in members.iter().filter(|(name, _)| **name != self.me) {
-            let known = known.get(name).copied();
-            let report =
-                Arc::new(self.placeholder_report(name, member, known.unwrap_or_default().heard));
-            self.membership.peers.insert(
-                name.clone(),
-                Peer::from_checkpoint(now, report, true, known),
-            );
+    }
+
+    fn restore_peers(&mut self, now: Time, checkpoint: &Checkpoint) {
+        for (name, member) in &checkpoint.members {
+            if *name == self.me {
+                continue;
+            }
+            let acks = checkpoint.known.get(name).copied();
+            let report = self.placeholder_report(name, member, acks.unwrap_or_default().heard);
+            let peer = Peer::from_checkpoint(now, Arc::new(report), true, acks);
+            self.membership.peers.insert(name.clone(), peer);
         }
-        for (name, stamp) in down {
+
+        for (name, &stamp) in &checkpoint.down {
             let report = Report::minimal(name.clone(), stamp, self.cluster.config, HostState::Left);
-            let known = self.expired_ack();
-            self.membership.peers.insert(
-                name,
-                Peer::from_checkpoint(now, Arc::new(report), false, known),
-            );
+            let peer = Peer::from_checkpoint(now, Arc::new(report), false, self.expired_ack());
+            self.membership.peers.insert(name.clone(), peer);
         }
-        (self.agreement.view_seq, self.agreement.complete_view_seq) =
-            (seq_limit + 1, seq_limit + 1);
+    }
+
+    fn restore_view(&mut self, now: Time, checkpoint: Checkpoint) {
+        self.agreement.view_seq = checkpoint.seq_limit + 1;
+        self.agreement.complete_view_seq = checkpoint.seq_limit + 1;
         // The previous agent may have been in contact with a majority until just now.
         self.quorum.majority_heard = now;
-        if !self
-            .cluster
-            .hosts
-            .keys()
-            .all(|host| members.contains_key(host))
-        {
+
+        let mut hosts = self.cluster.hosts.keys();
+        if !hosts.all(|host| checkpoint.members.contains_key(host)) {
             self.checkpoints.unproven_until = Some(now + self.timing.expiry());
         }
-        self.agreement.view = Some(View::new(&self.cluster, members));
+
+        self.agreement.view = Some(View::new(&self.cluster, checkpoint.members));
         self.update_tables();
         self.agreement.stale = true;
-        self.outbox.queue_broadcast();
-        self.emit(Event::Resumed { incarnation });
     }
 
     /// Returns whether a host may be serving that is missing from the checkpoint, because it joined
@@ -231,20 +245,19 @@ impl Node {
             incarnation: member.incarnation,
             seq: 0,
         });
-        let plain = Report::minimal(host.into(), stamp, self.cluster.config, state);
         let health_failures = member
             .unhealthy
             .iter()
             .map(|service| (service.clone(), Unhealthy::Failed(String::new())))
             .collect();
-        let (drained, holds) = (member.drained.clone(), member.holds.clone());
+
         Report {
             weight: member.weight,
-            drained,
+            drained: member.drained.clone(),
             health_failures,
-            holds,
+            holds: member.holds.clone(),
             no_delivery: member.no_delivery,
-            ..plain
+            ..Report::minimal(host.into(), stamp, self.cluster.config, state)
         }
     }
 
@@ -256,32 +269,38 @@ impl Node {
     /// Saves the checkpoint for the next agent. This must happen before sending the report that
     /// depends on it.
     pub(super) fn save_checkpoint(&mut self) {
-        let Some(view) = self
-            .resumable_view()
-            .filter(|_| self.phase == Phase::Serving)
-        else {
-            if self.checkpoints.saved.take().is_some() {
-                self.actions.push_back(Action::SaveCheckpoint(None));
-            }
+        let (Phase::Serving, Some(view)) = (self.phase, self.resumable_view()) else {
+            self.discard_checkpoint();
             return;
         };
-        if let Some(known) = &self.checkpoints.saved
-            && known.incarnation == self.stamp.incarnation
-            && known.seq_limit > self.stamp.seq
-            && known.config == self.cluster.config
-            && known.weight == self.weight
-            && known.drained == self.drained
-            && known.members == view.members
-            && known.orphaned == *self.orphans.slices()
-            && known.orphaned_until == self.orphans.until()
-            && known.known == self.silent_peers()
+        if let Some(saved) = &self.checkpoints.saved
+            && self.is_up_to_date(saved, view)
         {
             return;
         }
+
         let checkpoint = Box::new(self.new_checkpoint(view));
         self.checkpoints.saved = Some(checkpoint.clone());
         self.actions
             .push_back(Action::SaveCheckpoint(Some(checkpoint)));
+    }
+
+    fn discard_checkpoint(&mut self) {
+        if self.checkpoints.saved.take().is_some() {
+            self.actions.push_back(Action::SaveCheckpoint(None));
+        }
+    }
+
+    fn is_up_to_date(&self, saved: &Checkpoint, view: &View) -> bool {
+        saved.incarnation == self.stamp.incarnation
+            && saved.seq_limit > self.stamp.seq
+            && saved.config == self.cluster.config
+            && saved.weight == self.weight
+            && saved.drained == self.drained
+            && saved.members == view.members
+            && saved.orphaned == *self.orphans.slices()
+            && saved.orphaned_until == self.orphans.until()
+            && saved.known == self.silent_peers()
     }
 
     /// Returns the view, unless the next agent must start a new incarnation. It would not know of a
@@ -315,22 +334,21 @@ impl Node {
     }
 
     fn with_acks(&self, mut checkpoint: Box<Checkpoint>) -> Box<Checkpoint> {
-        checkpoint.known = self
-            .membership
-            .peers
-            .iter()
-            .filter(|(_, p)| p.alive)
-            .filter_map(|(name, p)| {
-                let (silent, heard) = (self.last_step.since(p.heard), p.ack());
-                let known = PeerAckState {
-                    basis: p.basis?,
-                    constant_since: p.constant_since,
-                    silent,
-                    heard,
+        checkpoint.known.clear();
+        for (name, peer) in &self.membership.peers {
+            if peer.alive
+                && let Some(basis) = peer.basis
+            {
+                let acks = PeerAckState {
+                    basis,
+                    constant_since: peer.constant_since,
+                    silent: self.last_step.since(peer.heard),
+                    heard: peer.ack(),
                 };
-                Some((name.clone(), known))
-            })
-            .collect();
+                checkpoint.known.insert(name.clone(), acks);
+            }
+        }
+
         checkpoint.no_frame = self.last_step.since(self.isolation.last_frame);
         checkpoint
     }
@@ -358,30 +376,33 @@ impl Node {
     /// The time of their acknowledgements no longer matters. The next agent acknowledges their last
     /// reports again, so that they can tell when it will declare them down.
     fn silent_peers(&self) -> BTreeMap<String, PeerAckState> {
-        let is_silent =
-            |p: &Peer| p.alive && self.last_step.since(p.heard) >= self.timing.silence_timeout();
-        let silent = self.membership.peers.iter().filter(|(_, p)| is_silent(p));
-        let known = |p: &Peer| {
-            Some(PeerAckState {
-                heard: p.ack(),
-                ..self.expired_ack()?
-            })
+        let mut silent = BTreeMap::new();
+        let Some(expired) = self.expired_ack() else {
+            return silent;
         };
+
+        for (name, peer) in &self.membership.peers {
+            if peer.alive && self.last_step.since(peer.heard) >= self.timing.silence_timeout() {
+                let heard = peer.ack();
+                silent.insert(name.clone(), PeerAckState { heard, ..expired });
+            }
+        }
         silent
-            .filter_map(|(name, p)| Some((name.clone(), known(p)?)))
-            .collect()
     }
 
     /// Returns the record for a peer whose acknowledgements are too old to limit a lease.
     fn expired_ack(&self) -> Option<PeerAckState> {
+        if self.is_rule_disabled(Broken::CheckpointOmitsSilentPeers) {
+            return None;
+        }
+
         let never = Time::default();
-        let known = PeerAckState {
+        Some(PeerAckState {
             basis: never,
             constant_since: never,
             silent: self.timing.silence_timeout(),
             ..PeerAckState::default()
-        };
-        Some(known).filter(|_| !self.is_rule_disabled(Broken::CheckpointOmitsSilentPeers))
+        })
     }
 }
 

@@ -40,53 +40,82 @@ impl UnlistedHost {
     }
 }
 
+/// The voting hosts that have the same config.
+#[derive(Default)]
+struct ConfigGroup<'a> {
+    hosts: Vec<&'a String>,
+    is_serving: bool,
+    /// The newest generation that any of the hosts reports.
+    generation: Option<Generation>,
+}
+
+/// The precedence of a config group. Fields are compared in order, and the greater rank wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Whether no group's config supersedes this one.
+    is_current: bool,
+    size: usize,
+    is_serving: bool,
+    config: ConfigId,
+}
+
+impl ConfigGroup<'_> {
+    fn rank(&self, config: ConfigId, generations: &[Generation]) -> Rank {
+        let is_superseded = self
+            .generation
+            .is_some_and(|own| generations.iter().any(|other| other.supersedes(own)));
+
+        Rank {
+            is_current: !is_superseded,
+            size: self.hosts.len(),
+            is_serving: self.is_serving,
+            config,
+        }
+    }
+}
+
 impl Node {
     /// Processes a report from a host that our config does not list.
     pub(super) fn handle_unlisted_report(&mut self, now: Time, report: Arc<Report>, stamp: Stamp) {
-        let is_news = self
-            .membership
-            .unlisted_hosts
-            .get(&report.host)
-            .is_none_or(|known| known.stamp < stamp);
-        if !is_news
+        let known = self.membership.unlisted_hosts.get(&report.host);
+        let is_new = known.is_none_or(|known| known.stamp < stamp);
+        if !is_new
             || report.config == self.cluster.config
             || !self.supports(&report.host, Capability::UnlistedHosts)
         {
             return;
         }
+
         self.handover.stale = true;
-        match report.state {
-            HostState::Left => drop(self.membership.unlisted_hosts.remove(&report.host)),
-            _ => drop(self.membership.unlisted_hosts.insert(
-                report.host.clone(),
-                UnlistedHost {
-                    report,
-                    stamp,
-                    heard: now,
-                },
-            )),
+        if report.state == HostState::Left {
+            self.membership.unlisted_hosts.remove(&report.host);
+        } else {
+            let name = report.host.clone();
+            let host = UnlistedHost {
+                report,
+                stamp,
+                heard: now,
+            };
+            self.membership.unlisted_hosts.insert(name, host);
         }
     }
 
     /// Removes unlisted hosts that have been silent for an expiry period or have become peers
     /// through a new config.
     pub(super) fn expire_unlisted_hosts(&mut self, now: Time) {
-        let (expiry, peers) = (self.expiry(), &self.membership.peers);
-        let is_named = |host: &String| peers.get(host).is_some_and(|peer| peer.alive);
-        self.membership
-            .unlisted_hosts
-            .retain(|host, unlisted| now.since(unlisted.heard) < expiry && !is_named(host));
+        let expiry = self.expiry();
+        let peers = &self.membership.peers;
+        self.membership.unlisted_hosts.retain(|host, unlisted| {
+            let is_peer = peers.get(host).is_some_and(|peer| peer.alive);
+            now.since(unlisted.heard) < expiry && !is_peer
+        });
     }
 
     /// Returns the reports of all other live hosts in this cluster, regardless of their config.
     pub(super) fn live_reports(&self) -> impl Iterator<Item = &Report> {
         let peers = self.membership.live_peers().map(|peer| &*peer.report);
-        peers.chain(
-            self.membership
-                .unlisted_hosts
-                .values()
-                .map(|unlisted| &*unlisted.report),
-        )
+        let unlisted = self.membership.unlisted_hosts.values();
+        peers.chain(unlisted.map(|host| &*host.report))
     }
 
     /// Returns the live hosts that our config does not list, with the config that each one is
@@ -124,17 +153,22 @@ impl Node {
     /// nothing but keeps accepting traffic until its lease expires.
     pub(super) fn is_listening_for_unlisted_hosts(&self, now: Time, since: Time) -> bool {
         let ours = self.cluster.config;
-        let serves = |by_ours| {
-            self.live_reports()
-                .any(|r| (r.config == ours) == by_ours && r.serving_role() == ServingRole::Serving)
-        };
-        let long = serves(false) || self.joining.follows_crash;
-        let enough = if long {
+        let our_config_serves = self.serving_configs().any(|config| config == ours);
+        let other_config_serves = self.serving_configs().any(|config| config != ours);
+
+        let period = if other_config_serves || self.joining.follows_crash {
             self.expiry()
         } else {
             self.timing.heartbeat * DISCOVERY_HEARTBEATS
         };
-        !self.joining.has_served && now.since(since) < enough && !serves(true)
+        !self.joining.has_served && now.since(since) < period && !our_config_serves
+    }
+
+    /// Returns the config of each other live host that is serving.
+    fn serving_configs(&self) -> impl Iterator<Item = ConfigId> {
+        self.live_reports()
+            .filter(|report| report.serving_role() == ServingRole::Serving)
+            .map(|report| report.config)
     }
 
     /// Returns whether any host that our config does not list is serving.
@@ -151,87 +185,99 @@ impl Node {
     /// digest. A serving host yields only to hosts that are also serving, because until then they
     /// may be about to switch to the same config.
     pub(super) fn outvoted_by(&self) -> Option<Vec<String>> {
-        let ours = self.cluster.config;
-        self.live_reports().find(|report| report.config != ours)?;
-        // A host that is only waiting for its connections to close has no vote. Otherwise it would
-        // block the others without serving itself.
-        let votes = |report: &&Report| {
-            report.state != HostState::Leaving || report.serving_role() == ServingRole::Serving
-        };
-        let alive: Vec<&Report> = self.live_reports().filter(votes).collect();
-        let mut groups: BTreeMap<ConfigId, Vec<&Report>> = BTreeMap::new();
-        for report in alive
-            .iter()
-            .filter(|r| r.config != ours && !self.will_agree_on_config(r))
+        let our_config = self.cluster.config;
+        if self
+            .live_reports()
+            .all(|report| report.config == our_config)
         {
-            groups.entry(report.config).or_default().push(report);
+            return None;
         }
-        let serves = |group: &[&Report]| {
-            group
-                .iter()
-                .any(|report| report.serving_role() == ServingRole::Serving)
-        };
-        let with_us: Vec<&Report> = alive.iter().filter(|r| r.config == ours).copied().collect();
-        let (we_serve, our_size) = (self.serves() || serves(&with_us), 1 + with_us.len());
+
+        let mut groups = self.config_groups();
         // All hosts must apply the same rule, or the config groups could end up waiting for each
         // other.
-        let all_compare = alive
-            .iter()
+        let all_compare_generations = self
+            .voters()
             .all(|report| self.supports(&report.host, Capability::Generations));
-        let generation =
-            |group: &[&Report]| self.newest_generation(group.iter().map(|report| &report.host));
-        let our_generation = generation(&with_us).max(self.generation);
-        let all: Vec<Generation> = groups
-            .values()
-            .map(|group| generation(group))
-            .chain([our_generation])
-            .flatten()
-            .collect();
-        let is_current = |generation: Option<Generation>| {
-            !all_compare
-                || generation.is_none_or(|it| !all.iter().any(|other| other.supersedes(it)))
+        let generations: Vec<Generation> = if all_compare_generations {
+            groups
+                .values()
+                .filter_map(|group| group.generation)
+                .collect()
+        } else {
+            Vec::new()
         };
-        let our_rank = (is_current(our_generation), our_size, we_serve, ours);
-        let wins = |(id, group): &(&ConfigId, &Vec<&Report>)| {
-            let they_serve = serves(group);
-            let may_win = they_serve || !we_serve;
-            may_win && (is_current(generation(group)), group.len(), they_serve, **id) > our_rank
-        };
-        let (_, winner) = groups.iter().find(wins)?;
-        Some(winner.iter().map(|report| report.host.clone()).collect())
+
+        let our_group = groups.remove(&our_config)?;
+        let our_rank = our_group.rank(our_config, &generations);
+        let (_, winner) = groups.into_iter().find(|(config, group)| {
+            let may_win = group.is_serving || !our_group.is_serving;
+            may_win && group.rank(*config, &generations) > our_rank
+        })?;
+        Some(winner.hosts.into_iter().cloned().collect())
     }
 
-    fn newest_generation<'a>(&self, hosts: impl Iterator<Item = &'a String>) -> Option<Generation> {
-        hosts
-            .filter_map(|host| self.details_of(host).generation)
-            .max()
+    /// Returns the reports of the other hosts that have a vote.
+    ///
+    /// A host that is only waiting for its connections to close has none. Otherwise it would block
+    /// the others without serving itself.
+    fn voters(&self) -> impl Iterator<Item = &Report> {
+        self.live_reports().filter(|report| {
+            report.state != HostState::Leaving || report.serving_role() == ServingRole::Serving
+        })
+    }
+
+    /// Groups this host and the voters by config. A host whose config differs from ours only until
+    /// a switch completes is left out.
+    fn config_groups(&self) -> BTreeMap<ConfigId, ConfigGroup<'_>> {
+        let our_group = ConfigGroup {
+            hosts: Vec::from([&self.me]),
+            is_serving: self.serves(),
+            generation: self.generation,
+        };
+        let mut groups = BTreeMap::from([(self.cluster.config, our_group)]);
+
+        for report in self.voters() {
+            if report.config != self.cluster.config && self.will_agree_on_config(report) {
+                continue;
+            }
+
+            let generation = self.details_of(&report.host).generation;
+            let group = groups.entry(report.config).or_default();
+            group.hosts.push(&report.host);
+            group.is_serving |= report.serving_role() == ServingRole::Serving;
+            group.generation = group.generation.max(generation);
+        }
+        groups
     }
 
     /// Returns the known generations of the other live hosts, each with whether that host has our
     /// config.
     pub fn generations(&self) -> impl Iterator<Item = (Generation, bool)> {
         self.live_reports().filter_map(|report| {
-            Some((
-                self.details_of(&report.host).generation?,
-                report.config == self.cluster.config,
-            ))
+            let generation = self.details_of(&report.host).generation?;
+            Some((generation, report.config == self.cluster.config))
         })
     }
 
     /// Yields to a larger group that is serving with a different config, and rejoins if hosts with
     /// a newer protocol version are also serving. Returns whether it rejoined.
     pub(super) fn yield_if_outvoted(&mut self, now: Time) -> bool {
-        if let Some(hosts) = self.outvoted_by().filter(|_| !self.yields()) {
+        if let Some(hosts) = self.outvoted_by()
+            && !self.yields()
+        {
             self.emit(Event::Outvoted {
                 hosts: hosts.clone(),
             });
             self.joining.hold = Some(HoldReason::Config { hosts });
             self.yield_to_config(now);
         }
+
         let newer = self.other_versions.serving_newer_hosts(self.partition);
         if newer.is_empty() {
             return false;
         }
+
         self.emit(Event::NewerVersion { hosts: newer });
         self.rejoin(now);
         true

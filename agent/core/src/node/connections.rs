@@ -54,16 +54,14 @@ impl From<ConnectionTracking> for Recorded {
             drain_timeout,
             reset_after,
         } = follow;
-        services.extend(
-            sessions
-                .iter()
-                .map(|service| format!("{SESSIONS}{service}")),
-        );
-        services.extend(
-            reset_after
-                .iter()
-                .map(|(name, time)| format!("{name}{RESET_AFTER}{}", time.as_millis())),
-        );
+
+        for service in sessions {
+            services.insert(format!("{SESSIONS}{service}"));
+        }
+        for (service, time) in reset_after {
+            services.insert(format!("{service}{RESET_AFTER}{}", time.as_millis()));
+        }
+
         Recorded {
             services,
             drain_timeout,
@@ -77,14 +75,13 @@ impl From<Recorded> for ConnectionTracking {
             drain_timeout: recorded.drain_timeout,
             ..Self::default()
         };
+
         for entry in recorded.services {
             if let Some(service) = entry.strip_prefix(SESSIONS) {
                 tracking.sessions.insert(service.into());
             } else if let Some((service, ms)) = entry.split_once(RESET_AFTER) {
-                tracking.reset_after.insert(
-                    service.into(),
-                    Duration::from_millis(ms.parse().unwrap_or(0)),
-                );
+                let time = Duration::from_millis(ms.parse().unwrap_or(0));
+                tracking.reset_after.insert(service.into(), time);
             } else {
                 tracking.services.insert(entry);
             }
@@ -102,6 +99,24 @@ pub struct ConntrackScan {
     pub alive: Claims,
     /// The connections that remain in moved slices.
     pub left: RemainingConnections,
+}
+
+impl ConntrackScan {
+    /// Returns whether a slice has connections of a service, or of one that is linked to it.
+    ///
+    /// A host may open connections for one service, such as data transfers, as long as a client is
+    /// connected to a linked service.
+    fn is_in_use(&self, cluster: &Cluster, service: &str, slice: u32) -> bool {
+        if service_slices(&self.alive, service).contains(slice) {
+            return true;
+        }
+
+        cluster.service(service).is_some_and(|service| {
+            cluster
+                .linked_services(service)
+                .any(|linked| service_slices(&self.alive, &linked.name).contains(slice))
+        })
+    }
 }
 
 /// State of this host's connections.
@@ -132,6 +147,7 @@ impl Connections {
     pub(super) fn update_from_kernel(&mut self, now: Time, held: &SliceStates) {
         self.since.retain(|service, _| held.contains_key(service));
         self.ended.clear();
+
         for (service, held) in held {
             // A slice that still receives relayed new flows cannot finish draining, but one that is
             // relayed to another host can.
@@ -140,12 +156,14 @@ impl Connections {
                 .union(&held.all_relaying())
                 .difference(&held.accepted)
                 .difference(&held.incoming);
+
             let since = self.since.entry(service.clone()).or_default();
             since.retain(|&slice, _| closed.contains(slice));
             for slice in closed.iter() {
                 since.entry(slice).or_insert(now);
             }
         }
+
         if self.since.values().all(BTreeMap::is_empty) {
             self.left = RemainingConnections::default();
         }
@@ -154,20 +172,9 @@ impl Connections {
     /// Applies a scan result and returns whether any slice finished draining.
     fn handle_scan(&mut self, scan: &ConntrackScan, cluster: &Cluster) -> bool {
         self.left = scan.left;
-        let lives = |service: &str, slice| service_slices(&scan.alive, service).contains(slice);
-        // A host may open connections for one service, such as data transfers, as long as a client
-        // is connected to a linked service.
-        let goes_on = |service: &str, slice| {
-            let companions = cluster
-                .service(service)
-                .into_iter()
-                .flat_map(|service| cluster.linked_services(service));
-            lives(service, slice)
-                || companions
-                    .into_iter()
-                    .any(|companion| lives(&companion.name, slice))
-        };
-        self.end(|service, slice, since| since < scan.at && !goes_on(service, slice))
+        self.end(|service, slice, since| {
+            since < scan.at && !scan.is_in_use(cluster, service, slice)
+        })
     }
 
     /// Ends slices that have exceeded the drain timeout, and returns whether there were any.
@@ -178,16 +185,15 @@ impl Connections {
 
     /// Marks the matching slices as ended, and returns whether any of them was not marked before.
     fn end(&mut self, has_ended: impl Fn(&str, u32, Time) -> bool) -> bool {
-        let mut news = false;
-        for (service, since) in &self.since {
-            for (&slice, _) in since
-                .iter()
-                .filter(|&(&slice, &at)| has_ended(service, slice, at))
-            {
-                news |= self.ended.entry(service.clone()).or_default().insert(slice);
+        let mut changed = false;
+        for (service, slices) in &self.since {
+            for (&slice, &since) in slices {
+                if has_ended(service, slice, since) {
+                    changed |= self.ended.entry(service.clone()).or_default().insert(slice);
+                }
             }
         }
-        news
+        changed
     }
 
     /// Returns when the next slice reaches the drain timeout.

@@ -29,9 +29,10 @@ impl Damper {
             && core::mem::take(&mut self.has_returned)
         {
             let is_repeat = now < last + self.hold_down + REPEAT_WINDOW;
-            self.hold_down = match is_repeat {
-                true => (self.hold_down * 2).clamp(FIRST_HOLD_DOWN, MAX_HOLD_DOWN),
-                false => Duration::ZERO,
+            self.hold_down = if is_repeat {
+                (self.hold_down * 2).clamp(FIRST_HOLD_DOWN, MAX_HOLD_DOWN)
+            } else {
+                Duration::ZERO
             };
         }
     }

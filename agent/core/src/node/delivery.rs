@@ -19,7 +19,6 @@ use super::{Broken, Event, Node};
 use crate::delivery::{Arrival, Delivery, IpVersion};
 use crate::grade::Grade;
 use crate::report::Report;
-use crate::service::Service;
 use crate::time::Time;
 
 /// Number of consecutive heartbeats before a delivery failure is declared. The peers' reports may
@@ -50,12 +49,11 @@ impl Node {
 
     /// Returns whether any live peer reports that it does not receive our probes.
     pub fn peer_misses_our_probes(&self) -> bool {
-        let misses = |p: &Peer| {
+        self.membership.live_peers().any(|peer| {
             IpVersion::BOTH
-                .iter()
-                .any(|v| !p.report.delivery.receives_from(&self.me, *v))
-        };
-        self.membership.peers.values().any(|p| p.alive && misses(p))
+                .into_iter()
+                .any(|version| !peer.report.delivery.receives_from(&self.me, version))
+        })
     }
 
     /// Returns whether this host has concluded that it receives no client traffic.
@@ -66,41 +64,36 @@ impl Node {
     /// Returns whether some serving peer is allowed to run this service, passes its health check
     /// and receives VIP traffic.
     pub fn peer_can_serve(&self, service: &str) -> bool {
-        let can_serve = |service: &Service, report: &Report| {
-            !report.no_delivery
-                && !report.health_failures.contains_key(&service.name)
-                && service.may_run_on(&self.cluster, &report.host)
+        let Some(service) = self.cluster.service(service) else {
+            return false;
         };
-        self.cluster
-            .service(service)
-            .is_some_and(|it| self.serving_peers().any(|p| can_serve(it, &p.report)))
+
+        self.serving_peers().any(|peer| {
+            !peer.report.no_delivery
+                && !peer.report.health_failures.contains_key(&service.name)
+                && service.may_run_on(&self.cluster, &peer.report.host)
+        })
     }
 
     /// Updates the delivery state on every heartbeat.
-    ///
-    /// A joining host may not have heard from any peer yet, so it does not recover, and missing
-    /// probes mean nothing. A fault that it has traced to itself does count. It would otherwise
-    /// rejoin and acquire slices that it cannot serve.
     pub(super) fn update_delivery_failure(&mut self, now: Time) {
-        let is_conclusive = self.serves() || self.delivery.probes.arrival == Arrival::Dropped;
-        let is_unreached =
-            |version| self.misses_all_probes(version) && self.peer_receives_traffic(version);
         let yields = self.must_hand_over(now);
-        let has_fault = yields
-            || is_conclusive && IpVersion::BOTH.into_iter().any(is_unreached)
-            || !self.serves() && self.has_delivery_failure();
-        let has_fault = has_fault && !self.is_rule_disabled(Broken::ServeWithoutDelivery);
-        let it = &mut self.delivery;
-        it.run = if has_fault == it.has_failed {
-            0
+        let has_fault = (yields || self.seems_unreachable())
+            && !self.is_rule_disabled(Broken::ServeWithoutDelivery);
+
+        let state = &mut self.delivery;
+        if has_fault == state.has_failed {
+            state.run = 0;
         } else {
-            it.run + 1
-        };
+            state.run += 1;
+        }
+
+        let threshold = if state.has_failed { RISE } else { FALL };
         // A host that yields has already waited for the peers' reports.
-        let is_confirmed =
-            it.run >= if it.has_failed { RISE } else { FALL } || it.run > 0 && yields;
+        let is_confirmed = state.run >= threshold || (state.run > 0 && yields);
         if is_confirmed {
-            (it.has_failed, it.run) = (has_fault, 0);
+            state.has_failed = has_fault;
+            state.run = 0;
             self.agreement.stale = true;
             self.outbox.queue_broadcast();
             self.emit(if yields && has_fault {
@@ -111,11 +104,29 @@ impl Node {
                 }
             });
         }
+
         let serves_some_clients = self.has_delivery_failure() && self.has_working_ip_version();
         self.set_grade(Grade {
             serves_some_clients,
             ..self.connectivity.grade
         });
+    }
+
+    /// Returns whether the current evidence says that clients reach a peer but not this host.
+    ///
+    /// A joining host may not have heard from any peer yet, so it does not recover, and missing
+    /// probes mean nothing. A fault that it has traced to itself does count. It would otherwise
+    /// rejoin and acquire slices that it cannot serve.
+    fn seems_unreachable(&self) -> bool {
+        if !self.serves() && self.has_delivery_failure() {
+            return true;
+        }
+
+        let is_conclusive = self.serves() || self.delivery.probes.arrival == Arrival::Dropped;
+        is_conclusive
+            && IpVersion::BOTH.into_iter().any(|version| {
+                self.misses_all_probes(version) && self.peer_receives_traffic(version)
+            })
     }
 
     /// Returns whether there are VIPs of an IP version for which nothing is known to be wrong.
@@ -124,6 +135,7 @@ impl Node {
             !self.misses_all_probes(version)
                 && *self.connectivity.grade.probes.get(version) != Some(false)
         });
+
         if self.connectivity.is_dual_stack {
             v4 || v6
         } else {
@@ -139,24 +151,29 @@ impl Node {
 
     /// Returns whether clients of an IP version reach a peer that can serve them.
     fn peer_receives_traffic(&self, version: IpVersion) -> bool {
-        let can_serve =
-            |p: &&Peer| !p.report.no_delivery || self.grade_of(&p.report.host).serves_some_clients;
-        self.serving_peers().filter(can_serve).any(|other| {
-            let sees = |host: &str| other.report.delivery.receives_from(host, version);
-            let sees_third = || {
-                self.serving_peers()
-                    .any(|p| p.report.host != other.report.host && sees(&p.report.host))
-            };
-            let has_clients = || other.report.delivery.arrival == Arrival::Clients;
-            match self.delivery.probes.arrival {
-                // This host drops the peers' probes or cannot reply to clients, so its own probes
-                // may be lost too.
-                Arrival::Dropped => sees(&self.me) || sees_third() || has_clients(),
-                Arrival::Unknown => sees_third(),
-                Arrival::Nothing => sees_third() || sees(&self.me) && has_clients(),
-                Arrival::Clients | Arrival::Filtered => false,
-            }
-        })
+        self.serving_peers()
+            .map(|peer| &peer.report)
+            .filter(|report| !report.no_delivery || self.grade_of(&report.host).serves_some_clients)
+            .any(|report| self.proves_delivery(report, version))
+    }
+
+    /// Returns whether a peer's report shows that it receives traffic that this host does not.
+    fn proves_delivery(&self, report: &Report, version: IpVersion) -> bool {
+        let hears_us = report.delivery.receives_from(&self.me, version);
+        let hears_third_host = self
+            .serving_peers()
+            .map(|peer| &peer.report.host)
+            .any(|host| *host != report.host && report.delivery.receives_from(host, version));
+        let has_clients = report.delivery.arrival == Arrival::Clients;
+
+        match self.delivery.probes.arrival {
+            // This host drops the peers' probes or cannot reply to clients, so its own probes may
+            // be lost too.
+            Arrival::Dropped => hears_us || hears_third_host || has_clients,
+            Arrival::Unknown => hears_third_host,
+            Arrival::Nothing => hears_third_host || (hears_us && has_clients),
+            Arrival::Clients | Arrival::Filtered => false,
+        }
     }
 
     fn serving_peers(&self) -> impl Iterator<Item = &Peer> {

@@ -83,13 +83,32 @@ pub(super) struct Handover {
 impl Handover {
     /// Stops relaying slices [`RELAY_TAIL`] after their new owner has acquired them.
     fn end_relays(&mut self, now: Time) {
+        if self.handed.values().all(SliceSet::is_empty) {
+            self.relay_until = None;
+            return;
+        }
+
         match self.relay_until {
-            _ if self.handed.values().all(SliceSet::is_empty) => self.relay_until = None,
             None => self.relay_until = Some(now + RELAY_TAIL),
             // `until` remains in the past until the kernel has stopped relaying.
             Some(until) if now >= until => self.stale = true,
             Some(_) => {}
         }
+    }
+
+    /// Records the slice states that the kernel has confirmed.
+    fn record_commit(&mut self, held: SliceStates) {
+        self.held = held;
+        self.ready = slice_states::select_per_service(&self.held, |held| held.incoming.clone());
+
+        let relaying = slice_states::select_per_service(&self.held, ServiceSlices::all_relaying);
+        for (service, handed) in &mut self.handed {
+            *handed = handed.intersection(service_slices(&relaying, service));
+        }
+    }
+
+    fn has_shared_slices(&self) -> bool {
+        self.held.values().any(|held| !held.shared.is_empty())
     }
 
     /// Returns whether all connections in moved slices have finished on this host.
@@ -134,37 +153,26 @@ impl Handover {
 impl Node {
     /// Handles the result of a kernel change.
     pub(super) fn handle_commit(&mut self, now: Time, change: u64, ok: bool) {
-        if self
+        let Some(done) = self
             .handover
             .pending
-            .as_ref()
-            .is_none_or(|p| p.id != change)
-        {
-            return;
-        }
-        let Some(done) = self.handover.pending.take() else {
+            .take_if(|pending| pending.id == change)
+        else {
             return;
         };
         self.handover.stale = true;
+
         if !ok {
             self.emit(Event::KernelRefused);
             self.handover.refused = true;
             self.handover.retry_at = Some(now + self.timing.heartbeat);
             return;
         }
-        self.handover.held = done.target;
-        self.handover.ready =
-            slice_states::select_per_service(&self.handover.held, |h| h.incoming.clone());
-        let relaying =
-            slice_states::select_per_service(&self.handover.held, ServiceSlices::all_relaying);
-        self.handover
-            .handed
-            .iter_mut()
-            .for_each(|(service, handed)| {
-                *handed = handed.intersection(service_slices(&relaying, service))
-            });
+
+        self.handover.record_commit(done.target);
         self.connections
             .update_from_kernel(now, &self.handover.held);
+
         if self.phase == Phase::Starting {
             self.start_listening(now);
         } else if !done.acquiring.is_empty() || done.released > 0 {
@@ -201,50 +209,27 @@ impl Node {
     /// Agreement only counts while it is `backed` by the acknowledgements that justify our lease.
     pub(super) fn hand_over(&mut self, now: Time, view_lasts: bool, backed: bool) {
         self.retry(now);
-        let agreed = self.everyone_agrees() && backed || self.is_rule_disabled(Broken::NoAgreement);
-        if agreed {
-            self.record_consensus();
-        }
-        if agreed != self.agreement.agreed {
-            self.agreement.agreed = agreed;
-            self.handover.stale = true;
-            if let Some(view) = self.agreement.view.as_ref().filter(|_| agreed) {
-                let view = view.id;
-                self.handover.deadline = Some(now + self.handover_timeout());
-                self.clear_lists_from_down_hosts();
-                self.emit(Event::Agreed { view });
-            }
-        }
-        if self.handover.deadline.is_some_and(|t| now >= t) {
-            self.handover.deadline = None;
-            self.handover.stale = true;
-        }
-        self.handover.stale |= self.connections.expire(now);
-        let next_reset = self.next_reset();
-        self.handover.stale |=
-            core::mem::replace(&mut self.handover.next_reset, next_reset) != next_reset;
-        self.handover.stale |= self.has_resumed_within(self.timing.lease)
-            && self
-                .handover
-                .held
-                .values()
-                .any(|held| !held.shared.is_empty());
+        let agreed =
+            (self.everyone_agrees() && backed) || self.is_rule_disabled(Broken::NoAgreement);
+        self.set_agreed(now, agreed);
+
+        self.check_handover_timers(now);
         self.record_sessions(now);
         self.handover.end_relays(now);
         if self.serves() && (agreed || view_lasts) {
             self.update_tables();
         }
-        if !self.handover.stale
-            || self.handover.pending.is_some()
-            || self.handover.retry_at.is_some()
-        {
+
+        let kernel_is_busy = self.handover.pending.is_some() || self.handover.retry_at.is_some();
+        if !self.handover.stale || kernel_is_busy {
             return;
         }
-        let may_acquire = agreed && self.lease.granted.is_some_and(|until| until > now);
         self.handover.stale = false;
+
+        let may_acquire = agreed && self.lease.granted.is_some_and(|until| until > now);
         let services = self.cluster.service_names();
         let target: SliceStates = services
-            .map(|s| (s.clone(), self.target(s, may_acquire)))
+            .map(|service| (service.clone(), self.target(service, may_acquire)))
             .collect();
         if self.handover.refused || target != self.handover.held {
             self.apply(target);
@@ -252,7 +237,46 @@ impl Node {
             // No slice is waiting for a new owner, and none will be until the next agreement.
             self.handover.deadline = None;
         }
+
         self.request_lists(now);
+    }
+
+    /// Records whether the hosts agree. A new agreement starts the wait for the new owners.
+    fn set_agreed(&mut self, now: Time, agreed: bool) {
+        if agreed {
+            self.record_consensus();
+        }
+        if agreed == self.agreement.agreed {
+            return;
+        }
+
+        self.agreement.agreed = agreed;
+        self.handover.stale = true;
+
+        if agreed && let Some(view) = &self.agreement.view {
+            let view = view.id;
+            self.handover.deadline = Some(now + self.handover_timeout());
+            self.clear_lists_from_down_hosts();
+            self.emit(Event::Agreed { view });
+        }
+    }
+
+    /// Marks the handover for re-evaluation if a wait that it depends on may have ended.
+    fn check_handover_timers(&mut self, now: Time) {
+        if self.handover.deadline.is_some_and(|at| now >= at) {
+            self.handover.deadline = None;
+            self.handover.stale = true;
+        }
+
+        self.handover.stale |= self.connections.expire(now);
+
+        let next_reset = self.next_reset();
+        self.handover.stale |= self.handover.next_reset != next_reset;
+        self.handover.next_reset = next_reset;
+
+        // A resumed agent waits for all hosts to report their connections.
+        self.handover.stale |=
+            self.has_resumed_within(self.timing.lease) && self.handover.has_shared_slices();
     }
 
     /// Returns whether every live host has reported its connections.
@@ -283,6 +307,7 @@ impl Node {
         let none = ServiceSlices::default();
         let held = self.handover.held.get(service).unwrap_or(&none);
         let others = self.peer_slices(service);
+
         // Immediately release any slice that another host also serves, even if it is assigned to
         // us. Two owners are worse than none, and the next agreement resolves the conflict.
         let served = others.claims.union(&others.relayed_elsewhere);
@@ -295,11 +320,13 @@ impl Node {
             accepted,
             ..ServiceSlices::default()
         };
+
         // Packets that another host relays to us must be accepted. Until all hosts agree, a peer
         // may start relaying because we reported that we were ready.
         next.incoming = held.incoming.clone();
         if self.agreement.agreed {
             next.incoming = next.incoming.intersection(&others.relayed_to_us);
+
             let mine = self.assigned_slices(service);
             let free = mine.difference(&served);
             let leaving = next.accepted.difference(&mine);
@@ -308,17 +335,21 @@ impl Node {
             } else {
                 next.accepted.intersection(&mine)
             };
+
             self.release_or_relay(service, &leaving, held, &others.claims, &mut next);
             if may_acquire {
                 next.incoming = next.incoming.union(&mine.intersection(&served));
             }
         }
+
         self.keep_relaying(service, held, &mut next);
         if self.yields() {
             // A handover between outvoted hosts never completes, and would keep the winning hosts
             // from serving.
-            (next.incoming, next.relaying) = Default::default();
+            next.incoming = SliceSet::new();
+            next.relaying.clear();
         }
+
         // While we relay a slice, we also forward the packets that another host relays to us for
         // it.
         next.incoming = next
@@ -326,31 +357,51 @@ impl Node {
             .difference(&next.accepted)
             .difference(&next.all_relaying());
         next.taking = next.accepted.intersection(&others.relayed_to_us);
+
         if self.connections.is_tracked(service) {
-            let shared = if self.has_all_connection_reports() {
-                others.moving
-            } else {
-                others.moving.union(&held.shared)
-            };
-            if !self.is_rule_disabled(Broken::ResetsAll) {
-                // Until our kernel stops relaying a slice, the relay target can accept connections
-                // that it has not reported yet, even if we consider it down.
-                let relayed = match self.is_rule_disabled(Broken::ResetsTakenBack) {
-                    true => SliceSet::new(),
-                    false => held.all_relaying(),
-                };
-                let unlisted = relayed.union(&self.paused_slices(service));
-                next.shared = next.accepted.intersection(&shared.union(&unlisted));
-                let known = next.shared.difference(&next.taking).difference(&unlisted);
-                next.successor = self.successor_slices(service, &known);
-                next.listed = self.lists_for(service, &next.successor);
-            }
-            let lived_here = held.accepted.union(&held.connection_only_slices());
-            next.moving = lived_here
+            self.protect_peer_connections(service, held, others.moving, &mut next);
+
+            let may_have_connections = held.accepted.union(&held.connection_only_slices());
+            let ended = service_slices(&self.connections.ended, service);
+            next.moving = may_have_connections
                 .difference(&next.accepted)
-                .difference(service_slices(&self.connections.ended, service));
+                .difference(ended);
         }
         next
+    }
+
+    /// Marks the accepted slices in which other hosts may have connections, so that our kernel does
+    /// not reset them. `reported` are the slices in which the peers report connections.
+    fn protect_peer_connections(
+        &self,
+        service: &str,
+        held: &ServiceSlices,
+        reported: SliceSet,
+        next: &mut ServiceSlices,
+    ) {
+        if self.is_rule_disabled(Broken::ResetsAll) {
+            return;
+        }
+
+        let shared = if self.has_all_connection_reports() {
+            reported
+        } else {
+            reported.union(&held.shared)
+        };
+
+        // Until our kernel stops relaying a slice, the relay target can accept connections that it
+        // has not reported yet, even if we consider it down.
+        let relayed = if self.is_rule_disabled(Broken::ResetsTakenBack) {
+            SliceSet::new()
+        } else {
+            held.all_relaying()
+        };
+        let unreported = relayed.union(&self.paused_slices(service));
+        next.shared = next.accepted.intersection(&shared.union(&unreported));
+
+        let listable = next.shared.difference(&next.taking).difference(&unreported);
+        next.successor = self.successor_slices(service, &listable);
+        next.listed = self.lists_for(service, &next.successor);
     }
 
     /// Decides what to do with slices that are no longer assigned to this host. A slice is relayed
@@ -371,11 +422,16 @@ impl Node {
             .all_relaying()
             .difference(&held.accepted)
             .difference(&self.handed(service));
-        let all = leaving.union(&undecided.difference(claimed).difference(&next.accepted));
-        let Some(table) = self.table(service).filter(|_| !all.is_empty()) else {
+        let unclaimed = undecided.difference(claimed).difference(&next.accepted);
+        let outgoing = leaving.union(&unclaimed);
+        if outgoing.is_empty() {
+            return;
+        }
+        let Some(table) = self.table(service) else {
             return;
         };
-        for slice in all.iter() {
+
+        for slice in outgoing.iter() {
             let Some(owner) = table
                 .owner(slice)
                 .and_then(|name| self.membership.peers.get(name))
@@ -385,6 +441,7 @@ impl Node {
             if !owner.alive {
                 continue;
             }
+
             if service_slices(&owner.report.ready, service).contains(slice) {
                 next.relaying
                     .entry(owner.report.host.clone())
@@ -399,30 +456,36 @@ impl Node {
     /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different
     /// owner.
     fn keep_relaying(&self, service: &str, held: &ServiceSlices, next: &mut ServiceSlices) {
-        let table = self
-            .table(service)
-            .filter(|_| self.agreement.agreed && self.handover.deadline.is_none());
+        let table_is_final = self.agreement.agreed && self.handover.deadline.is_none();
+        let table = if table_is_final {
+            self.table(service)
+        } else {
+            None
+        };
         let handed = self.handed(service);
+
         for (to, slices) in &held.relaying {
             let Some(peer) = self.membership.peers.get(to).filter(|p| p.alive) else {
                 continue;
             };
-            let open = slices
+            let undecided = slices
                 .difference(&next.accepted)
                 .difference(&next.all_relaying());
-            for slice in open.iter() {
-                let still_theirs = table.is_none_or(|t| t.owner(slice) == Some(to.as_str()));
-                let ready = service_slices(&peer.report.ready, service).contains(slice);
-                // A host that reports the slice as both claimed and ready is still waiting for its
-                // kernel.
-                let on = match handed.contains(slice) {
-                    true => {
-                        service_slices(&peer.report.claims, service).contains(slice)
-                            && (ready || self.in_relay_tail())
-                    }
-                    false => still_theirs && ready,
+
+            for slice in undecided.iter() {
+                let is_ready = service_slices(&peer.report.ready, service).contains(slice);
+                let keeps_relaying = if handed.contains(slice) {
+                    // A host that reports the slice as both claimed and ready is still waiting for
+                    // its kernel.
+                    let is_claimed = service_slices(&peer.report.claims, service).contains(slice);
+                    is_claimed && (is_ready || self.in_relay_tail())
+                } else {
+                    let is_still_owner =
+                        table.is_none_or(|table| table.owner(slice) == Some(to.as_str()));
+                    is_still_owner && is_ready
                 };
-                if on {
+
+                if keeps_relaying {
                     next.relaying.entry(to.clone()).or_default().insert(slice);
                 }
             }
@@ -431,22 +494,21 @@ impl Node {
 
     /// Returns the slices that the ownership tables assign to this host.
     pub(super) fn assigned_slices(&self, service: &str) -> SliceSet {
-        self.table(service)
-            .filter(|_| !self.yields())
-            .map(|t| t.slices_of(&self.me).collect())
-            .unwrap_or_default()
+        match self.table(service) {
+            Some(table) if !self.yields() => table.slices_of(&self.me).collect(),
+            _ => SliceSet::new(),
+        }
     }
 
     /// Returns whether the ownership tables let this host keep all of its slices.
     fn keeps_all_slices(&self) -> bool {
-        let stays = |(service, held): (&String, &ServiceSlices)| {
+        self.handover.held.iter().all(|(service, held)| {
             held.all_relaying().is_empty()
                 && held
                     .accepted
                     .difference(&self.assigned_slices(service))
                     .is_empty()
-        };
-        self.handover.held.iter().all(stays)
+        })
     }
 
     /// Collects the slices reported by all hosts that may still be alive, regardless of their view
@@ -456,98 +518,66 @@ impl Node {
         for report in self.membership.live_peers().map(|p| &p.report) {
             all.claims
                 .union_with(service_slices(&report.claims, service));
+
             for (to, claims) in &report.relayed {
-                match *to == self.me {
-                    true => all
-                        .relayed_to_us
-                        .union_with(service_slices(claims, service)),
-                    false if self.is_rule_disabled(Broken::IgnoreRelays) => {}
-                    false => all
-                        .relayed_elsewhere
-                        .union_with(service_slices(claims, service)),
+                let slices = service_slices(claims, service);
+                if *to == self.me {
+                    all.relayed_to_us.union_with(slices);
+                } else if !self.is_rule_disabled(Broken::IgnoreRelays) {
+                    all.relayed_elsewhere.union_with(slices);
                 }
             }
         }
-        self.live_reports().for_each(|report| {
+
+        for report in self.live_reports() {
             all.moving
-                .union_with(service_slices(&report.moving, service))
-        });
+                .union_with(service_slices(&report.moving, service));
+        }
         all
     }
 
     /// Returns whether every slice is either claimed by a live peer or has no eligible owner.
     pub(super) fn all_claimed(&self) -> bool {
-        self.agreement
-            .tables
-            .current()
-            .into_iter()
-            .flatten()
-            .all(|(service, table)| {
-                let others = self.peer_slices(service).claims;
-                (0..table.slice_count()).all(|s| table.owner(s).is_none() || others.contains(s))
-            })
+        let Some(tables) = self.agreement.tables.current() else {
+            return true;
+        };
+
+        tables.iter().all(|(service, table)| {
+            let claimed = self.peer_slices(service).claims;
+            (0..table.slice_count())
+                .all(|slice| table.owner(slice).is_none() || claimed.contains(slice))
+        })
     }
 
     /// Returns slice states that keep only the established connections that this or an earlier
     /// incarnation may have left in the kernel.
     pub(super) fn connections_only_states(&self) -> SliceStates {
-        let keep = |(service, held): (&String, &ServiceSlices)| {
-            let moving = held.accepted.union(&held.connection_only_slices());
-            let moving = if self.connections.is_tracked(service) {
-                moving
-            } else {
-                SliceSet::new()
-            };
-            (
-                service.clone(),
-                ServiceSlices {
-                    moving,
-                    ..ServiceSlices::default()
-                },
-            )
-        };
-        self.handover.held.iter().map(keep).collect()
+        let mut states = SliceStates::new();
+        for (service, held) in &self.handover.held {
+            let mut kept = ServiceSlices::default();
+            if self.connections.is_tracked(service) {
+                kept.moving = held.accepted.union(&held.connection_only_slices());
+            }
+            states.insert(service.clone(), kept);
+        }
+        states
     }
 
     /// Requests a kernel change. Newly acquired slices count as held immediately, and released
     /// slices count as held until the kernel confirms the change.
     pub(super) fn apply(&mut self, target: SliceStates) {
-        let none = ServiceSlices::default();
-        let (mut acquiring, mut given_up) = (Claims::new(), Claims::new());
-        let services: BTreeSet<String> = target
-            .keys()
-            .chain(self.handover.held.keys())
-            .cloned()
-            .collect();
-        for service in services {
-            let before = self.handover.held.get(&service).unwrap_or(&none);
-            let after = target.get(&service).unwrap_or(&none);
-            let new = after.accepted.difference(&before.accepted);
-            if !new.is_empty() {
-                acquiring.insert(service.clone(), new);
-            }
-            let still = after.incoming.union(&after.taking);
-            let no_longer_accepted = before.accepted.difference(&after.accepted);
-            if !no_longer_accepted.is_empty() {
-                given_up.insert(service.clone(), no_longer_accepted);
-            }
-            let both = if self.is_rule_disabled(Broken::ReportBeforeRelease) {
-                after.clone()
-            } else {
-                before.union(after)
-            };
-            self.handover.held.insert(service.clone(), both);
-            if let Some(ready) = self.handover.ready.get_mut(&service) {
-                *ready = ready.intersection(&still);
-            }
-        }
+        let acquiring = accepted_only_in(&target, &self.handover.held);
+        let releasing = accepted_only_in(&self.handover.held, &target);
+        self.widen_bounds(&target);
+
         if !acquiring.is_empty() {
             // Notify hosts that relay to us before the kernel confirms, because this host may stop
             // in the meantime.
             self.outbox.queue_broadcast();
         }
-        let released = given_up.values().map(SliceSet::len).sum();
-        self.orphans.handle_release(&given_up, self.stamp.seq + 1);
+        let released = releasing.values().map(SliceSet::len).sum();
+        self.orphans.handle_release(&releasing, self.stamp.seq + 1);
+
         self.handover.change_id += 1;
         self.handover.retry_at = None;
         self.handover.refused = false;
@@ -563,17 +593,57 @@ impl Node {
             released,
         });
     }
+
+    /// Makes [`Handover::held`] and [`Handover::ready`] valid both before and after the kernel has
+    /// applied `target`.
+    fn widen_bounds(&mut self, target: &SliceStates) {
+        let none = ServiceSlices::default();
+        let services: BTreeSet<String> = target
+            .keys()
+            .chain(self.handover.held.keys())
+            .cloned()
+            .collect();
+
+        for service in services {
+            let before = self.handover.held.get(&service).unwrap_or(&none);
+            let after = target.get(&service).unwrap_or(&none);
+            let held = if self.is_rule_disabled(Broken::ReportBeforeRelease) {
+                after.clone()
+            } else {
+                before.union(after)
+            };
+            self.handover.held.insert(service.clone(), held);
+
+            if let Some(ready) = self.handover.ready.get_mut(&service) {
+                let still_ready = after.incoming.union(&after.taking);
+                *ready = ready.intersection(&still_ready);
+            }
+        }
+    }
+}
+
+/// Returns the slices that are accepted in `states` but not in `other`.
+fn accepted_only_in(states: &SliceStates, other: &SliceStates) -> Claims {
+    let none = ServiceSlices::default();
+    let mut claims = Claims::new();
+    for (service, slices) in states {
+        let other = other.get(service).unwrap_or(&none);
+        let difference = slices.accepted.difference(&other.accepted);
+        if !difference.is_empty() {
+            claims.insert(service.clone(), difference);
+        }
+    }
+    claims
 }
 
 /// Returns the slices that this host's kernel may be relaying, keyed by the receiving host.
 pub(super) fn relayed(held: &SliceStates) -> BTreeMap<String, Claims> {
     let mut by_host: BTreeMap<String, Claims> = BTreeMap::new();
-    for (service, of_service) in held {
-        for (to, slices) in of_service
-            .relaying
-            .iter()
-            .filter(|(_, slices)| !slices.is_empty())
-        {
+    for (service, state) in held {
+        for (to, slices) in &state.relaying {
+            if slices.is_empty() {
+                continue;
+            }
             by_host
                 .entry(to.clone())
                 .or_default()

@@ -4,7 +4,6 @@
 
 use serde::Serialize;
 
-use super::membership::Peer;
 use super::{Broken, Event, Node, Phase, Recipients};
 use crate::time::Time;
 
@@ -37,6 +36,7 @@ impl Node {
         if !self.isolation.isolated || self.must_stay_out(now) {
             return;
         }
+
         if self.is_settling(now) {
             // No peer seems to be serving. But if frames arrive in bursts, the peers' reports are
             // right behind this one.
@@ -53,17 +53,17 @@ impl Node {
         if let Phase::Joining { since } = &mut self.phase {
             *since = now;
             // Earlier reports do not count, because the listening period is only starting now.
-            self.membership
-                .peers
-                .values_mut()
-                .for_each(|peer| peer.unheard = true);
+            for peer in self.membership.peers.values_mut() {
+                peer.unheard = true;
+            }
             self.outbox.queue_broadcast();
         }
     }
 
     fn end_isolation(&mut self, now: Time) {
         self.connectivity.must_settle = false;
-        (self.isolation.isolated, self.isolation.ends_at) = (false, None);
+        self.isolation.isolated = false;
+        self.isolation.ends_at = None;
         self.restart_listening(now);
     }
 
@@ -71,9 +71,11 @@ impl Node {
     /// silent peer has probably failed, but several do not fail at once.
     fn hears_nothing(&self, now: Time) -> bool {
         let silence = self.timing.silence_timeout();
-        let is_established = |p: &&Peer| now >= p.back + silence;
-        now.since(self.isolation.last_frame) >= silence
-            && self.membership.live_peers().filter(is_established).count() >= 2
+        let established_peers = self
+            .membership
+            .live_peers()
+            .filter(|peer| now >= peer.back + silence);
+        now.since(self.isolation.last_frame) >= silence && established_peers.count() >= 2
     }
 
     /// Leaves the view if this host must yield or receives nothing, and returns whether that ended
@@ -83,20 +85,22 @@ impl Node {
     /// over, and waits for up to a lease. Only a timely acknowledgement ends the wait, because a
     /// host with a slow link cannot hand over without causing duplicates.
     pub(super) fn update_isolation(&mut self, now: Time) -> bool {
-        if self.isolation.ends_at.take_if(|at| now >= *at).is_some() && !self.must_stay_out(now) {
+        let is_due_to_end = self.isolation.ends_at.take_if(|at| now >= *at).is_some();
+        if is_due_to_end && !self.must_stay_out(now) {
             self.end_isolation(now);
         }
         if self.isolation.isolated || self.is_rule_disabled(Broken::ServeWhileIsolated) {
             return false;
         }
+
         let hears_nothing = self.hears_nothing(now);
         let is_unacknowledged = self.unresponsive_peers(now) > 0;
-        let begins_at = self
-            .isolation
-            .begins_at
-            .take()
-            .filter(|_| is_unacknowledged);
+        if !is_unacknowledged {
+            self.isolation.begins_at = None;
+        }
+        let begins_at = self.isolation.begins_at.take();
         let must_leave = hears_nothing || begins_at.is_some() || self.must_leave_view(now);
+
         if is_unacknowledged && self.serves() && (must_leave || self.is_outranked(now)) {
             let deadline = begins_at.unwrap_or(now + self.timing.lease - self.ack_timeout());
             if now < deadline
@@ -110,6 +114,18 @@ impl Node {
         if !must_leave {
             return false;
         }
+
+        let is_unreachable = self.connectivity.grade.has_failed() || begins_at.is_some();
+        let event = if is_unreachable && !hears_nothing {
+            Event::Unreachable
+        } else {
+            Event::Isolated
+        };
+        self.leave_view(now, event)
+    }
+
+    /// Isolates this host, and returns whether that ended the incarnation, which `event` explains.
+    fn leave_view(&mut self, now: Time, event: Event) -> bool {
         // Report this before the kernel has released its slices, so that no host has to expect a
         // takeover from us.
         self.isolation.isolated = true;
@@ -118,13 +134,9 @@ impl Node {
             self.outbox.queue_broadcast();
             return false;
         }
+
         self.publish(Recipients::All);
-        let has_failed = self.connectivity.grade.has_failed();
-        self.emit(if (has_failed || begins_at.is_some()) && !hears_nothing {
-            Event::Unreachable
-        } else {
-            Event::Isolated
-        });
+        self.emit(event);
         self.rejoin(now);
         true
     }

@@ -6,9 +6,8 @@ use core::time::Duration;
 
 use serde::Serialize;
 
-use super::membership::Peer;
 use super::{Broken, Event, HoldReason, Node, Phase};
-use crate::report::{Report, ServingRole};
+use crate::report::ServingRole;
 use crate::time::Time;
 
 /// What a host has learned while it waits to serve.
@@ -37,36 +36,45 @@ impl Node {
 
     pub(super) fn try_to_serve(&mut self, now: Time, since: Time) {
         match self.reason_to_hold(now, since) {
-            Some(hold) => {
-                if let HoldReason::Config { .. } | HoldReason::Version { .. } = hold {
-                    // Once those hosts go silent, this host must keep listening so that its peers
-                    // learn that it is about to serve.
-                    self.phase = Phase::Joining {
-                        since: since.max(now - self.expiry()),
-                    };
-                }
-                self.joining.candidate_since = match hold {
-                    HoldReason::Listening { .. } | HoldReason::Unconfirmed { .. }
-                        if now.since(since) >= self.time_to_candidacy() =>
-                    {
-                        self.joining.candidate_since.or(Some(now))
-                    }
-                    _ => None,
-                };
-                if self.joining.hold.as_ref() != Some(&hold) {
-                    self.emit(Event::Holding { why: hold.clone() });
-                    self.joining.hold = Some(hold);
-                }
-            }
-            None => {
-                self.joining.hold = None;
-                self.joining.candidate_since = None;
-                self.record_lost_peers(now);
-                self.phase = Phase::Serving;
-                (self.joining.has_served, self.joining.follows_crash) = (true, false);
-                self.agreement.stale = true;
-            }
+            Some(hold) => self.keep_waiting(now, since, hold),
+            None => self.start_serving(now),
         }
+    }
+
+    fn keep_waiting(&mut self, now: Time, since: Time, hold: HoldReason) {
+        if let HoldReason::Config { .. } | HoldReason::Version { .. } = hold {
+            // Once those hosts go silent, this host must keep listening so that its peers learn
+            // that it is about to serve.
+            self.phase = Phase::Joining {
+                since: since.max(now - self.expiry()),
+            };
+        }
+
+        let is_only_listening = matches!(
+            hold,
+            HoldReason::Listening { .. } | HoldReason::Unconfirmed { .. }
+        );
+        if is_only_listening && now.since(since) >= self.time_to_candidacy() {
+            self.joining.candidate_since.get_or_insert(now);
+        } else {
+            self.joining.candidate_since = None;
+        }
+
+        if self.joining.hold.as_ref() != Some(&hold) {
+            self.emit(Event::Holding { why: hold.clone() });
+            self.joining.hold = Some(hold);
+        }
+    }
+
+    fn start_serving(&mut self, now: Time) {
+        self.joining.hold = None;
+        self.joining.candidate_since = None;
+        self.record_lost_peers(now);
+
+        self.phase = Phase::Serving;
+        self.joining.has_served = true;
+        self.joining.follows_crash = false;
+        self.agreement.stale = true;
     }
 
     /// Returns whether this host has listened long enough to have heard from all live hosts.
@@ -88,25 +96,9 @@ impl Node {
             return Some(HoldReason::NoLink);
         }
         if self.isolation.isolated {
-            let is_receiving = now.since(self.isolation.last_frame) < self.timing.silence_timeout();
-            return Some(match is_receiving && self.must_stay_out(now) {
-                false => HoldReason::Isolated,
-                true if !self
-                    .partition
-                    .allows_serving(&self.cluster, |h| *h == self.me || self.is_peer_alive(h)) =>
-                {
-                    let missing = self
-                        .cluster
-                        .hosts
-                        .keys()
-                        .filter(|h| **h != self.me && !self.is_peer_alive(h));
-                    HoldReason::Minority {
-                        missing: missing.cloned().collect(),
-                    }
-                }
-                true => HoldReason::HeldDown,
-            });
+            return Some(self.reason_for_isolation(now));
         }
+
         if let Some(hosts) = self.outvoted_by() {
             return Some(HoldReason::Config { hosts });
         }
@@ -114,11 +106,45 @@ impl Node {
         if !hosts.is_empty() {
             return Some(HoldReason::Version { hosts });
         }
-        let others = || self.cluster.hosts.keys().filter(|h| **h != self.me);
-        let missing: Vec<String> = others()
-            .filter(|h| !self.has_acked(h, since))
+
+        let missing: Vec<String> = self
+            .other_hosts()
+            .filter(|host| !self.has_acked(host, since))
             .cloned()
             .collect();
+        self.wait_for_listening_period(now, since, &missing)
+            .or_else(|| self.wait_for_vip_responder(&missing))
+            .or_else(|| self.wait_for_other_secret(now, &missing))
+            .or_else(|| self.wait_for_peers(now, missing))
+    }
+
+    /// Explains why this host is still out of the view.
+    fn reason_for_isolation(&self, now: Time) -> HoldReason {
+        let is_receiving = now.since(self.isolation.last_frame) < self.timing.silence_timeout();
+        if !is_receiving || !self.must_stay_out(now) {
+            return HoldReason::Isolated;
+        }
+
+        let has_quorum = self.partition.allows_serving(&self.cluster, |host| {
+            *host == self.me || self.is_peer_alive(host)
+        });
+        if has_quorum {
+            return HoldReason::HeldDown;
+        }
+
+        let missing = self.other_hosts().filter(|host| !self.is_peer_alive(host));
+        HoldReason::Minority {
+            missing: missing.cloned().collect(),
+        }
+    }
+
+    /// Returns the hold reason while hosts that may be running still have time to be heard.
+    fn wait_for_listening_period(
+        &self,
+        now: Time,
+        since: Time,
+        missing: &[String],
+    ) -> Option<HoldReason> {
         // A host that only the staged config lists may have been running with it, and its kernel
         // may still hold a lease.
         let staged = self
@@ -131,67 +157,91 @@ impl Node {
         if !awaited.is_empty() && now.since(since) < self.listening_period() {
             return Some(HoldReason::Listening { missing: awaited });
         }
-        if self.is_listening_for_unlisted_hosts(now, since) {
-            return Some(HoldReason::Listening { missing });
-        }
+
+        self.is_listening_for_unlisted_hosts(now, since)
+            .then(|| HoldReason::Listening {
+                missing: missing.to_vec(),
+            })
+    }
+
+    /// Returns the hold reason if a machine that we cannot agree with replies for a VIP.
+    fn wait_for_vip_responder(&self, missing: &[String]) -> Option<HoldReason> {
+        let mac = self.joining.vip_responder?;
+
         // A serving host in this cluster explains the replies, even if our config does not list it.
-        let together = self
+        let cluster_serves = self
             .live_reports()
             .any(|report| report.serving_role() == ServingRole::Serving);
-        if let Some(mac) = self.joining.vip_responder.filter(|_| !together) {
-            // A host with this name and a different secret proves nothing on its own, because
-            // another cluster may use the same names.
-            let apart = missing
-                .iter()
-                .filter(|h| self.secrets.serving.contains_key(*h));
-            let hosts: Vec<String> = apart.cloned().collect();
-            return Some(match hosts.is_empty() {
-                true => HoldReason::AddressTaken { mac },
-                false => HoldReason::Secret { hosts },
-            });
+        if cluster_serves {
+            return None;
         }
-        if let Some(hold) = self.wait_for_other_secret(now, &missing) {
-            return Some(hold);
+
+        // A host with this name and a different secret proves nothing on its own, because another
+        // cluster may use the same names.
+        let hosts: Vec<String> = missing
+            .iter()
+            .filter(|host| self.secrets.serving.contains_key(*host))
+            .cloned()
+            .collect();
+        if hosts.is_empty() {
+            Some(HoldReason::AddressTaken { mac })
+        } else {
+            Some(HoldReason::Secret { hosts })
         }
-        let is_one_of_us = |report: &Report| report.config == self.cluster.config;
-        let present = |h: &String| *h == self.me || self.live_report(h).is_some_and(is_one_of_us);
-        if !self.partition.allows_serving(&self.cluster, present) {
+    }
+
+    /// Returns the hold reason if this host lacks a quorum or a lease, or must still give notice to
+    /// hosts with another protocol version.
+    fn wait_for_peers(&self, now: Time, missing: Vec<String>) -> Option<HoldReason> {
+        let has_quorum = self.partition.allows_serving(&self.cluster, |host| {
+            *host == self.me
+                || self
+                    .live_report(host)
+                    .is_some_and(|report| report.config == self.cluster.config)
+        });
+        if !has_quorum {
             return Some(HoldReason::Minority { missing });
         }
+
         if self.provable_lease(now).is_none() {
-            let unconfirmed = self
+            let hosts: Vec<String> = self
                 .membership
-                .peers
-                .values()
-                .filter(|p| p.alive && p.acked_seq.is_none());
-            let hosts: Vec<String> = unconfirmed.map(|p| p.report.host.clone()).collect();
-            return Some(match hosts.is_empty() {
-                true => HoldReason::Listening { missing },
-                false => HoldReason::Unconfirmed { hosts },
-            });
+                .live_peers()
+                .filter(|peer| peer.acked_seq.is_none())
+                .map(|peer| peer.report.host.clone())
+                .collect();
+            if hosts.is_empty() {
+                return Some(HoldReason::Listening { missing });
+            }
+            return Some(HoldReason::Unconfirmed { hosts });
         }
-        let announced = self
-            .joining
-            .candidate_since
-            .is_some_and(|since| now.since(since) >= self.expiry());
-        if !self.other_versions.hosts(|_| true).is_empty() && !announced {
+
+        let hears_other_version = !self.other_versions.hosts(|_| true).is_empty();
+        if hears_other_version && !self.has_announced_candidacy(now) {
             return Some(HoldReason::Listening { missing });
         }
         None
     }
 
+    /// Returns whether this host has been a candidate for an expiry period.
+    pub(super) fn has_announced_candidacy(&self, now: Time) -> bool {
+        self.joining
+            .candidate_since
+            .is_some_and(|since| now.since(since) >= self.expiry())
+    }
+
     /// Returns whether a live host has acknowledged a report that we sent since we started
     /// listening. Before that, this host was isolated and no peer waited for it.
     fn has_acked(&self, host: &str, since: Time) -> bool {
-        let heard = self.is_rule_disabled(Broken::ReportCountsAsAck);
+        let Some(peer) = self.membership.peers.get(host) else {
+            return false;
+        };
+
         // With a coarse clock, the first report can have the same timestamp as the start of the
         // listening period.
-        let is_heard = |p: &Peer| p.alive && !p.unheard;
-        let is_acked = |p: &Peer| p.acked_seq.is_some() && p.basis >= Some(since);
-        self.membership
-            .peers
-            .get(host)
-            .is_some_and(|p| is_heard(p) && (is_acked(p) || heard))
+        let is_heard = peer.alive && !peer.unheard;
+        let has_acked = peer.acked_seq.is_some() && peer.basis >= Some(since);
+        is_heard && (has_acked || self.is_rule_disabled(Broken::ReportCountsAsAck))
     }
 
     /// Returns how long a host listens before it announces itself as a candidate.

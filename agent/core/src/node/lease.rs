@@ -58,7 +58,7 @@ impl Lease {
     /// Records the expiry time read back from the kernel, unless the renewal was requested by an
     /// earlier incarnation.
     pub(super) fn renewed(&mut self, until: Time) {
-        self.confirmed = self.granted.map(|_| until);
+        self.confirmed = self.granted.is_some().then_some(until);
     }
 
     pub(super) fn published(&mut self, seq: u64, now: Time, keep: Duration) {
@@ -69,6 +69,7 @@ impl Lease {
         {
             self.published.pop_front();
         }
+
         self.published.push_back((seq, now));
         self.first = self.first.or(Some(seq));
     }
@@ -78,16 +79,13 @@ impl Lease {
     /// Returns time zero if that was more than a lease ago, and `None` if this agent did not
     /// publish the report in this incarnation.
     pub(super) fn time_of(&self, seq: u64) -> Option<Time> {
-        let known = self
-            .published
-            .binary_search_by_key(&seq, |&(s, _)| s)
-            .ok()
-            .and_then(|i| self.published.get(i));
-        let long_ago = self
-            .first
-            .filter(|&first| first <= seq)
-            .map(|_| Time::default());
-        known.map(|&(_, at)| at).or(long_ago)
+        if let Ok(index) = self.published.binary_search_by_key(&seq, |&(seq, _)| seq) {
+            let (_, published_at) = self.published[index];
+            return Some(published_at);
+        }
+
+        let was_published = self.first.is_some_and(|first| first <= seq);
+        was_published.then(Time::default)
     }
 }
 
@@ -109,11 +107,13 @@ impl Node {
         let Some(until) = self.provable_lease(now) else {
             return false;
         };
+
         let granted = self.lease.granted;
         if granted.is_none_or(|granted| self.is_worth_renewing(now, granted, until)) {
             self.lease.granted = Some(until);
             self.lease.confirmed = self.lease.confirmed.or(Some(until));
             self.handover.stale |= granted.is_none();
+
             // The next agent must know which silent peers this lease ignores.
             self.save_checkpoint();
             self.actions.push_back(Action::Renew { lease_until: until });
@@ -128,16 +128,16 @@ impl Node {
             return self.partition == Partition::Serve
                 && !self.is_rule_disabled(Broken::LeaseNeverShrinks);
         }
+
         // Many datagrams may carry one heartbeat, so small gains are skipped unless the lease is
         // about to expire.
         let is_urgent = granted <= now + self.timing.heartbeat;
-        until
-            > granted
-                + if is_urgent {
-                    Duration::ZERO
-                } else {
-                    self.timing.heartbeat / 2
-                }
+        let min_gain = if is_urgent {
+            Duration::ZERO
+        } else {
+            self.timing.heartbeat / 2
+        };
+        until > granted + min_gain
     }
 
     /// Returns the latest lease expiry time that the acknowledgements justify.
@@ -171,11 +171,11 @@ impl Node {
     /// Returns the lease expiry time justified by the acknowledgements of all live peers.
     fn lease_from_all_peers(&self, now: Time) -> Option<Time> {
         let mut until = self.lease.last_sent? + self.timing.lease;
-        for peer in self
-            .membership
-            .live_peers()
-            .filter(|peer| self.limits_lease(peer, now))
-        {
+        for peer in self.membership.live_peers() {
+            if !self.limits_lease(peer, now) {
+                continue;
+            }
+
             let takeover = self
                 .earliest_takeover(peer)
                 .or_else(|| self.earliest_takeover_without_ack(now, peer));
@@ -191,10 +191,12 @@ impl Node {
         if self.is_rule_disabled(Broken::IgnoreLoneHosts) {
             return Some(until);
         }
+
         for peer in self.membership.live_peers() {
             let takeover = self
                 .earliest_takeover_from_majority(peer)
                 .or_else(|| self.earliest_takeover_without_ack(now, peer));
+
             // The times are compared first, because that is cheap and rules out most peers.
             let is_earlier = takeover.is_none_or(|at| at < until);
             if is_earlier
@@ -223,7 +225,10 @@ impl Node {
     /// Returns `None` if the peer has not acknowledged us yet or has forgotten us, in which case
     /// its listening period is long enough.
     fn earliest_takeover(&self, peer: &Peer) -> Option<Time> {
-        Some(peer.basis.filter(|_| peer.acked_seq.is_some())? + self.timing.lease)
+        match peer.basis {
+            Some(basis) if peer.acked_seq.is_some() => Some(basis + self.timing.lease),
+            _ => None,
+        }
     }
 
     /// Returns the earliest time at which a peer may take over from a majority.
@@ -244,23 +249,35 @@ impl Node {
         let serves_alone = !has_answered
             && peer.report.view.is_some()
             && peer.report.serving_role() == ServingRole::Serving;
-        let soon = (peer.report.candidate || serves_alone)
+        let is_imminent = (peer.report.candidate || serves_alone)
             && !self.is_rule_disabled(Broken::IgnoreCandidates);
-        self.lease
-            .granted
-            .map(|granted| if soon { granted.min(now) } else { granted })
+
+        let granted = self.lease.granted?;
+        Some(if is_imminent {
+            granted.min(now)
+        } else {
+            granted
+        })
+    }
+
+    /// Returns whether a peer has acknowledged a report that is less than a lease old at `time`.
+    pub(super) fn backs_lease(&self, peer: &Peer, time: Time) -> bool {
+        peer.basis
+            .is_some_and(|basis| basis + self.timing.lease > time)
     }
 
     /// Returns whether a live peer could take over from us before we learn of it.
     fn limits_lease(&self, peer: &Peer, now: Time) -> bool {
         let has_promised =
-            peer.report.isolated && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
+            peer.report.has_promised() && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
         let silence = now.since(peer.heard);
         let is_silent = silence >= self.timing.silence_timeout()
-            || self.is_rule_disabled(Broken::IgnoreSilentPeers) && silence >= self.timing.heartbeat;
+            || (self.is_rule_disabled(Broken::IgnoreSilentPeers)
+                && silence >= self.timing.heartbeat);
         if has_promised || is_silent || self.is_rule_disabled(Broken::NoAcknowledgements) {
             return false;
         }
+
         // If the peer would have taken over before we heard from it again, its first report may
         // come from a host that has since failed. A second one shows that it is running, however
         // long the gap between the two.
@@ -271,39 +288,50 @@ impl Node {
 
     /// Returns the lease expiry time justified by the acknowledgements of enough hosts to serve
     /// without the others.
+    fn lease_from_quorum(&self, now: Time) -> Option<Time> {
+        let own_end = self.lease.last_sent? + self.timing.lease;
+        let hosts = &self.cluster.hosts;
+        let tie_breaker = match self.partition {
+            Partition::Majority => hosts.keys().next(),
+            Partition::Serve => None,
+        };
+
+        // Collect the expiry time justified by each host, latest first, and whether that host
+        // breaks ties.
+        let mut ends = Vec::new();
+        for peer in self.configured_peers() {
+            if let Some(end) = self.lease_from_quorum_member(now, peer) {
+                ends.push((end.min(own_end), tie_breaker == Some(&peer.report.host)));
+            }
+        }
+        if hosts.contains_key(&self.me) {
+            ends.push((own_end, tie_breaker == Some(&self.me)));
+        }
+        ends.sort_unstable_by(|a, b| b.cmp(a));
+
+        // The host that completes the quorum determines the lease.
+        let mut has_tie_breaker = false;
+        for (count, (end, is_tie_breaker)) in (1..).zip(ends) {
+            has_tie_breaker |= is_tie_breaker;
+            if Partition::is_quorum(count, hosts.len(), has_tie_breaker) {
+                return (end > now).then_some(end);
+            }
+        }
+        None
+    }
+
+    /// Returns the lease expiry time that a peer justifies, if it counts towards a quorum.
     ///
     /// A host counts only after it has acknowledged us continuously for an expiry period. By then,
     /// no host can still be relying on reports that it sent before it heard from us.
-    fn lease_from_quorum(&self, now: Time) -> Option<Time> {
-        let sent = self.lease.last_sent? + self.timing.lease;
-        let end_by = |peer: &Peer| {
-            let probation = now.since(peer.constant_since) < self.timing.expiry();
-            let basis = peer
-                .basis
-                .filter(|_| !probation || self.is_rule_disabled(Broken::NoProbation));
-            Some(sent.min(basis.filter(|_| peer.alive)? + self.timing.lease))
-        };
-        let hosts = &self.cluster.hosts;
-        let first = hosts
-            .keys()
-            .next()
-            .filter(|_| self.partition == Partition::Majority);
-        // Collect the expiry time justified by each host, latest first, and whether that host is
-        // the first by name.
-        let peers = self
-            .configured_peers()
-            .filter_map(|p| Some((end_by(p)?, first == Some(&p.report.host))));
-        let own = hosts
-            .contains_key(&self.me)
-            .then(|| (sent, first == Some(&self.me)));
-        let mut ends: Vec<(Time, bool)> = peers.chain(own).collect();
-        ends.sort_unstable_by(|a, b| b.cmp(a));
-        let mut has_first = false;
-        let enough = ends.iter().zip(1..).find(|((_, is_first), count)| {
-            has_first |= is_first;
-            Partition::is_quorum(*count, hosts.len(), has_first)
-        });
-        enough.map(|((end, _), _)| *end).filter(|&end| end > now)
+    fn lease_from_quorum_member(&self, now: Time, peer: &Peer) -> Option<Time> {
+        let is_on_probation = now.since(peer.constant_since) < self.timing.expiry()
+            && !self.is_rule_disabled(Broken::NoProbation);
+        if !peer.alive || is_on_probation {
+            return None;
+        }
+
+        Some(peer.basis? + self.timing.lease)
     }
 }
 

@@ -14,6 +14,7 @@ impl Node {
         if !self.lease_expired(now) || self.is_rule_disabled(Broken::NoGuards) {
             return;
         }
+
         if let Some(pause) = self.recent_pause(now, gap) {
             self.connectivity.damper.record_fault(now);
             self.emit(Event::Stalled {
@@ -31,6 +32,7 @@ impl Node {
             if self.unresponsive_peers(now) > 0 {
                 self.record_network_fault(now);
             }
+
             // The kernel's lease expires slightly earlier than requested.
             let was_renewed = self.lease.granted > Some(now + self.timing.heartbeat);
             self.emit(if was_renewed {
@@ -57,13 +59,19 @@ impl Node {
     /// sending them.
     fn stalling_peer(&self, now: Time) -> Option<String> {
         let mut peers = self.membership.live_peers();
-        let peer = peers.next().filter(|_| peers.next().is_none())?;
-        let (heartbeat, silence) = (self.timing.heartbeat, now.since(peer.heard));
+        let peer = peers.next()?;
+        if peers.next().is_some() {
+            return None;
+        }
+
+        let heartbeat = self.timing.heartbeat;
+        let silence = now.since(peer.heard);
         let has_ended_lease = !peer.has_acked_within(now, self.timing.lease - heartbeat)
             && silence < self.timing.silence_timeout() + heartbeat;
         let was_interrupted =
             silence > heartbeat * 3 / 2 || now.since(peer.back) < self.timing.silence_timeout();
         let is_healthy = self.partition == Partition::Serve && !self.connectivity.grade.has_fault();
+
         (has_ended_lease && was_interrupted && is_healthy).then(|| peer.report.host.clone())
     }
 }

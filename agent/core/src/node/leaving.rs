@@ -69,7 +69,7 @@ impl Node {
                 self.handover.stale = true;
             }
             Phase::Leaving(leave) if cause == Cause::Requested || leave.rejoins() => {
-                leave.cause = cause
+                leave.cause = cause;
             }
             Phase::Starting | Phase::Joining { .. } => self.stop(),
             Phase::Leaving(_) | Phase::Left => {}
@@ -103,9 +103,12 @@ impl Node {
 
     /// Cancels a leave.
     pub(super) fn cancel_leave(&mut self) {
-        (self.phase, self.joining.hold) = (Phase::Serving, None);
-        (self.agreement.stale, self.handover.stale) = (true, true);
+        self.phase = Phase::Serving;
+        self.joining.hold = None;
+        self.agreement.stale = true;
+        self.handover.stale = true;
         self.emit(Event::LeaveCancelled { host: None });
+
         if self.other_versions.is_serving() {
             // Hosts with a different protocol version have taken over in the meantime.
             self.rejoin(self.last_step);
@@ -114,32 +117,47 @@ impl Node {
 
     /// Completes the leave once this host claims no slices and other hosts claim all of them.
     pub(super) fn try_to_stop(&mut self, now: Time, leave: Leave) {
-        let stays = |state: HostState| !matches!(state, HostState::Leaving | HostState::Left);
-        let last = !self.live_reports().any(|report| stays(report.state));
+        let last = self
+            .live_reports()
+            .all(|report| matches!(report.state, HostState::Leaving | HostState::Left));
         if last != leave.last {
-            return self.phase = Phase::Leaving(Leave {
+            self.phase = Phase::Leaving(Leave {
                 last,
                 since: now,
                 ..leave
             });
-        }
-        let waited = now.since(leave.since) >= self.leave_timeout();
-        if leave.rejoins() {
-            if self.claims_nothing() && self.handover.connections_drained() {
-                self.start_incarnation(now, self.stamp.incarnation + 1);
-            } else if !last
-                && self
-                    .live_reports()
-                    .all(|report| report.config == self.cluster.config)
-            {
-                // The hosts that outvoted this one have switched to its config.
-                self.cancel_config_leave();
-            }
             return;
         }
-        let taken_over = || self.claims_nothing() && self.all_claimed();
-        if last && waited || self.handover.connections_drained() && (waited || taken_over()) {
+
+        if leave.rejoins() {
+            self.try_to_rejoin(now, leave);
+        } else if self.may_stop(now, leave) {
             self.stop();
+        }
+    }
+
+    /// Ends the leave of an outvoted host once it holds nothing or is no longer outvoted.
+    fn try_to_rejoin(&mut self, now: Time, leave: Leave) {
+        if self.claims_nothing() && self.handover.connections_drained() {
+            self.start_incarnation(now, self.stamp.incarnation + 1);
+            return;
+        }
+
+        let all_have_our_config = self
+            .live_reports()
+            .all(|report| report.config == self.cluster.config);
+        if !leave.last && all_have_our_config {
+            // The hosts that outvoted this one have switched to its config.
+            self.cancel_config_leave();
+        }
+    }
+
+    fn may_stop(&self, now: Time, leave: Leave) -> bool {
+        let has_timed_out = now.since(leave.since) >= self.leave_timeout();
+        if has_timed_out {
+            leave.last || self.handover.connections_drained()
+        } else {
+            self.handover.connections_drained() && self.claims_nothing() && self.all_claimed()
         }
     }
 
@@ -149,32 +167,34 @@ impl Node {
     /// three if some host may take over, because that host may have to listen for two periods
     /// first. The only host of a cluster exits immediately.
     pub(super) fn leave_timeout(&self) -> Duration {
-        let has_others = self.cluster.hosts.keys().any(|host| *host != self.me);
-        let comes = self
-            .live_reports()
-            .any(|r| r.state != HostState::Leaving && r.serving_role() != ServingRole::None);
-        if has_others {
-            self.timing.expiry() * (2 + u32::from(comes))
-        } else {
-            Duration::ZERO
+        if self.other_hosts().next().is_none() {
+            return Duration::ZERO;
         }
+
+        let has_successor = self.live_reports().any(|report| {
+            report.state != HostState::Leaving && report.serving_role() != ServingRole::None
+        });
+        let periods = if has_successor { 3 } else { 2 };
+        self.timing.expiry() * periods
     }
 
     /// Stops this host. If it still holds slices, it sends no final report, so that the other hosts
     /// wait for its lease to expire.
     pub(super) fn stop(&mut self) {
-        let in_order = self.claims_nothing() && self.handover.connections_drained();
+        let holds_nothing = self.claims_nothing() && self.handover.connections_drained();
         let is_last = matches!(self.phase, Phase::Leaving(leave) if leave.last && !leave.yields);
-        self.checkpoints.on_exit = if is_last && !in_order {
+        self.checkpoints.on_exit = if is_last && !holds_nothing {
             self.checkpoint_after_leave()
         } else {
             None
         };
+
         self.phase = Phase::Left;
         self.outbox.clear();
-        if in_order {
+        if holds_nothing {
             self.publish(Recipients::All);
         }
+
         self.emit(Event::Left { host: None });
         self.actions.push_back(Action::Stop);
     }
@@ -194,15 +214,17 @@ impl Node {
         {
             return;
         }
+
         for (host, member) in members {
-            let state = match *host == self.me {
-                true => self.state(),
-                false => self
-                    .live_report(host)
-                    .map_or(HostState::Left, |report| report.state),
+            let state = if *host == self.me {
+                self.state()
+            } else {
+                self.live_report(host)
+                    .map_or(HostState::Left, |report| report.state)
             };
-            let spared = !member.drained.is_empty() || member.weight == 0;
-            if state == HostState::Leaving || state.is_serving() && spared {
+
+            let avoids_traffic = !member.drained.is_empty() || member.weight == 0;
+            if state == HostState::Leaving || (state.is_serving() && avoids_traffic) {
                 member.set_last_resort();
             }
         }

@@ -7,6 +7,7 @@
 //! ([`Node::may_decide`]). That gives hosts that still have a majority time to let their leases
 //! expire ([`super::lease`]).
 
+use alloc::string::String;
 use core::time::Duration;
 
 use serde::Serialize;
@@ -30,12 +31,18 @@ pub(super) struct Quorum {
 }
 
 impl Node {
-    /// Returns whether this host and the live peers that satisfy `is_such` make up more than half
+    /// Returns whether this host and the live peers that satisfy `predicate` make up more than half
     /// of the configured hosts.
-    pub(super) fn is_majority(&self, is_such: impl Fn(&Peer) -> bool) -> bool {
+    pub(super) fn is_majority(&self, predicate: impl Fn(&Peer) -> bool) -> bool {
         let hosts = &self.cluster.hosts;
-        let peers = self.configured_peers().filter(|p| p.alive && is_such(p));
-        (peers.count() + usize::from(hosts.contains_key(&self.me))) * 2 > hosts.len()
+        let peers = self.configured_peers().filter(|p| p.alive && predicate(p));
+        let votes = peers.count() + usize::from(hosts.contains_key(&self.me));
+        votes * 2 > hosts.len()
+    }
+
+    /// Returns the names of the other hosts in the config.
+    pub(super) fn other_hosts(&self) -> impl Iterator<Item = &String> {
+        self.cluster.hosts.keys().filter(|host| **host != self.me)
     }
 
     /// Returns the peers that are listed in the config. Both lists are sorted, so each name is
@@ -54,11 +61,10 @@ impl Node {
         if self.is_majority(|p| now.since(p.heard) < self.timing.silence_timeout()) {
             self.quorum.majority_heard = now;
         }
+
         // All times before the notice period are equivalent.
-        self.quorum.majority_heard = self
-            .quorum
-            .majority_heard
-            .max(now - self.own_notice_period());
+        let earliest = now - self.own_notice_period();
+        self.quorum.majority_heard = self.quorum.majority_heard.max(earliest);
     }
 
     /// Whether this host may soon take over without a majority.
@@ -78,10 +84,13 @@ impl Node {
     /// - The missing hosts have had time to learn that this host has no majority, and their leases
     ///   have expired.
     pub(super) fn may_decide(&self, now: Time) -> bool {
-        let is_recent = |p: &Peer| p.basis.is_some_and(|basis| basis + self.timing.lease > now);
         self.partition == Partition::Majority
-            || self.is_majority(|p| is_recent(p) && !self.has_just_restarted(p, now))
-            || self.missing_hosts_lack_majority(now) && self.membership.live_peers().all(is_recent)
+            || self.is_majority(|p| self.backs_lease(p, now) && !self.has_just_restarted(p, now))
+            || (self.missing_hosts_lack_majority(now)
+                && self
+                    .membership
+                    .live_peers()
+                    .all(|p| self.backs_lease(p, now)))
             || now >= self.may_decide_alone_at()
             || self.is_rule_disabled(Broken::TakesOverUnannounced)
     }
@@ -89,16 +98,16 @@ impl Node {
     /// Returns whether a peer's previous incarnation may still support the lease of a host that the
     /// new one has not heard from yet. Its vote for a view without that host then proves nothing.
     fn has_just_restarted(&self, peer: &Peer, now: Time) -> bool {
-        let agreed = || {
-            self.quorum
-                .consensus
-                .as_ref()?
-                .members
-                .get(&peer.report.host)
+        let Some(consensus) = &self.quorum.consensus else {
+            return false;
         };
+
         peer.report.state == HostState::Joining
             && now.since(peer.constant_since) < self.timing.expiry()
-            && agreed().is_some_and(|member| member.incarnation != peer.stamp.incarnation)
+            && consensus
+                .members
+                .get(&peer.report.host)
+                .is_some_and(|member| member.incarnation != peer.stamp.incarnation)
     }
 
     /// Records whether a new view adds serving hosts to the last agreement.
@@ -106,33 +115,31 @@ impl Node {
     /// They may have a majority of their own, and rely on our notice period as soon as we
     /// acknowledge them. In a two-host cluster, the peer has no majority without us.
     pub(super) fn record_merge(&mut self, view: &View) {
-        let Some(consensus) = self
-            .quorum
-            .consensus
-            .as_ref()
-            .filter(|_| self.cluster.hosts.len() > 2)
-        else {
+        if self.cluster.hosts.len() <= 2 {
+            return;
+        }
+        let Some(consensus) = &self.quorum.consensus else {
             return;
         };
+
         let mut added = view
             .members
             .keys()
             .filter(|host| !consensus.members.contains_key(*host));
         self.quorum.is_merging |= added.any(|host| {
             self.live_report(host)
-                .is_some_and(|it| it.serving_role() == ServingRole::Serving)
+                .is_some_and(|report| report.serving_role() == ServingRole::Serving)
         });
     }
 
     /// Records the current view as the latest one that all of its members agreed on.
     pub(super) fn record_consensus(&mut self) {
         self.quorum.is_merging = false;
-        if let Some(view) = self.agreement.view.as_ref().filter(|view| {
-            self.quorum
-                .consensus
-                .as_ref()
-                .is_none_or(|c| c.id != view.id)
-        }) {
+
+        let previous = self.quorum.consensus.as_ref().map(|view| view.id);
+        if let Some(view) = &self.agreement.view
+            && previous != Some(view.id)
+        {
             self.quorum.consensus = Some(view.clone());
         }
     }
@@ -144,34 +151,30 @@ impl Node {
     /// not count for another expiry period. A host that has left or is isolated holds no slices,
     /// but its last acknowledgements may still support another host's lease.
     fn missing_hosts_lack_majority(&self, now: Time) -> bool {
-        let Some(view) = self
-            .quorum
-            .consensus
-            .as_ref()
-            .filter(|_| !self.quorum.is_merging)
-        else {
+        if self.quorum.is_merging {
+            return false;
+        }
+        let Some(view) = &self.quorum.consensus else {
             return false;
         };
-        let of_view = || {
-            self.membership
-                .peers
-                .iter()
-                .filter(|(host, _)| view.members.contains_key(*host))
-        };
-        let missing = || {
-            of_view()
-                .map(|(_, p)| p)
-                .filter(|p| !p.alive || self.has_just_restarted(p, now))
-        };
-        let holds_nothing = |p: &Peer| match p.report.state {
-            HostState::Joining => p.report.isolated,
-            state => state == HostState::Left,
-        };
-        let mut holding = missing()
-            .filter(|p| !p.alive && !holds_nothing(p))
+
+        let peers = self.membership.peers.iter();
+        let missing = peers
+            .filter(|(host, _)| view.members.contains_key(*host))
+            .map(|(_, peer)| peer)
+            .filter(|peer| !peer.alive || self.has_just_restarted(peer, now));
+        let mut slice_holders = missing
+            .clone()
+            .filter(|peer| {
+                !peer.alive && peer.report.state != HostState::Left && !peer.report.is_out_of_view()
+            })
             .peekable();
-        let are_few = holding.peek().is_none() || missing().count() * 2 <= self.cluster.hosts.len();
-        are_few && holding.all(|p| p.report.view == Some(view.id))
+        if slice_holders.peek().is_none() {
+            return true;
+        }
+
+        let lack_majority = missing.count() * 2 <= self.cluster.hosts.len();
+        lack_majority && slice_holders.all(|peer| peer.report.view == Some(view.id))
     }
 
     /// Returns when this host may take over without a majority.
@@ -186,11 +189,13 @@ impl Node {
     /// host has had only such views since. See [`Self::missing_hosts_lack_majority`] and
     /// [`Self::record_merge`].
     pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
-        let knows =
+        let knows_complete_view =
             self.view_is_complete() && peer.acked_seq >= Some(self.agreement.complete_view_seq);
-        peer.heard_majority
-            .filter(|_| knows && peer.report.state.is_serving())
-            .map(|basis| basis + self.notice_period())
+        if !knows_complete_view || !peer.report.state.is_serving() {
+            return None;
+        }
+
+        Some(peer.heard_majority? + self.notice_period())
     }
 
     /// Returns whether our view contains exactly the configured hosts.

@@ -85,9 +85,10 @@ impl Peer {
         alive: bool,
         known: Option<PeerAckState>,
     ) -> Self {
-        let (basis, constant_since) =
-            known.map_or((None, now), |k| (Some(k.basis), k.constant_since));
-        let silent = known.map_or(Duration::ZERO, |k| k.silent);
+        let basis = known.map(|known| known.basis);
+        let constant_since = known.map_or(now, |known| known.constant_since);
+        let silent = known.map_or(Duration::ZERO, |known| known.silent);
+
         Peer {
             stamp: report.stamp,
             report,
@@ -155,11 +156,13 @@ impl Node {
             acknowledged,
         } = received;
         if report.host == self.me {
-            return self.handle_later_incarnation(now, stamp);
+            self.handle_later_incarnation(now, stamp);
+            return;
         }
         if let Some(of_us) = acknowledged {
             self.handle_later_incarnation(now, of_us);
         }
+
         let old = self.membership.peers.get(&report.host);
         if old.is_some_and(|old| old.stamp >= stamp) || !stamp.is_valid() {
             return;
@@ -168,28 +171,34 @@ impl Node {
             .filter(|old| old.alive)
             .map(|old| Arc::clone(&old.report));
         if last_live_report.is_none() && !self.may_become_peer(&report) {
-            return self.handle_unlisted_report(now, report, stamp);
+            self.handle_unlisted_report(now, report, stamp);
+            return;
         }
 
         let was_silent =
             old.is_none_or(|old| now.since(old.heard) >= self.timing.silence_timeout());
         let mut peer = Peer {
             heard: now,
-            back: old.filter(|_| !was_silent).map_or(now, |old| old.back),
-            served_at: old
-                .filter(|_| !report.state.is_serving())
-                .map_or(now, |old| old.served_at),
-            lost: report.isolated && old.is_some_and(|old| old.lost),
+            back: match old {
+                Some(old) if !was_silent => old.back,
+                _ => now,
+            },
+            served_at: match old {
+                Some(old) if !report.state.is_serving() => old.served_at,
+                _ => now,
+            },
+            lost: report.has_promised() && old.is_some_and(|old| old.lost),
             report,
             stamp,
             ..Peer::default()
         };
+
         // A new incarnation has forgotten what the previous one acknowledged.
         let before = old.filter(|old| old.stamp.incarnation == stamp.incarnation);
         self.record_acknowledgement(&mut peer, before, acknowledged);
         if is_overdue(&self.timing, peer.basis, now) {
-            peer.overdue_contacts =
-                (before.map_or(0, |it| it.overdue_contacts) + u8::from(was_silent)).clamp(1, 2);
+            let earlier_contacts = before.map_or(0, |before| before.overdue_contacts);
+            peer.overdue_contacts = (earlier_contacts + u8::from(was_silent)).clamp(1, 2);
         }
         let is_out_of_view =
             self.is_isolated_joiner(&peer) || self.is_unreachable_joiner(now, &peer);
@@ -220,16 +229,18 @@ impl Node {
     ) {
         // Sequence number 0 names an incarnation without acknowledging any of its reports.
         let seq = acknowledged
-            .filter(|it| it.incarnation == self.stamp.incarnation && it.seq > 0)
-            .map(|it| it.seq);
+            .filter(|ack| ack.incarnation == self.stamp.incarnation && ack.seq > 0)
+            .map(|ack| ack.seq);
         peer.acked_seq = seq;
         peer.basis = seq.and_then(|seq| self.lease.time_of(seq));
         peer.constant_since = peer.heard;
+
         let Some(before) = before else { return };
         if seq < before.acked_seq {
             peer.acked_seq = None;
         }
         peer.basis = peer.basis.max(before.basis);
+
         if peer.report.candidate {
             peer.heard_majority = if before.report.candidate {
                 before.heard_majority
@@ -237,13 +248,10 @@ impl Node {
                 before.basis
             };
         }
+
         // An isolated host also sends acknowledgements, but the other hosts reach agreement without
         // it.
-        if before.alive
-            && before
-                .basis
-                .is_some_and(|basis| basis + self.timing.lease > peer.heard)
-        {
+        if before.alive && self.backs_lease(before, peer.heard) {
             peer.constant_since = before.constant_since;
         }
     }
@@ -251,9 +259,7 @@ impl Node {
     /// Returns whether a peer has started a new incarnation, holds no slices, and has yet to start
     /// its listening period.
     fn is_isolated_joiner(&self, peer: &Peer) -> bool {
-        peer.report.isolated
-            && peer.report.state == HostState::Joining
-            && !self.is_rule_disabled(Broken::WaitForIsolatedPeers)
+        peer.report.is_out_of_view() && !self.is_rule_disabled(Broken::WaitForIsolatedPeers)
     }
 
     /// Returns whether a joining peer does not hear this host, and would block agreement for as
@@ -270,67 +276,67 @@ impl Node {
     /// Returns whether the current or the staged config lists a host, or it has just been removed
     /// and may still have connections.
     fn may_become_peer(&self, report: &Report) -> bool {
+        let staged = self.staged.as_ref();
         self.cluster.hosts.contains_key(&report.host)
-            || self
-                .staged
-                .as_ref()
-                .is_some_and(|it| it.cluster.hosts.contains_key(&report.host))
-            || report.state == HostState::Leaving && report.config == self.cluster.config
+            || staged.is_some_and(|staged| staged.cluster.hosts.contains_key(&report.host))
+            || (report.state == HostState::Leaving && report.config == self.cluster.config)
     }
 
+    /// Stores a peer's new state, and reacts to what has changed.
     fn update_peer(&mut self, peer: Peer) {
-        let r = &peer.report;
-        let old = self.membership.peers.get(&r.host);
-        let reappears = old
-            .is_none_or(|o| (o.alive, o.stamp.incarnation) != (peer.alive, peer.stamp.incarnation));
+        let report = &peer.report;
+        let old = self.membership.peers.get(&report.host);
+        let reappears = old.is_none_or(|old| {
+            old.alive != peer.alive || old.stamp.incarnation != peer.stamp.incarnation
+        });
+        let needs_ack = reappears || old.is_some_and(|old| self.awaits_our_ack(old, report));
+
         // Most reports are identical to the previous one. A new host has no previous report and is
         // treated as reappearing.
         let before = old
-            .map(|o| &o.report)
-            .filter(|before| !Arc::ptr_eq(before, r));
-        let is_other = |differ: fn(&Report, &Report) -> bool| {
-            reappears || before.is_some_and(|b| differ(b, r))
-        };
-        let other_member = is_other(|a, b| a.config != b.config || member(a) != member(b));
-        let other_slices = is_other(|a, b| {
-            (&a.claims, &a.ready, &a.relayed, &a.moving)
-                != (&b.claims, &b.ready, &b.relayed, &b.moving)
-        });
-        // A host that has just adopted our view, has just come back or is in doubt is waiting for
-        // our acknowledgement.
-        let joins_our_view = self
-            .agreement
-            .view
-            .as_ref()
-            .is_some_and(|view| r.view == Some(view.id))
-            && old.is_none_or(|o| o.report.view != r.view);
-        let was_away =
-            old.is_none_or(|o| self.last_step.since(o.heard) > self.timing.heartbeat * 2);
-        let begins_promise = r.isolated && before.is_some_and(|before| !before.isolated);
-        let news = before.map_or_else(Vec::new, |before| events_between(before, r));
-        for event in news {
-            self.emit(event);
+            .map(|old| &old.report)
+            .filter(|before| !Arc::ptr_eq(before, report));
+        let member_changed = reappears || before.is_some_and(|old| members_differ(old, report));
+        let slices_changed = reappears || before.is_some_and(|old| slices_differ(old, report));
+
+        if let Some(before) = before {
+            for event in events_between(before, report) {
+                self.emit(event);
+            }
         }
         if reappears && peer.alive {
-            let event = Event::HostAlive {
-                host: r.host.clone(),
+            self.emit(Event::HostAlive {
+                host: report.host.clone(),
                 incarnation: peer.stamp.incarnation,
-            };
-            self.emit(event);
+            });
         }
-        if reappears || joins_our_view || was_away || begins_promise {
-            self.outbox.queue_unicast(r.host.clone());
+
+        if needs_ack {
+            self.outbox.queue_unicast(report.host.clone());
         }
-        if other_slices {
-            self.handover.record_handed_over(&peer.report);
+        if slices_changed {
+            self.handover.record_handed_over(report);
         }
-        self.agreement.stale |= other_member;
-        self.handover.stale |= other_slices;
-        if let Some(known) = self.membership.peers.get_mut(&r.host) {
+        self.agreement.stale |= member_changed;
+        self.handover.stale |= slices_changed;
+
+        if let Some(known) = self.membership.peers.get_mut(&report.host) {
             *known = peer;
         } else {
-            self.membership.peers.insert(r.host.clone(), peer);
+            self.membership.peers.insert(report.host.clone(), peer);
         }
+    }
+
+    /// Returns whether a peer is waiting for our acknowledgement, because it has just adopted our
+    /// view, has just come back or is in doubt. `old` is its state before `report`.
+    fn awaits_our_ack(&self, old: &Peer, report: &Report) -> bool {
+        let our_view = self.agreement.view.as_ref();
+        let joins_our_view = our_view.is_some_and(|view| report.view == Some(view.id))
+            && old.report.view != report.view;
+        let was_away = self.last_step.since(old.heard) > self.timing.heartbeat * 2;
+        let begins_promise = report.has_promised() && !old.report.has_promised();
+
+        joins_our_view || was_away || begins_promise
     }
 
     /// Resets all peer state except the latest reports and stamps, which are kept so that the next
@@ -339,9 +345,11 @@ impl Node {
         for peer in self.membership.peers.values_mut() {
             peer.lost |= peer.alive;
             peer.unheard = true;
-            (peer.alive, peer.overdue_contacts) = (false, 0);
+            peer.alive = false;
+            peer.overdue_contacts = 0;
             peer.acked_seq = None;
-            (peer.basis, peer.heard_majority) = (None, None);
+            peer.basis = None;
+            peer.heard_majority = None;
         }
         self.secrets.unauthenticated.clear();
     }
@@ -355,20 +363,19 @@ impl Node {
         self.previous_config = self
             .previous_config
             .filter(|&(_, at)| now.since(at) < expiry);
-        let mut gone = Vec::new();
-        let is_down = |p: &&mut Peer| {
-            p.alive && now.since(p.heard) >= expiry && !self.promise.protects(p, now)
-        };
-        for peer in self.membership.peers.values_mut().filter(is_down) {
-            peer.alive = false;
-            gone.push((
-                Arc::clone(&peer.report),
-                now.since(peer.heard).as_millis() as u64,
-            ));
+
+        let mut failed = Vec::new();
+        for peer in self.membership.peers.values_mut() {
+            let silence = now.since(peer.heard);
+            if peer.alive && silence >= expiry && !self.promise.protects(peer, now) {
+                peer.alive = false;
+                failed.push((Arc::clone(&peer.report), silence.as_millis() as u64));
+            }
         }
-        self.agreement.stale |= !gone.is_empty();
-        self.handover.stale |= !gone.is_empty();
-        for (report, silent_ms) in gone {
+        self.agreement.stale |= !failed.is_empty();
+        self.handover.stale |= !failed.is_empty();
+
+        for (report, silent_ms) in failed {
             self.record_host_failure(now, &report);
             self.emit(Event::HostDown {
                 host: report.host.clone(),
@@ -379,15 +386,26 @@ impl Node {
 
     /// Records the failure of hosts that have not come back since our previous incarnation.
     pub(super) fn record_lost_peers(&mut self, now: Time) {
-        let missed = self
-            .membership
-            .peers
-            .values_mut()
-            .filter_map(|p| take(&mut p.lost).then(|| Arc::clone(&p.report)));
-        for report in missed.collect::<Vec<_>>() {
+        let mut last_reports = Vec::new();
+        for peer in self.membership.peers.values_mut() {
+            if take(&mut peer.lost) {
+                last_reports.push(Arc::clone(&peer.report));
+            }
+        }
+
+        for report in last_reports {
             self.record_host_failure(now, &report);
         }
     }
+}
+
+/// Returns whether two reports from one host lead to different views.
+fn members_differ(a: &Report, b: &Report) -> bool {
+    a.config != b.config || member(a) != member(b)
+}
+
+fn slices_differ(a: &Report, b: &Report) -> bool {
+    (&a.claims, &a.ready, &a.relayed, &a.moving) != (&b.claims, &b.ready, &b.relayed, &b.moving)
 }
 
 #[cfg(test)]

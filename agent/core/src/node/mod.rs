@@ -77,7 +77,7 @@ use self::isolation::Isolation;
 use self::joining::Joining;
 use self::leaving::{Cause, Leave};
 use self::majority::Quorum;
-use self::membership::{Membership, Peer};
+use self::membership::Membership;
 use self::mutation::Mutation as Broken;
 #[cfg(feature = "mutations")]
 pub use self::mutation::{Mutation, RULES};
@@ -208,17 +208,16 @@ impl Node {
             drain_timeout: DRAIN_TIMEOUT,
             ..ConnectionTracking::default()
         };
-        Self::start(
-            StartParams {
-                host: me.into(),
-                cluster,
-                timing,
-                follow,
-                incarnation,
-                ..StartParams::default()
-            },
-            now,
-        )
+        let params = StartParams {
+            host: me.into(),
+            cluster,
+            timing,
+            follow,
+            incarnation,
+            ..StartParams::default()
+        };
+
+        Self::start(params, now)
     }
 
     /// Creates a node that starts at `now`.
@@ -234,11 +233,13 @@ impl Node {
             mut leftover,
             ..
         } = start;
+
         for held in leftover.values_mut() {
             // The contents of the connection lists were lost with the previous agent.
             held.successor = SliceSet::new();
             held.listed.clear();
         }
+
         let mut node = Node {
             weight: cluster.hosts.get(&me).copied().unwrap_or(0),
             me,
@@ -270,6 +271,7 @@ impl Node {
             next_heartbeat: now,
             ..Node::default()
         };
+
         match start.checkpoint {
             Some(checkpoint) if node.can_resume(now, &checkpoint, start.lease_until) => {
                 node.resume_from(now, *checkpoint, start.lease_until);
@@ -307,10 +309,11 @@ impl Node {
             self.lease.renewed(until);
         }
         self.check_lease(now, gap);
+
         // These inputs only store a value, which the next step acts on.
         match input {
             Input::Frame | Input::SwitchFrame if !self.isolation.isolated => {
-                self.isolation.last_frame = now
+                self.isolation.last_frame = now;
             }
             Input::Renewed { .. } => {}
             Input::Sent { at } => self.lease.sent(at),
@@ -325,6 +328,7 @@ impl Node {
     fn handle_with_step(&mut self, now: Time, gap: Duration, input: Input) {
         self.last_step = now;
         self.compensate_for_stall(gap);
+
         let has_new_reports = matches!(input, Input::ReportsReceived(_));
         match input {
             Input::Tick | Input::SwitchFrame => {}
@@ -380,16 +384,20 @@ impl Node {
             } => self.handle_list(host, round, &slices),
             Input::Probes(state) => self.set_probes(now, state),
             Input::OutsideFrame { is_from_target } => {
-                self.handle_outside_frame(now, is_from_target)
+                self.handle_outside_frame(now, is_from_target);
             }
-            Input::Mac(mac) => {
-                if core::mem::replace(&mut self.mac, mac) != mac {
-                    self.outbox.queue_broadcast();
-                }
-            }
+            Input::Mac(mac) => self.set_mac(mac),
         }
+
         self.step(now, has_new_reports);
         self.flush_outbox();
+    }
+
+    fn set_mac(&mut self, mac: [u8; 6]) {
+        if self.mac != mac {
+            self.mac = mac;
+            self.outbox.queue_broadcast();
+        }
     }
 
     /// Returns the next action to execute, or `None` if there is nothing to do until the next
@@ -400,43 +408,44 @@ impl Node {
 
     /// Returns when to pass in [`Input::Tick`] if no other input arrives first.
     pub fn next_deadline(&self) -> Time {
-        let phase = match self.phase {
+        let phase_ends = match self.phase {
             Phase::Joining { since } => Some(since + self.listening_period()),
             Phase::Leaving(leave) => Some(leave.since + self.leave_timeout()),
             Phase::Left => return self.next_heartbeat,
             Phase::Starting | Phase::Serving => None,
         };
-        let (silence, expiry) = (self.timing.silence_timeout(), self.expiry());
+
         // A silent peer first stops limiting the lease and is later declared down.
+        let silence = self.timing.silence_timeout();
+        let expiry = self.expiry();
         let peers = self.membership.live_peers();
-        let peers = peers.flat_map(|p| [p.heard + silence, p.heard + expiry]);
+        let peer_timeouts = peers.flat_map(|peer| [peer.heard + silence, peer.heard + expiry]);
+
         let may_be_isolated = self.serves() && self.membership.peers.values().any(|p| p.alive);
-        let isolated = may_be_isolated.then(|| self.isolation.last_frame + silence);
-        let (lists, ends) = (self.orphans.deadline(), self.connections.deadline());
-        let alone = Some(self.may_decide_alone_at());
-        let Handover {
-            retry_at,
-            deadline,
-            relay_until,
-            next_reset,
-            ..
-        } = self.handover;
-        let moves = [
-            retry_at,
-            deadline,
-            relay_until,
-            next_reset,
-            lists,
-            ends,
-            alone,
+        let isolation_begins = may_be_isolated.then(|| self.isolation.last_frame + silence);
+
+        let timers = [
+            phase_ends,
+            self.lease_end(),
+            isolation_begins,
+            self.isolation.ends_at,
+            self.handover.retry_at,
+            self.handover.deadline,
+            self.handover.relay_until,
+            self.handover.next_reset,
+            self.orphans.deadline(),
+            self.connections.deadline(),
+            Some(self.may_decide_alone_at()),
         ];
-        let all = [phase, self.lease_end(), isolated, self.isolation.ends_at]
+        let deadlines = timers
             .into_iter()
-            .chain(moves)
-            .flatten();
-        let all = all.chain(peers).chain(self.promise_deadlines());
+            .flatten()
+            .chain(peer_timeouts)
+            .chain(self.promise_deadlines());
+
         // Deadlines that have already passed are handled on the next input or heartbeat.
-        all.filter(|&t| t > self.last_step)
+        deadlines
+            .filter(|&at| at > self.last_step)
             .fold(self.next_heartbeat, Time::min)
     }
 
@@ -453,6 +462,7 @@ impl Node {
         if self.link_up == up {
             return;
         }
+
         self.link_up = up;
         self.joining.has_served &= up;
         match self.phase {
@@ -486,6 +496,7 @@ impl Node {
             seq: 0,
         };
         self.phase = Phase::Starting;
+
         self.joining.hold = None;
         self.joining.candidate_since = None;
         self.reset_peers();
@@ -498,12 +509,15 @@ impl Node {
         };
         self.orphans.reset();
         self.lease = lease::Lease::default();
+
         self.isolation.isolated = self.cluster.hosts.len() > 1;
-        (self.isolation.begins_at, self.isolation.ends_at) = (None, None);
+        self.isolation.begins_at = None;
+        self.isolation.ends_at = None;
         if !self.promise.is_made() {
             // The listening period replaces the notice.
             self.promise = Promise::None;
         }
+
         self.outbox.clear();
         self.next_heartbeat = self.next_heartbeat.max(now + self.timing.heartbeat);
         self.save_checkpoint();
@@ -527,24 +541,32 @@ impl Node {
 
     /// Advances the state machine based on the current time and state.
     fn step(&mut self, now: Time, has_new_reports: bool) {
-        let beat = self.is_heartbeat_due(now, has_new_reports);
-        if beat {
-            (self.next_heartbeat, self.is_catching_up) = (now + self.timing.heartbeat, false);
+        let is_heartbeat = self.is_heartbeat_due(now, has_new_reports);
+        if is_heartbeat {
+            self.next_heartbeat = now + self.timing.heartbeat;
+            self.is_catching_up = false;
         }
+
         self.expire(now);
         self.update_majority_contact(now);
-        self.update_connectivity(now, beat);
-        if beat {
+        self.update_connectivity(now, is_heartbeat);
+        if is_heartbeat {
             self.update_delivery_failure(now);
         }
         self.try_apply_staged(now);
-        if self.update_isolation(now) {
+
+        let has_rejoined = self.update_isolation(now);
+        if has_rejoined {
             return;
         }
         self.update_promise(now);
         self.update_holds();
+
         match self.phase {
-            Phase::Starting => return self.retry(now),
+            Phase::Starting => {
+                self.retry(now);
+                return;
+            }
             Phase::Left => return,
             Phase::Joining { .. } if self.promise.is_made() => self.start_listening(now),
             Phase::Joining { since } => self.try_to_serve(now, since),
@@ -557,32 +579,40 @@ impl Node {
                 }
             }
         }
+
         self.update_view();
-        if beat {
-            self.outbox.queue_heartbeat(
-                self.last_stall
-                    .is_some_and(|at| now.since(at) < self.timing.lease),
-            );
-            if self.cluster.hosts.len() == 1 {
-                // With a single host, there is no peer to take over or to receive heartbeats, so
-                // the step itself counts as a heartbeat.
-                self.lease.sent(now);
-            }
+        if is_heartbeat {
+            self.queue_heartbeat(now);
         }
         let backed =
             self.renew_lease(now) && self.may_decide(now) && !self.may_have_missed_a_join(now);
+
         // Computing tables is slow with many hosts, and views are short-lived when many hosts
         // change at once.
-        let lasts = beat && self.agreement.view_seq <= self.agreement.before_beat;
-        if beat {
+        let view_lasts = is_heartbeat && self.agreement.view_seq <= self.agreement.before_beat;
+        if is_heartbeat {
             self.agreement.before_beat = self.stamp.seq;
         }
-        self.hand_over(now, lasts, backed);
+        self.hand_over(now, view_lasts, backed);
+
         if self.orphans.deadline().is_some_and(|at| now >= at) {
             self.request_lists(now);
         }
         if let Phase::Leaving(leave) = self.phase {
             self.try_to_stop(now, leave);
+        }
+    }
+
+    fn queue_heartbeat(&mut self, now: Time) {
+        let is_late = self
+            .last_stall
+            .is_some_and(|at| now.since(at) < self.timing.lease);
+        self.outbox.queue_heartbeat(is_late);
+
+        if self.cluster.hosts.len() == 1 {
+            // With a single host, there is no peer to take over or to receive heartbeats, so the
+            // step itself counts as a heartbeat.
+            self.lease.sent(now);
         }
     }
 

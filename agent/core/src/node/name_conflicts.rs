@@ -34,6 +34,7 @@ impl NameConflicts {
             }
             _ => self.last = Some((stamp, now)),
         }
+
         self.count += 1;
         self.count <= NAME_CONFLICTS_MAX + 1
     }
@@ -52,13 +53,15 @@ impl Node {
         if !later || self.phase == Phase::Left || self.is_rule_disabled(Broken::NoIncarnations) {
             return;
         }
-        let heard = of_us.incarnation;
+
+        let incarnation = of_us.incarnation;
         let rejoins = self.name_conflicts.record(now, of_us, self.expiry());
-        self.emit(Event::DuplicateName { incarnation: heard });
+        self.emit(Event::DuplicateName { incarnation });
+
         if let Phase::Leaving(_) = self.phase {
             self.stop();
         } else if rejoins {
-            self.start_incarnation(now, heard + 1);
+            self.start_incarnation(now, incarnation + 1);
         }
     }
 }

@@ -56,6 +56,13 @@ impl Orphans {
         slices_for_host(&self.listed, host, service)
     }
 
+    fn add_slices(&mut self, service: &str, slices: &SliceSet) {
+        self.slices
+            .entry(service.into())
+            .or_default()
+            .union_with(slices);
+    }
+
     /// Starts a new request round, which invalidates any lists that are still in flight.
     fn new_round(&mut self, next_seq: u64) {
         self.round = next_seq.max(self.round + 1);
@@ -68,6 +75,7 @@ impl Orphans {
         if self.slices.is_empty() || slices.is_empty() {
             return;
         }
+
         self.new_round(next_seq);
         for claims in self.listed.values_mut() {
             for (service, removed) in slices {
@@ -111,7 +119,9 @@ impl Orphans {
 
     /// Resumes the incarnation of a previous agent whose request rounds were all below `seq_limit`.
     pub(super) fn resume(&mut self, seq_limit: u64, slices: Claims, until: Time) {
-        (self.round, self.slices, self.until) = (seq_limit + 1, slices, until);
+        self.round = seq_limit + 1;
+        self.slices = slices;
+        self.until = until;
     }
 
     /// Returns the slices whose connections were lost with a failed host.
@@ -127,7 +137,7 @@ impl Orphans {
     /// Returns the time of the next request or of the expiry of the orphaned slices, whichever is
     /// earlier.
     pub(super) fn deadline(&self) -> Option<Time> {
-        let until = Some(self.until).filter(|_| !self.slices.is_empty());
+        let until = (!self.slices.is_empty()).then_some(self.until);
         self.ask_at.into_iter().chain(until).min()
     }
 
@@ -138,19 +148,14 @@ impl Orphans {
         wanted: BTreeMap<String, Claims>,
         shortest: Duration,
     ) -> bool {
-        let is_new = |host, (service, slices): (&String, &SliceSet)| {
-            !slices
-                .difference(slices_for_host(&self.requested, host, service))
-                .is_empty()
-        };
-        let more = wanted
+        let is_all_requested = wanted
             .iter()
-            .any(|(host, claims)| claims.iter().any(|claim| is_new(host, claim)));
-        if !more && self.ask_at.is_some_and(|at| now < at) {
+            .all(|(host, claims)| self.was_requested(host, claims));
+        if is_all_requested && self.ask_at.is_some_and(|at| now < at) {
             return false;
         }
-        let same = wanted == self.requested;
-        self.pause = if same {
+
+        self.pause = if wanted == self.requested {
             (self.pause * 2).min(MAX_REQUEST_INTERVAL)
         } else {
             shortest
@@ -158,6 +163,14 @@ impl Orphans {
         self.requested = wanted;
         self.ask_at = Some(now + self.pause);
         true
+    }
+
+    /// Returns whether the last request to `host` covered all of these slices.
+    fn was_requested(&self, host: &str, claims: &Claims) -> bool {
+        claims.iter().all(|(service, slices)| {
+            let requested = slices_for_host(&self.requested, host, service);
+            slices.difference(requested).is_empty()
+        })
     }
 }
 
@@ -174,18 +187,14 @@ impl Node {
     /// Records that a host has failed and that the connections in its slices are lost.
     pub(super) fn record_host_failure(&mut self, now: Time, report: &Report) {
         for claims in report.connection_slices() {
-            for (service, slices) in claims
-                .iter()
-                .filter(|(service, _)| self.connections.is_tracked(service))
-            {
-                self.orphans
-                    .slices
-                    .entry(service.clone())
-                    .or_default()
-                    .union_with(slices);
+            for (service, slices) in claims {
+                if self.connections.is_tracked(service) {
+                    self.orphans.add_slices(service, slices);
+                }
             }
         }
         self.orphans.until = now + self.connections.follow.drain_timeout;
+
         // Trigger a report so that the checkpoint is saved for the next agent. Nothing else would
         // trigger one if the failed host was never in our view.
         self.outbox.queue_broadcast();
@@ -197,15 +206,12 @@ impl Node {
             let Some(held) = self.handover.held.get(service) else {
                 continue;
             };
+
             let new = held
                 .shared
                 .difference(service_slices(&self.orphans.slices, service));
             if !new.is_empty() {
-                self.orphans
-                    .slices
-                    .entry(service.clone())
-                    .or_default()
-                    .union_with(&new);
+                self.orphans.add_slices(service, &new);
                 self.orphans.until = now + self.connections.follow.drain_timeout;
                 self.handover.stale = true;
             }
@@ -242,23 +248,21 @@ impl Node {
     /// started at `scanned_at`. These are the slices that had stopped accepting new connections by
     /// then.
     pub fn listable_slices(&self, wanted: &Claims, scanned_at: Time) -> Claims {
-        let closed = |service: &String, slice: u32| {
-            let since = self
-                .moving_slices()
-                .get(service)
-                .and_then(|slices| slices.get(&slice));
-            since.is_some_and(|&since| since < scanned_at)
-        };
-        let fit = wanted.iter().map(|(service, slices)| {
-            (
-                service.clone(),
-                slices
-                    .iter()
-                    .filter(|&slice| closed(service, slice))
-                    .collect::<SliceSet>(),
-            )
-        });
-        fit.filter(|(_, slices)| !slices.is_empty()).collect()
+        let mut listable = Claims::new();
+        for (service, slices) in wanted {
+            let Some(closed_at) = self.moving_slices().get(service) else {
+                continue;
+            };
+
+            let closed: SliceSet = slices
+                .iter()
+                .filter(|slice| closed_at.get(slice).is_some_and(|&at| at < scanned_at))
+                .collect();
+            if !closed.is_empty() {
+                listable.insert(service.clone(), closed);
+            }
+        }
+        listable
     }
 
     /// Records that a host has listed its connections in these slices.
@@ -266,15 +270,13 @@ impl Node {
         if self.is_stale_round(round) || self.orphans.slices.is_empty() {
             return;
         }
-        let ours = slices
-            .iter()
-            .map(|(s, slices)| {
-                (
-                    s.clone(),
-                    slices.intersection(&self.handover.retained_slices(s)),
-                )
-            })
-            .collect();
+
+        let mut ours = Claims::new();
+        for (service, listed) in slices {
+            let retained = self.handover.retained_slices(service);
+            ours.insert(service.clone(), listed.intersection(&retained));
+        }
+
         merge_claims(self.orphans.listed.entry(host).or_default(), &ours);
         self.handover.stale = true;
     }
@@ -283,21 +285,17 @@ impl Node {
     pub(super) fn successor_slices(&self, service: &str, shared: &SliceSet) -> SliceSet {
         let mut successor = shared.intersection(service_slices(&self.orphans.slices, service));
         if !self.has_all_connection_reports() {
-            successor = successor.intersection(
-                &self
-                    .handover
-                    .held
-                    .get(service)
-                    .map(|held| held.successor.clone())
-                    .unwrap_or_default(),
-            );
+            let held = self.handover.held.get(service);
+            let previous = held.map(|held| held.successor.clone()).unwrap_or_default();
+            successor = successor.intersection(&previous);
         }
         if successor.is_empty() || self.is_rule_disabled(Broken::NoLists) {
             return successor;
         }
+
         for (host, moving) in self.hosts_with_moving_slices(service) {
-            successor =
-                successor.difference(&moving.difference(self.orphans.listed(host, service)));
+            let unlisted = moving.difference(self.orphans.listed(host, service));
+            successor = successor.difference(&unlisted);
         }
         successor
     }
@@ -312,16 +310,18 @@ impl Node {
         service: &str,
         successor: &SliceSet,
     ) -> BTreeMap<String, SliceSet> {
-        let known = self
-            .handover
-            .held
-            .get(service)
-            .filter(|_| !self.has_all_connection_reports())
+        let held = if self.has_all_connection_reports() {
+            None
+        } else {
+            self.handover.held.get(service)
+        };
+        let kept_lists = held
             .into_iter()
-            .flat_map(|held| &held.listed);
-        let known = known.map(|(host, slices)| (host.as_str(), slices));
+            .flat_map(|held| &held.listed)
+            .map(|(host, slices)| (host.as_str(), slices));
+
         let mut lists: BTreeMap<String, SliceSet> = BTreeMap::new();
-        for (host, slices) in known.chain(self.hosts_with_moving_slices(service)) {
+        for (host, slices) in kept_lists.chain(self.hosts_with_moving_slices(service)) {
             let wanted = successor.intersection(slices);
             if !wanted.is_empty() {
                 lists.entry(host.into()).or_default().union_with(&wanted);
@@ -335,6 +335,7 @@ impl Node {
         if self.orphans.slices.is_empty() {
             return;
         }
+
         if now >= self.orphans.until {
             let round = self.orphans.round + 1;
             self.orphans = Orphans {
@@ -344,17 +345,42 @@ impl Node {
             self.handover.stale = true;
             return;
         }
+
         if !self.agreement.agreed {
             // With a different config, the list may have to come from a different host.
             self.orphans.ask_at = None;
             return;
         }
+
+        let wanted = self.missing_lists();
+        if wanted.is_empty() {
+            self.orphans.ask_at = None;
+            self.orphans.requested.clear();
+            return;
+        }
+
+        let min_interval = self.timing.heartbeat * 2;
+        if self.orphans.is_request_due(now, wanted, min_interval) {
+            let round = self.list_round();
+            for (host, slices) in &self.orphans.requested {
+                self.actions.push_back(Action::RequestConnections {
+                    host: host.clone(),
+                    round,
+                    slices: slices.clone(),
+                });
+            }
+        }
+    }
+
+    /// Returns, for each host, our orphaned slices in which it has yet to list its connections.
+    fn missing_lists(&self) -> BTreeMap<String, Claims> {
         let mut wanted: BTreeMap<String, Claims> = BTreeMap::new();
         for (service, orphaned) in &self.orphans.slices {
             let ours = self
                 .handover
                 .retained_slices(service)
                 .intersection(orphaned);
+
             for (host, moving) in self.hosts_with_moving_slices(service) {
                 let missing = ours
                     .intersection(moving)
@@ -367,22 +393,7 @@ impl Node {
                 }
             }
         }
-        if wanted.is_empty() {
-            self.orphans.ask_at = None;
-            self.orphans.requested.clear();
-        } else if self
-            .orphans
-            .is_request_due(now, wanted, self.timing.heartbeat * 2)
-        {
-            let round = self.list_round();
-            let requested = self.orphans.requested.iter();
-            let requests = requested.map(|(host, slices)| Action::RequestConnections {
-                host: host.clone(),
-                round,
-                slices: slices.clone(),
-            });
-            self.actions.extend(requests);
-        }
+        wanted
     }
 
     /// Returns the live hosts, with any config, that have connections in moved slices of `service`,

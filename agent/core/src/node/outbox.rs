@@ -13,7 +13,6 @@ use serde::Serialize;
 use super::handover::relayed;
 use super::{Action, LARGE_CLUSTER, Node, Phase, Recipients};
 use crate::report::{Claims, Report};
-use crate::slice_states;
 use crate::slices::SliceSet;
 
 /// Returns the maximum number of update datagrams between two heartbeats.
@@ -88,11 +87,13 @@ impl Node {
     /// Sends the queued reports.
     pub(super) fn flush_outbox(&mut self) {
         if self.is_catching_up || matches!(self.phase, Phase::Starting | Phase::Left) {
-            return self.outbox.clear();
+            self.outbox.clear();
+            return;
         }
-        let wanted = self.outbox.to_all || self.outbox.to.len() > MAX_UNICAST_RECIPIENTS;
-        let all = self.outbox.heartbeat || wanted && self.outbox.left >= self.outbox.peers;
-        if all {
+
+        let wants_broadcast = self.outbox.to_all || self.outbox.to.len() > MAX_UNICAST_RECIPIENTS;
+        let may_broadcast = self.outbox.left >= self.outbox.peers;
+        if self.outbox.heartbeat || (wants_broadcast && may_broadcast) {
             if !self.outbox.heartbeat {
                 self.outbox.left -= self.outbox.peers;
             }
@@ -106,6 +107,7 @@ impl Node {
                 self.publish(Recipients::One(host));
             }
         }
+
         self.outbox.clear();
     }
 
@@ -114,6 +116,7 @@ impl Node {
         self.stamp.seq += 1;
         self.lease
             .published(self.stamp.seq, self.last_step, self.timing.lease);
+
         let report = self.report();
         self.save_checkpoint();
         self.actions.push_back(Action::Publish {
@@ -126,16 +129,19 @@ impl Node {
     pub fn report(&self) -> Report {
         // Include hosts that are down, so that one that comes back can see that we stopped hearing
         // from it.
-        let heard = self
-            .membership
-            .peers
-            .iter()
-            .map(|(n, p)| (n.clone(), p.ack()));
-        let unlisted = self
-            .membership
-            .unlisted_hosts
-            .iter()
-            .map(|(n, o)| (n.clone(), o.ack()));
+        let peers = self.membership.peers.iter();
+        let peer_acks = peers.map(|(name, peer)| (name.clone(), peer.ack()));
+        let unlisted = self.membership.unlisted_hosts.iter();
+        let unlisted_acks = unlisted.map(|(name, host)| (name.clone(), host.ack()));
+
+        let ready = self.handover.ready.iter();
+        let ready = ready.map(|(service, slices)| (service, slices.clone()));
+        let held = self.handover.held.iter();
+        let moving = held.map(|(service, held)| (service, held.connection_only_slices()));
+
+        // A host that is out of the view cannot take over either.
+        let has_promised = self.is_isolated() || self.promise.is_made();
+
         Report {
             host: self.me.clone(),
             stamp: self.stamp,
@@ -143,7 +149,7 @@ impl Node {
             mac: self.mac,
             state: self.state(),
             weight: self.weight,
-            isolated: self.isolation.isolated || self.promise.is_made(),
+            isolated: has_promised,
             candidate: self.joining.candidate_since.is_some() || self.may_take_over_alone(),
             view: self.vote(),
             drained: self.drained.clone(),
@@ -152,22 +158,12 @@ impl Node {
             no_delivery: self.has_delivery_failure(),
             delivery: self.delivery.probes.clone(),
             staged: self.staged.as_ref().map(|s| s.cluster.config),
-            claims: slice_states::select_per_service(&self.handover.held, |h| h.accepted.clone()),
+            claims: self.own_claims(),
             relayed: relayed(&self.handover.held),
-            ready: non_empty_claims(
-                self.handover
-                    .ready
-                    .iter()
-                    .map(|(service, slices)| (service, slices.clone())),
-            ),
-            moving: non_empty_claims(
-                self.handover
-                    .held
-                    .iter()
-                    .map(|(service, held)| (service, held.connection_only_slices())),
-            ),
+            ready: non_empty_claims(ready),
+            moving: non_empty_claims(moving),
             left: self.connections.left,
-            heard: heard.chain(unlisted).collect(),
+            heard: peer_acks.chain(unlisted_acks).collect(),
         }
     }
 }

@@ -34,46 +34,42 @@ impl Node {
     /// silence nor as listening, because the peers' reports may be queued in our sockets, or still
     /// in flight if both sides were stalled.
     pub(super) fn compensate_for_stall(&mut self, gap: Duration) {
-        let (now, slept) = (self.last_step, gap.saturating_sub(self.timing.heartbeat));
-        if slept.is_zero() {
+        let now = self.last_step;
+        let stalled = gap.saturating_sub(self.timing.heartbeat);
+        if stalled.is_zero() {
             return;
         }
-        let peers = self
-            .membership
-            .peers
-            .values_mut()
-            .flat_map(|peer| [&mut peer.heard, &mut peer.served_at]);
-        let unlisted = self
-            .membership
-            .unlisted_hosts
-            .values_mut()
-            .map(|unlisted| &mut unlisted.heard);
-        let other_versions = self
-            .other_versions
-            .peers
-            .values_mut()
-            .filter_map(|peer| peer.heard.as_mut());
-        let own = self
-            .joining
-            .candidate_since
-            .iter_mut()
-            .chain([&mut self.quorum.majority_heard]);
-        for time in peers.chain(unlisted).chain(other_versions).chain(own) {
-            *time = (*time + slept).min(now);
+
+        for time in self.contact_times_mut() {
+            *time = (*time + stalled).min(now);
         }
-        self.promise.extend_notice(slept);
-        let listens = self.is_rule_disabled(Broken::StallCountsAsListening);
-        if let Phase::Joining { since } = &mut self.phase
-            && !listens
+        self.promise.extend_notice(stalled);
+        if !self.is_rule_disabled(Broken::StallCountsAsListening)
+            && let Phase::Joining { since } = &mut self.phase
         {
-            *since = (*since + slept).min(now);
+            *since = (*since + stalled).min(now);
         }
+
         // Occasional short delays must not mask isolation.
-        if slept > self.timing.heartbeat / 2 {
+        if stalled > self.timing.heartbeat / 2 {
             self.last_stall = Some(now);
-            self.isolation.last_frame = (self.isolation.last_frame + slept).min(now);
+            self.isolation.last_frame = (self.isolation.last_frame + stalled).min(now);
             self.catch_up(gap);
         }
+    }
+
+    /// Returns the times from which other hosts' silence and our own notices are measured.
+    fn contact_times_mut(&mut self) -> impl Iterator<Item = &mut Time> {
+        let peers = self.membership.peers.values_mut();
+        let unlisted = self.membership.unlisted_hosts.values_mut();
+        let other_versions = self.other_versions.peers.values_mut();
+
+        peers
+            .flat_map(|peer| [&mut peer.heard, &mut peer.served_at])
+            .chain(unlisted.map(|host| &mut host.heard))
+            .chain(other_versions.filter_map(|peer| peer.heard.as_mut()))
+            .chain(&mut self.joining.candidate_since)
+            .chain([&mut self.quorum.majority_heard])
     }
 
     /// Returns whether this agent has resumed from a pause so recently that its peers have had no
@@ -96,22 +92,21 @@ impl Node {
     /// reports. After a long one, the latest may have been dropped, so it sends nothing until every
     /// peer has had time to send a new one.
     fn catch_up(&mut self, gap: Duration) {
-        let (now, heartbeat) = (self.last_step, self.timing.heartbeat);
+        let now = self.last_step;
+        let heartbeat = self.timing.heartbeat;
         let is_enabled = !self.is_rule_disabled(Broken::ReportsAfterPause);
+
         if gap >= self.timing.silence_timeout() {
             self.emit(Event::Paused {
                 gap_ms: gap.as_millis() as u64,
             });
-            self.is_catching_up = is_enabled
-                && self
-                    .membership
-                    .peers
-                    .values()
-                    .any(|peer| peer.alive || peer.lost);
+            let mut peers = self.membership.peers.values();
+            self.is_catching_up = is_enabled && peers.any(|peer| peer.alive || peer.lost);
         }
         if self.is_catching_up {
             self.actions.retain(|action| !action.is_outdated_by_stall());
         }
+
         if self.is_pause(gap) {
             self.last_pause = Some((now, gap));
             if is_enabled && self.try_to_promise(now) {
@@ -119,14 +114,14 @@ impl Node {
                 return;
             }
         }
+
         let delay = if self.is_catching_up {
             heartbeat
         } else {
             heartbeat / 10
         };
-        self.next_heartbeat = self
-            .next_heartbeat
-            .max(now + delay + heartbeat / EARLY_HEARTBEAT_DIVISOR);
+        let earliest = now + delay + heartbeat / EARLY_HEARTBEAT_DIVISOR;
+        self.next_heartbeat = self.next_heartbeat.max(earliest);
     }
 
     /// Returns the slices in which a host that may only be paused can have connections. Unknown
@@ -136,18 +131,17 @@ impl Node {
         let Some(&wait) = self.connections.follow.reset_after.get(service) else {
             return slices;
         };
-        for peer in self
-            .absent_peers()
-            .filter(|peer| self.last_step < peer.served_at + wait)
-        {
-            peer.report
-                .connection_slices()
-                .for_each(|claims| slices.union_with(service_slices(claims, service)));
+
+        for peer in self.absent_peers() {
+            if self.last_step < peer.served_at + wait {
+                for claims in peer.report.connection_slices() {
+                    slices.union_with(service_slices(claims, service));
+                }
+            }
         }
-        if self
-            .orphans
-            .inherited_failure
-            .is_some_and(|at| self.last_step < at + wait)
+
+        if let Some(failed_at) = self.orphans.inherited_failure
+            && self.last_step < failed_at + wait
         {
             slices.union_with(service_slices(self.orphans.slices(), service));
         }
@@ -156,13 +150,14 @@ impl Node {
 
     /// Returns when the next wait for a paused host ends.
     pub(super) fn next_reset(&self) -> Option<Time> {
-        let waits = || self.connections.follow.reset_after.values();
+        let waits = &self.connections.follow.reset_after;
         let starts = self
             .absent_peers()
             .map(|peer| peer.served_at)
             .chain(self.orphans.inherited_failure);
+
         starts
-            .flat_map(|start| waits().map(move |wait| start + *wait))
+            .flat_map(|start| waits.values().map(move |wait| start + *wait))
             .filter(|end| *end > self.last_step)
             .min()
     }
@@ -170,12 +165,10 @@ impl Node {
     /// Returns the peers that are out of the view and may come back. One that was leaving exits
     /// when its lease expires.
     fn absent_peers(&self) -> impl Iterator<Item = &Peer> {
-        let stays =
-            |peer: &Peer| !matches!(peer.report.state, HostState::Leaving | HostState::Left);
-        let waits = !self.is_rule_disabled(Broken::ResetsAtOnce);
-        self.membership
-            .peers
-            .values()
-            .filter(move |peer| !peer.alive && stays(peer) && waits)
+        let is_enabled = !self.is_rule_disabled(Broken::ResetsAtOnce);
+        self.membership.peers.values().filter(move |peer| {
+            let was_leaving = matches!(peer.report.state, HostState::Leaving | HostState::Left);
+            is_enabled && !peer.alive && !was_leaving
+        })
     }
 }

@@ -9,6 +9,7 @@ use crate::report::{HostState, Report};
 pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
     let host = || Some(now.host.clone());
     let mut events = Vec::new();
+
     match (before.state, now.state) {
         (a, b) if a == b => {}
         (_, HostState::Leaving) => events.push(Event::Leaving { host: host() }),
@@ -18,6 +19,7 @@ pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
         }
         _ => {}
     }
+
     // Weights can also change because of a new config or a restart, neither of which is an operator
     // command.
     let same_run = before.config == now.config && before.stamp.incarnation == now.stamp.incarnation;
@@ -29,22 +31,26 @@ pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
             drained,
         });
     }
+
     // A new reason for an ongoing failure does not produce an event.
-    let fell = now
-        .health_failures
-        .iter()
-        .filter(|(service, _)| !before.health_failures.contains_key(*service));
-    let rose = before
-        .health_failures
-        .keys()
-        .filter(|service| !now.health_failures.contains_key(*service));
-    let changes = fell
-        .map(|(service, why)| (service, Some(why.clone())))
-        .chain(rose.map(|s| (s, None)));
-    events.extend(changes.map(|(service, failure)| Event::Health {
-        host: host(),
-        service: service.clone(),
-        health_failure: failure,
-    }));
+    for (service, reason) in &now.health_failures {
+        if !before.health_failures.contains_key(service) {
+            events.push(Event::Health {
+                host: host(),
+                service: service.clone(),
+                health_failure: Some(reason.clone()),
+            });
+        }
+    }
+    for service in before.health_failures.keys() {
+        if !now.health_failures.contains_key(service) {
+            events.push(Event::Health {
+                host: host(),
+                service: service.clone(),
+                health_failure: None,
+            });
+        }
+    }
+
     events
 }

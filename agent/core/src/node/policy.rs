@@ -28,7 +28,7 @@ impl Partition {
     /// Returns whether `count` out of `all` hosts form a quorum. Exactly half is enough if it
     /// includes the first host by name, which can only be true for one of the two halves.
     pub(super) fn is_quorum(count: usize, all: usize, has_first: bool) -> bool {
-        count * 2 > all || count * 2 == all && has_first
+        count * 2 > all || (count * 2 == all && has_first)
     }
 }
 

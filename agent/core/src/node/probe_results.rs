@@ -27,8 +27,9 @@ impl Node {
         let peer = self.membership.peers.get(host)?;
         let is_heard =
             peer.report.state != HostState::Left && now.since(peer.heard) < self.expiry();
-        (peer.alive || is_heard && self.membership.live_peers().next().is_none())
-            .then_some(&*peer.report)
+        let is_comparable =
+            peer.alive || (is_heard && self.membership.live_peers().next().is_none());
+        is_comparable.then_some(&*peer.report)
     }
 
     /// Returns the probe results of the given host, which may be this one.

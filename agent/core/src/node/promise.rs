@@ -3,8 +3,8 @@
 //!
 //! A host that has been paused, or cannot receive, sends outdated acknowledgements. To its peers
 //! that looks as if it were about to declare them down, so they would let their leases expire.
-//! While it is in doubt, it therefore sets [`Report::isolated`](crate::report::Report::isolated),
-//! and they leave it out of their leases. It keeps its own slices.
+//! While it is in doubt, it therefore [reports a promise](crate::report::Report::has_promised), and
+//! they leave it out of their leases. It keeps its own slices.
 //!
 //! In return it declares no peer down until that peer has acknowledged a report without the
 //! promise, or has had as much notice as a joining host gives. `test-env/model/promise.pml` checks
@@ -65,6 +65,7 @@ impl Node {
         if !self.may_promise(now) {
             return false;
         }
+
         if !self.promise.is_made() {
             self.outbox.queue_broadcast();
         }
@@ -87,11 +88,11 @@ impl Node {
                 }
             }
             Promise::Withdrawn { .. } => {
-                if !self
+                let is_relied_on = self
                     .membership
                     .live_peers()
-                    .any(|peer| self.promise.protects(peer, now))
-                {
+                    .any(|peer| self.promise.protects(peer, now));
+                if !is_relied_on {
                     self.promise = Promise::None;
                     self.save_checkpoint();
                 }
@@ -106,11 +107,11 @@ impl Node {
             Promise::Made { doubted_at } => Some(doubted_at + self.ack_timeout()),
             Promise::Withdrawn { notice_ends, .. } => Some(notice_ends),
         };
-        let peers = self
-            .membership
-            .live_peers()
-            .take_while(|_| self.promise.is_made());
-        peers
+
+        let awaited_peers = self.promise.is_made().then(|| self.membership.live_peers());
+        awaited_peers
+            .into_iter()
+            .flatten()
             .filter_map(|peer| Some(peer.basis? + self.timing.lease + Duration::from_millis(1)))
             .chain(end)
     }
@@ -125,28 +126,23 @@ impl Node {
         if self.cluster.hosts.len() > LARGE_CLUSTER || self.is_rule_disabled(Broken::NoPromise) {
             return false;
         }
+
         let mut heard = self
             .configured_peers()
             .filter(|peer| now.since(peer.heard) < self.expiry());
         if !self.serves() {
             return heard.any(|peer| peer.report.state.is_serving());
         }
-        let others = self
-            .cluster
-            .hosts
-            .keys()
-            .filter(|host| **host != self.me)
-            .count();
-        others > 0
-            && heard
-                .filter(|it| it.alive && it.report.config == self.cluster.config)
-                .count()
-                == others
+
+        let other_hosts = self.other_hosts().count();
+        let in_view = heard.filter(|peer| peer.alive && peer.report.config == self.cluster.config);
+        other_hosts > 0 && in_view.count() == other_hosts
     }
 
     fn withdraw_promise(&mut self, now: Time) {
         self.promise = Promise::None;
         self.outbox.queue_broadcast();
+
         if !self.serves() {
             // The peers have not been waiting for this host, and its listening period is its
             // notice.

@@ -21,27 +21,42 @@ pub type Rename<'a> = &'a dyn Fn(&str, Stamp) -> Stamp;
 /// reports that one peer may still acknowledge.
 const CLASS_SIZE: u64 = 16;
 
+/// The classes of a host's own reports that peers may still acknowledge.
+struct Classes {
+    /// The lowest live sequence number of each class, in ascending order.
+    lowest: Vec<u64>,
+}
+
+impl Classes {
+    /// Returns the first new number of the first class that starts at or after `seq`.
+    fn threshold(&self, seq: u64) -> u64 {
+        let earlier_classes = self.lowest.partition_point(|&lowest| lowest < seq);
+        (earlier_classes as u64 + 1) * CLASS_SIZE
+    }
+
+    /// Returns the new number for `seq`, which is one of a peer's `live` numbers.
+    fn renumber(&self, live: &[u64], seq: u64) -> u64 {
+        let class = self.lowest.partition_point(|&lowest| lowest <= seq) - 1;
+        let lowest = self.lowest[class];
+        let earlier_in_class = live.iter().filter(|other| (lowest..seq).contains(other));
+        self.threshold(lowest) + earlier_in_class.count() as u64
+    }
+}
+
 impl Node {
     /// Calls `visit` with every stored incarnation and every stored stamp of a peer, and the host
     /// that it belongs to.
     pub fn visit_stamps(&self, visit: &mut dyn FnMut(&str, Stamp)) {
-        visit(
-            &self.me,
-            Stamp {
-                seq: 0,
-                ..self.stamp
-            },
-        );
-        self.membership
-            .peers
-            .iter()
-            .for_each(|(name, peer)| visit(name, peer.stamp));
-        let views = self.agreement.view.iter().chain(&self.quorum.consensus);
-        views.for_each(|view| visit_member_stamps(&view.members, visit));
-        self.checkpoints
-            .saved
-            .iter()
-            .for_each(|checkpoint| checkpoint.visit_stamps(visit));
+        visit(&self.me, incarnation_stamp(self.stamp.incarnation));
+        for (name, peer) in &self.membership.peers {
+            visit(name, peer.stamp);
+        }
+        for view in self.agreement.view.iter().chain(&self.quorum.consensus) {
+            visit_member_stamps(&view.members, visit);
+        }
+        if let Some(checkpoint) = &self.checkpoints.saved {
+            checkpoint.visit_stamps(visit);
+        }
     }
 
     /// Returns this host's current view.
@@ -74,6 +89,7 @@ impl Node {
         self.agreement.tables.clear();
         // An empty entry is equivalent to a missing one.
         self.handover.handed.retain(|_, handed| !handed.is_empty());
+
         for (name, peer) in &mut self.membership.peers {
             // With several peers, those that came back within the silence threshold are no evidence
             // of isolation.
@@ -82,27 +98,19 @@ impl Node {
             {
                 normalize_return_time(peer, &self.timing, self.last_step);
             }
+
             peer.stamp = rename(name, peer.stamp);
-            let (stamp, view) = (peer.stamp, peer.report.view.map(view));
-            if (stamp, view) != (peer.report.stamp, peer.report.view) {
+            let view = peer.report.view.map(view);
+            if peer.stamp != peer.report.stamp || view != peer.report.view {
                 let report = Arc::make_mut(&mut peer.report);
-                (report.stamp, report.view) = (stamp, view);
+                report.stamp = peer.stamp;
+                report.view = view;
             }
         }
-        self.stamp.incarnation = rename(
-            &self.me,
-            Stamp {
-                seq: 0,
-                ..self.stamp
-            },
-        )
-        .incarnation;
-        for view in self
-            .agreement
-            .view
-            .iter_mut()
-            .chain(&mut self.quorum.consensus)
-        {
+
+        rename_incarnation(&self.me, &mut self.stamp.incarnation, rename);
+        let views = [&mut self.agreement.view, &mut self.quorum.consensus];
+        for view in views.into_iter().flatten() {
             rename_members(&mut view.members, rename);
             *view = View::new(&self.cluster, core::mem::take(&mut view.members));
         }
@@ -118,55 +126,53 @@ impl Node {
     /// An acknowledgement is only compared with earlier ones from the same peer, and otherwise only
     /// its class (see `class_of`) matters. The new numbers preserve no more than that.
     pub fn renumber_own_reports(&mut self, in_transit: &mut [(&str, Vec<&mut u64>)]) {
-        let acked = |peer: &str| {
-            self.membership
-                .peers
-                .get(peer)
-                .and_then(|peer| peer.acked_seq)
-        };
-        let live = |(peer, numbers): &(&str, Vec<&mut u64>)| {
-            let mut live: Vec<u64> = numbers.iter().map(|seq| **seq).chain(acked(peer)).collect();
-            live.sort_unstable();
-            live.dedup();
-            live
-        };
-        let live: Vec<Vec<u64>> = in_transit.iter().map(live).collect();
-        // The lowest live number of each class.
-        let mut classes = live.concat();
-        classes.sort_unstable();
-        classes.dedup_by_key(|seq| self.class_of(*seq));
-        let threshold =
-            |seq: u64| (classes.partition_point(|&lowest| lowest < seq) as u64 + 1) * CLASS_SIZE;
-        let renumber = |live: &[u64], seq: u64| {
-            let lowest = classes[classes.partition_point(|&lowest| lowest <= seq) - 1];
-            threshold(lowest)
-                + live
-                    .iter()
-                    .filter(|other| (lowest..seq).contains(other))
-                    .count() as u64
-        };
-
-        let all = live
+        let live_by_peer: Vec<Vec<u64>> = in_transit
             .iter()
-            .flat_map(|live| live.iter().map(|&seq| (renumber(live, seq), seq)));
-        let time = |seq| self.lease.time_of(seq).filter(|&at| at != Time::default());
-        let published: BTreeMap<u64, Time> = all
-            .filter_map(|(new, old)| Some((new, time(old)?)))
+            .map(|(peer, numbers)| self.live_numbers(peer, numbers))
             .collect();
-        self.lease.published = published.into_iter().collect();
-        for ((peer, numbers), live) in in_transit.iter_mut().zip(&live) {
-            numbers
-                .iter_mut()
-                .for_each(|seq| **seq = renumber(live, **seq));
-            if let Some(peer) = self.membership.peers.get_mut(*peer) {
-                peer.acked_seq = peer.acked_seq.map(|seq| renumber(live, seq));
+
+        let mut lowest = live_by_peer.concat();
+        lowest.sort_unstable();
+        lowest.dedup_by_key(|seq| self.class_of(*seq));
+        let classes = Classes { lowest };
+
+        let mut published = BTreeMap::new();
+        for live in &live_by_peer {
+            for &seq in live {
+                if let Some(at) = self.lease.time_of(seq)
+                    && at != Time::default()
+                {
+                    published.insert(classes.renumber(live, seq), at);
+                }
             }
         }
-        self.lease.first = self.lease.first.map(threshold);
-        self.agreement.view_seq = threshold(self.agreement.view_seq);
-        self.agreement.complete_view_seq = threshold(self.agreement.complete_view_seq);
-        self.agreement.before_beat = threshold(self.agreement.before_beat + 1) - 1;
-        self.stamp.seq = threshold(self.stamp.seq + 1) - 1;
+        self.lease.published = published.into_iter().collect();
+
+        for ((peer, numbers), live) in in_transit.iter_mut().zip(&live_by_peer) {
+            for seq in numbers {
+                **seq = classes.renumber(live, **seq);
+            }
+            if let Some(peer) = self.membership.peers.get_mut(*peer) {
+                peer.acked_seq = peer.acked_seq.map(|seq| classes.renumber(live, seq));
+            }
+        }
+
+        self.lease.first = self.lease.first.map(|seq| classes.threshold(seq));
+        self.agreement.view_seq = classes.threshold(self.agreement.view_seq);
+        self.agreement.complete_view_seq = classes.threshold(self.agreement.complete_view_seq);
+        self.agreement.before_beat = classes.threshold(self.agreement.before_beat + 1) - 1;
+        self.stamp.seq = classes.threshold(self.stamp.seq + 1) - 1;
+    }
+
+    /// Returns the sorted numbers that a peer has last acknowledged or may still acknowledge.
+    fn live_numbers(&self, peer: &str, in_transit: &[&mut u64]) -> Vec<u64> {
+        let peer = self.membership.peers.get(peer);
+        let acked = peer.and_then(|peer| peer.acked_seq);
+
+        let mut live: Vec<u64> = in_transit.iter().map(|seq| **seq).chain(acked).collect();
+        live.sort_unstable();
+        live.dedup();
+        live
     }
 
     /// Returns what this host concludes from an acknowledgement of one of its reports: when the
@@ -184,31 +190,24 @@ impl Checkpoint {
     /// Calls `visit` with every report stamp in the checkpoint, and the host that it belongs to.
     pub fn visit_stamps(&self, visit: &mut dyn FnMut(&str, Stamp)) {
         visit_member_stamps(&self.members, visit);
-        self.down
-            .iter()
-            .for_each(|(name, stamp)| visit(name, *stamp));
-        self.known
-            .iter()
-            .for_each(|(name, known)| visit(name, known.heard));
+        for (name, stamp) in &self.down {
+            visit(name, *stamp);
+        }
+        for (name, known) in &self.known {
+            visit(name, known.heard);
+        }
     }
 
     /// Renumbers all stamps in a checkpoint of host `me`.
     pub fn renumber(&mut self, me: &str, rename: Rename<'_>) {
-        self.incarnation = rename(
-            me,
-            Stamp {
-                incarnation: self.incarnation,
-                seq: 0,
-            },
-        )
-        .incarnation;
+        rename_incarnation(me, &mut self.incarnation, rename);
         rename_members(&mut self.members, rename);
-        self.down
-            .iter_mut()
-            .for_each(|(name, stamp)| *stamp = rename(name, *stamp));
-        self.known
-            .iter_mut()
-            .for_each(|(name, known)| known.heard = rename(name, known.heard));
+        for (name, stamp) in &mut self.down {
+            *stamp = rename(name, *stamp);
+        }
+        for (name, known) in &mut self.known {
+            known.heard = rename(name, known.heard);
+        }
     }
 }
 
@@ -220,33 +219,34 @@ fn normalize_return_time(peer: &mut Peer, timing: &Timing, now: Time) {
     if peer.heard.since(peer.back) < timing.heartbeat / 2 {
         return;
     }
-    (peer.back, peer.overdue_contacts) = (Time::default(), peer.overdue_contacts.min(1));
+
+    peer.back = Time::default();
+    peer.overdue_contacts = peer.overdue_contacts.min(1);
     if is_overdue(timing, peer.basis, now) {
         peer.basis = peer.basis.and(Some(Time::default()));
     }
 }
 
 fn visit_member_stamps(members: &BTreeMap<String, Member>, visit: &mut dyn FnMut(&str, Stamp)) {
-    members.iter().for_each(|(name, m)| {
-        visit(
-            name,
-            Stamp {
-                incarnation: m.incarnation,
-                seq: 0,
-            },
-        )
-    });
+    for (name, member) in members {
+        visit(name, incarnation_stamp(member.incarnation));
+    }
 }
 
 fn rename_members(members: &mut BTreeMap<String, Member>, rename: Rename<'_>) {
     for (name, member) in members {
-        member.incarnation = rename(
-            name,
-            Stamp {
-                incarnation: member.incarnation,
-                seq: 0,
-            },
-        )
-        .incarnation;
+        rename_incarnation(name, &mut member.incarnation, rename);
+    }
+}
+
+fn rename_incarnation(host: &str, incarnation: &mut u64, rename: Rename<'_>) {
+    *incarnation = rename(host, incarnation_stamp(*incarnation)).incarnation;
+}
+
+/// Returns the stamp that stands for an incarnation alone.
+fn incarnation_stamp(incarnation: u64) -> Stamp {
+    Stamp {
+        incarnation,
+        seq: 0,
     }
 }

@@ -88,54 +88,65 @@ impl Node {
     ) -> Option<HoldReason> {
         // A host that no service lists, such as a witness, serves nothing. It neither blocks a side
         // nor wins for one.
-        let is_listed = |host: &&String| self.is_listed_by_a_service(host);
-        let others = || {
-            self.secrets
-                .unauthenticated
-                .iter()
-                .filter(|(host, _)| missing.contains(host) && is_listed(host))
-        };
-        let newest = others().map(|(_, other)| other.first_heard).max()?;
-        if self
-            .membership
-            .live_peers()
-            .any(|p| p.report.state.is_serving() && is_listed(&&p.report.host))
-        {
+        let rivals = self
+            .secrets
+            .unauthenticated
+            .iter()
+            .filter(|(host, _)| missing.contains(host) && self.is_listed_by_a_service(host));
+        let newest_rival_at = rivals.clone().map(|(_, rival)| rival.first_heard).max()?;
+
+        let our_side_serves = self.membership.live_peers().any(|peer| {
+            peer.report.state.is_serving() && self.is_listed_by_a_service(&peer.report.host)
+        });
+        if our_side_serves {
             return None;
         }
-        let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
-        let our_peers = self
-            .configured_peers()
-            .filter(|p| p.alive)
-            .map(|p| &p.report.host);
-        let Some(our_first) = our_peers.chain([&self.me]).filter(is_listed).min() else {
+
+        let hosts: Vec<String> = rivals.map(|(host, _)| host.clone()).collect();
+        let Some(our_first) = self.first_host_of_our_side() else {
             return Some(HoldReason::Secret { hosts });
         };
-        let ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
-        // A host that does not hear from us starts serving after its listening period, so the first
-        // turn must end later than that. Each turn ends with one expiry period as a candidate,
-        // which tells the hosts after us to keep waiting.
-        let turn = self.listening_period() + self.timing.silence_timeout();
+
         let is_majority = self.is_majority(|_| true);
-        let end = if is_majority {
-            newest
+        let turn_ends = if is_majority {
+            newest_rival_at
         } else {
-            newest + (turn + self.expiry()) * ahead + turn
+            let rivals_ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
+            self.end_of_turn(newest_rival_at, rivals_ahead)
         };
+
         // If two hosts are about to serve, the first by name takes precedence.
-        let takes_precedence = |host: &String| {
+        let rival_has_precedence = hosts.iter().any(|host| {
             self.secrets.serving.contains_key(host)
-                || !is_majority && *host < self.me && self.secrets.candidates.contains_key(host)
-        };
-        if hosts.iter().any(takes_precedence) || now + self.expiry() < end {
+                || (!is_majority && *host < self.me && self.secrets.candidates.contains_key(host))
+        });
+        if rival_has_precedence || now + self.expiry() < turn_ends {
             return Some(HoldReason::Secret { hosts });
         }
-        let has_announced = self
-            .joining
-            .candidate_since
-            .is_some_and(|since| now.since(since) >= self.expiry());
-        (now < end || !has_announced).then(|| HoldReason::Listening {
+
+        let must_listen = now < turn_ends || !self.has_announced_candidacy(now);
+        must_listen.then(|| HoldReason::Listening {
             missing: missing.to_vec(),
         })
+    }
+
+    /// Returns the first name among this host and its live peers, not counting witnesses.
+    fn first_host_of_our_side(&self) -> Option<&String> {
+        self.configured_peers()
+            .filter(|peer| peer.alive)
+            .map(|peer| &peer.report.host)
+            .chain([&self.me])
+            .filter(|host| self.is_listed_by_a_service(host))
+            .min()
+    }
+
+    /// Returns when our side's turn ends, if the first turn begins at `start`.
+    ///
+    /// A host that does not hear from us starts serving after its listening period, so the first
+    /// turn must end later than that. Each turn ends with one expiry period as a candidate, which
+    /// tells the hosts after us to keep waiting.
+    fn end_of_turn(&self, start: Time, rivals_ahead: u32) -> Time {
+        let turn = self.listening_period() + self.timing.silence_timeout();
+        start + (turn + self.expiry()) * rivals_ahead + turn
     }
 }

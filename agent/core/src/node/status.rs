@@ -5,11 +5,10 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::membership::Peer;
 use super::{HoldReason, Node, Phase, Promise};
 use crate::ownership::Table;
 use crate::report::{Claims, HostState, Report, Stamp};
-use crate::service::{Ineligible, Service};
+use crate::service::Ineligible;
 use crate::slice_states::{self, ServiceSlices};
 use crate::time::Time;
 use crate::view::{ConfigId, ViewId};
@@ -74,36 +73,8 @@ pub struct ServiceStatus {
 impl Node {
     /// Returns the cluster status at `now`.
     pub fn status(&self, now: Time) -> Status {
-        let services = self.cluster.service_names().map(|name| {
-            let none = ServiceSlices::default();
-            let held = self.handover.held.get(name).unwrap_or(&none);
-            let mine = self.assigned_slices(name);
-            let acquiring = self
-                .handover
-                .pending
-                .as_ref()
-                .and_then(|pending| pending.acquiring.get(name));
-            let moves = held
-                .all_relaying()
-                .union(&held.incoming)
-                .union(&held.taking)
-                .union(acquiring.unwrap_or(&none.accepted));
-            let unsettled = held
-                .accepted
-                .difference(&mine)
-                .union(&mine.difference(&held.accepted))
-                .union(&moves)
-                .len();
-            let (owned, moving) = (held.accepted.len(), held.connection_only_slices().len());
-            let drained = self.drained.contains(name);
-            ServiceStatus {
-                name: name.clone(),
-                owned,
-                unsettled,
-                moving,
-                drained,
-            }
-        });
+        let services = self.cluster.service_names();
+
         Status {
             state: self.state(),
             hold: self.joining.hold.clone(),
@@ -111,55 +82,85 @@ impl Node {
             // A host that is waiting to serve agrees to a view in which it owns nothing.
             agreed: self.agreement.agreed && self.joining.hold.is_none(),
             hosts: self.hosts(now),
-            services: services.collect(),
+            services: services.map(|name| self.service_status(name)).collect(),
             unauthenticated: self.secrets.unauthenticated.keys().cloned().collect(),
             other_version: self.other_versions.hosts(|_| true),
         }
     }
 
+    fn service_status(&self, name: &str) -> ServiceStatus {
+        let none = ServiceSlices::default();
+        let held = self.handover.held.get(name).unwrap_or(&none);
+
+        let assigned = self.assigned_slices(name);
+        let to_release = held.accepted.difference(&assigned);
+        let to_acquire = assigned.difference(&held.accepted);
+        let relayed = held
+            .all_relaying()
+            .union(&held.incoming)
+            .union(&held.taking);
+        let mut unsettled = to_release.union(&to_acquire).union(&relayed);
+        if let Some(pending) = &self.handover.pending
+            && let Some(acquiring) = pending.acquiring.get(name)
+        {
+            unsettled.union_with(acquiring);
+        }
+
+        ServiceStatus {
+            name: name.into(),
+            owned: held.accepted.len(),
+            unsettled: unsettled.len(),
+            moving: held.connection_only_slices().len(),
+            drained: self.drained.contains(name),
+        }
+    }
+
     fn hosts(&self, now: Time) -> Vec<HostStatus> {
+        let configured = self.cluster.hosts.iter();
+        let mut hosts: Vec<HostStatus> = configured
+            .map(|(name, &weight)| self.host_status(now, name, weight))
+            .collect();
+
         // The reasons are based on the current view, whether or not it is agreed. Without a view
         // they are unknown.
-        let of = |members| {
-            self.cluster
-                .services
-                .iter()
-                .map(move |s| (s, s.ineligible(&self.cluster, members)))
+        let Some(view) = &self.agreement.view else {
+            return hosts;
         };
-        let ineligible: Vec<_> = self
-            .agreement
-            .view
-            .iter()
-            .flat_map(|view| of(&view.members))
-            .collect();
-        let host = |(name, &weight): (&String, &u8)| {
-            let (heard_ms, report) = match self.membership.peers.get(name) {
-                _ if *name == self.me => (Some(0), Arc::new(self.report())),
-                Some(peer) => (
-                    Some(now.since(peer.heard).as_millis() as u64),
-                    Arc::clone(&peer.report),
-                ),
-                None => {
-                    let config = self.cluster.config;
-                    let plain =
-                        Report::minimal(name.clone(), Stamp::default(), config, HostState::Joining);
-                    (None, Arc::new(Report { weight, ..plain }))
+        for service in &self.cluster.services {
+            let reasons = service.ineligible(&self.cluster, &view.members);
+            for host in &mut hosts {
+                if let Some(&reason) = reasons.get(&host.name) {
+                    host.ineligible.insert(service.name.clone(), reason);
                 }
-            };
-            let why = |(service, hosts): &(&Service, BTreeMap<String, Ineligible>)| {
-                Some((service.name.clone(), *hosts.get(name)?))
-            };
-            let answered = |p: &Peer| Some(p.heard.since(p.basis?).as_millis() as u64);
-            HostStatus {
-                ack_delay_ms: self.membership.peers.get(name).and_then(answered),
-                name: name.clone(),
-                alive: *name == self.me || self.is_peer_alive(name),
-                heard_ms,
-                report,
-                ineligible: ineligible.iter().filter_map(why).collect(),
             }
+        }
+        hosts
+    }
+
+    /// Returns the status of a configured host, except for [`HostStatus::ineligible`].
+    fn host_status(&self, now: Time, name: &str, weight: u8) -> HostStatus {
+        let peer = self.membership.peers.get(name);
+        let ack_delay = peer.and_then(|peer| Some(peer.heard.since(peer.basis?)));
+
+        let (heard_ms, report) = if name == self.me {
+            (Some(0), Arc::new(self.report()))
+        } else if let Some(peer) = peer {
+            let silent_ms = now.since(peer.heard).as_millis() as u64;
+            (Some(silent_ms), Arc::clone(&peer.report))
+        } else {
+            let config = self.cluster.config;
+            let empty = Report::minimal(name.into(), Stamp::default(), config, HostState::Joining);
+            (None, Arc::new(Report { weight, ..empty }))
         };
-        self.cluster.hosts.iter().map(host).collect()
+
+        HostStatus {
+            name: name.into(),
+            alive: name == self.me || self.is_peer_alive(name),
+            heard_ms,
+            ack_delay_ms: ack_delay.map(|delay| delay.as_millis() as u64),
+            report,
+            ineligible: BTreeMap::new(),
+        }
     }
 
     /// Returns a peer's last report if the peer was heard from within the expiry period.
@@ -188,14 +189,13 @@ impl Node {
     /// Returns whether no slice is in transit between this host and another, and no peer relies on
     /// its promise.
     pub fn is_settled(&self) -> bool {
-        let still = |h: &ServiceSlices| {
-            h.all_relaying().is_empty() && h.incoming.is_empty() && h.taking.is_empty()
-        };
         self.phase == Phase::Serving
             && self.promise == Promise::None
             && self.handover.pending.is_none()
             && self.agreement.agreed
-            && self.handover.held.values().all(still)
+            && self.handover.held.values().all(|held| {
+                held.all_relaying().is_empty() && held.incoming.is_empty() && held.taking.is_empty()
+            })
     }
 
     /// Returns the ownership table of a service.

@@ -48,32 +48,37 @@ impl OtherVersions {
     }
 
     /// Returns the configured hosts that currently use a different protocol version and satisfy
-    /// `is_such`.
-    pub(super) fn hosts(&self, is_such: impl Fn(&OtherVersionPeer) -> bool) -> Vec<String> {
-        let such = self
-            .peers
+    /// `predicate`.
+    pub(super) fn hosts(&self, predicate: impl Fn(&OtherVersionPeer) -> bool) -> Vec<String> {
+        self.peers
             .iter()
-            .filter(|(_, peer)| peer.heard.is_some() && is_such(peer));
-        such.map(|(host, _)| host.clone()).collect()
+            .filter(|(_, peer)| peer.heard.is_some() && predicate(peer))
+            .map(|(host, _)| host.clone())
+            .collect()
     }
 
     /// Returns the hosts with a different version that a joining host must wait for.
     pub(super) fn blocking_hosts(&self) -> Vec<String> {
-        self.hosts(|f| {
-            f.part == ServingRole::Serving || f.newer && f.part == ServingRole::Candidate
+        self.hosts(|peer| match peer.part {
+            ServingRole::Serving => true,
+            ServingRole::Candidate => peer.newer,
+            ServingRole::None => false,
         })
     }
 
     /// Returns whether hosts with a different version are serving or about to serve.
     pub(super) fn is_serving(&self) -> bool {
-        !self.hosts(|f| f.part != ServingRole::None).is_empty()
+        !self.hosts(|peer| peer.part != ServingRole::None).is_empty()
     }
 
     /// Returns the hosts with a newer version that a serving host must yield to. A candidate has
     /// not heard that this host is serving, so only the lack of a quorum can still stop it.
     pub(super) fn serving_newer_hosts(&self, partition: Partition) -> Vec<String> {
-        let will_serve = |part| part == ServingRole::Candidate && partition == Partition::Serve;
-        self.hosts(|f| f.newer && (f.part == ServingRole::Serving || will_serve(f.part)))
+        self.hosts(|peer| match peer.part {
+            ServingRole::Serving => peer.newer,
+            ServingRole::Candidate => peer.newer && partition == Partition::Serve,
+            ServingRole::None => false,
+        })
     }
 }
 
@@ -88,14 +93,12 @@ impl Node {
         newer: bool,
     ) {
         if host != self.me && self.cluster.hosts.contains_key(&host) {
-            self.other_versions.peers.insert(
-                host,
-                OtherVersionPeer {
-                    heard: Some(now),
-                    part,
-                    newer,
-                },
-            );
+            let peer = OtherVersionPeer {
+                heard: Some(now),
+                part,
+                newer,
+            };
+            self.other_versions.peers.insert(host, peer);
         }
     }
 

@@ -81,9 +81,15 @@ impl Node {
     /// Returns the number of live peers that do not acknowledge this host in time. There are none
     /// if a majority does.
     pub fn unresponsive_peers(&self, now: Time) -> usize {
-        let (limit, is_acked) = (self.ack_timeout(), self.is_acknowledged(now));
-        let is_late = move |p: &&Peer| !is_acked && !p.has_acked_within(now, limit);
-        self.membership.live_peers().filter(is_late).count()
+        if self.is_acknowledged(now) {
+            return 0;
+        }
+
+        let limit = self.ack_timeout();
+        self.membership
+            .live_peers()
+            .filter(|peer| !peer.has_acked_within(now, limit))
+            .count()
     }
 
     /// Returns whether nothing suggests a fault between this host and any other in the config.
@@ -97,20 +103,19 @@ impl Node {
     /// least a lease, because client frames that other hosts have already handled may still be on
     /// their way to it.
     fn is_steady(&self, now: Time) -> bool {
-        now.since(self.connectivity.unsteady_at)
-            >= self
-                .timing
-                .lease
-                .max(self.timing.heartbeat * STEADY_HEARTBEATS)
+        let heartbeats = self.timing.heartbeat * STEADY_HEARTBEATS;
+        now.since(self.connectivity.unsteady_at) >= heartbeats.max(self.timing.lease)
     }
 
     /// Returns whether frames from outside the cluster could change what this host does, and should
     /// be passed in as [`super::Input::OutsideFrame`]. Capturing them costs CPU time.
     pub fn wants_outside_frames(&self, now: Time) -> bool {
-        self.connectivity.failure.is_some_and(|failure| {
-            let is_stale = |at| now.since(at) >= self.timing.isolation_timeout() / 2;
-            self.is_isolated() || failure.contact.is_none_or(is_stale)
-        })
+        let Some(failure) = self.connectivity.failure else {
+            return false;
+        };
+
+        let max_age = self.timing.isolation_timeout() / 2;
+        self.is_isolated() || failure.contact.is_none_or(|at| now.since(at) >= max_age)
     }
 
     /// Returns whether this host is free of faults and of their after-effects.
@@ -126,27 +131,29 @@ impl Node {
 
     /// Records a new result of the router probes.
     pub(super) fn set_probes(&mut self, now: Time, state: ProbeState) {
-        let ProbeState {
-            answered: probes,
-            is_improving,
-            is_dual_stack,
-        } = state;
+        let probes = state.answered;
         let before = self.connectivity.grade.probes;
         self.set_grade(Grade {
             probes,
             ..self.connectivity.grade
         });
-        let it = &mut self.connectivity;
-        (it.is_improving, it.is_dual_stack) = (is_improving, is_dual_stack);
-        let new = Failure {
-            since: now,
-            contact: None,
-            is_lossy: false,
-        };
-        it.failure = it.grade.has_failed().then(|| it.failure.unwrap_or(new));
-        let is_newly_answered =
-            |version| *probes.get(version) == Some(true) && *before.get(version) != Some(true);
-        if IpVersion::BOTH.into_iter().any(is_newly_answered) {
+        self.connectivity.is_improving = state.is_improving;
+        self.connectivity.is_dual_stack = state.is_dual_stack;
+
+        if self.connectivity.grade.has_failed() {
+            self.connectivity.failure.get_or_insert(Failure {
+                since: now,
+                contact: None,
+                is_lossy: false,
+            });
+        } else {
+            self.connectivity.failure = None;
+        }
+
+        let is_newly_answered = IpVersion::BOTH.into_iter().any(|version| {
+            *probes.get(version) == Some(true) && *before.get(version) != Some(true)
+        });
+        if is_newly_answered {
             // The reply may be the only frame for a second.
             self.handle_frame(now);
         }
@@ -168,9 +175,11 @@ impl Node {
         let Some(mut failure) = self.connectivity.failure else {
             return;
         };
+
         failure.is_lossy |=
             self.is_isolated() && self.connectivity.grade.is_worse_than(&self.grade_of(host));
         self.connectivity.failure = Some(failure);
+
         if let Some(peer) = self.membership.peers.get_mut(host) {
             peer.partly_heard = Some(now);
         }
@@ -179,7 +188,8 @@ impl Node {
     /// Records that a network fault has taken this host out of the view.
     pub(super) fn record_network_fault(&mut self, now: Time) {
         if !self.is_rule_disabled(Broken::NoHoldDown) {
-            (self.connectivity.must_settle, self.connectivity.unsteady_at) = (true, now);
+            self.connectivity.must_settle = true;
+            self.connectivity.unsteady_at = now;
             self.connectivity.damper.record_fault(now);
         }
     }
@@ -189,9 +199,11 @@ impl Node {
         let has_better_peer = self.better_peers(now).next().is_some();
         let since = self.connectivity.outranked_since.unwrap_or(now);
         self.connectivity.outranked_since = has_better_peer.then_some(since);
+
         if is_heartbeat {
             self.record_stability(now);
         }
+
         // A host can rejoin between two heartbeats, and must not acquire slices that its hold-down
         // then takes away.
         let is_held_down = self.connectivity.damper.is_held_down(now);
@@ -206,6 +218,7 @@ impl Node {
         if !self.is_acked_within(now, self.timing.silence_timeout()) {
             self.connectivity.unsteady_at = now;
         }
+
         if self.is_isolated() && self.must_leave_view(now) {
             self.record_network_fault(now);
         } else if self.has_delivery_failure() {
@@ -216,7 +229,8 @@ impl Node {
     }
 
     pub(super) fn set_grade(&mut self, grade: Grade) {
-        if core::mem::replace(&mut self.connectivity.grade, grade) != grade {
+        if self.connectivity.grade != grade {
+            self.connectivity.grade = grade;
             self.agreement.stale = true;
             self.outbox.queue_broadcast();
         }
@@ -224,26 +238,35 @@ impl Node {
 
     /// Returns whether this host must hand its slices over to a better peer in the view.
     pub(super) fn must_hand_over(&self, now: Time) -> bool {
-        let may_begin = || {
-            let is_in_doubt =
-                self.connectivity.failure.is_some() && self.unresponsive_peers(now) > 0;
-            self.is_long_outranked(now) && !self.connectivity.is_improving && !is_in_doubt
-        };
         // A host that has handed over does not take its slices back just to wait for the peers'
         // grades again.
-        (self.has_delivery_failure() || may_begin())
+        (self.has_delivery_failure() || self.may_begin_handover(now))
             && !self.is_isolated()
             && self.better_peers(now).any(|p| p.alive)
     }
 
+    fn may_begin_handover(&self, now: Time) -> bool {
+        let is_in_doubt = self.connectivity.failure.is_some() && self.unresponsive_peers(now) > 0;
+        self.is_long_outranked(now) && !self.connectivity.is_improving && !is_in_doubt
+    }
+
     /// Returns whether this host must leave the view, or stay out of it.
     pub(super) fn must_leave_view(&self, now: Time) -> bool {
-        let cannot_wait = || self.unresponsive_peers(now) > 0;
-        let cannot_hand_over = || self.is_long_outranked(now) && !self.must_hand_over(now);
-        let yields = self.is_outranked(now)
-            && (self.is_isolated()
-                || !self.connectivity.is_improving && (cannot_wait() || cannot_hand_over()));
-        yields || self.is_cut_off(now)
+        self.must_yield_without_handover(now) || self.is_cut_off(now)
+    }
+
+    /// Returns whether a better peer must take over, and a planned handover is not possible.
+    fn must_yield_without_handover(&self, now: Time) -> bool {
+        if !self.is_outranked(now) {
+            return false;
+        }
+        if self.is_isolated() {
+            return true;
+        }
+
+        let cannot_wait = self.unresponsive_peers(now) > 0;
+        let cannot_hand_over = self.is_long_outranked(now) && !self.must_hand_over(now);
+        !self.connectivity.is_improving && (cannot_wait || cannot_hand_over)
     }
 
     /// Returns whether all of this host's probes fail, while those of a peer that could take over
@@ -260,15 +283,21 @@ impl Node {
 
     /// Returns whether this host must not start listening yet.
     pub(super) fn must_stay_out(&self, now: Time) -> bool {
-        let serves_instead = |p: &Peer| {
-            (p.alive || now.since(p.heard) < self.expiry())
-                && p.report.state.is_serving()
-                && !self
-                    .grade_of(&p.report.host)
-                    .is_worse_than(&self.connectivity.grade)
-        };
-        self.must_leave_view(now)
-            || self.is_settling(now) && self.configured_peers().any(serves_instead)
+        if self.must_leave_view(now) {
+            return true;
+        }
+
+        self.is_settling(now)
+            && self
+                .configured_peers()
+                .any(|peer| self.serves_instead(now, peer))
+    }
+
+    /// Returns whether a peer is serving with a grade that is no worse than ours.
+    fn serves_instead(&self, now: Time, peer: &Peer) -> bool {
+        let is_heard = peer.alive || now.since(peer.heard) < self.expiry();
+        let grade = self.grade_of(&peer.report.host);
+        is_heard && peer.report.state.is_serving() && !grade.is_worse_than(&self.connectivity.grade)
     }
 
     /// Returns whether a majority, or every peer that may be running, has acknowledged a report
@@ -276,13 +305,16 @@ impl Node {
     ///
     /// With [`Partition::Majority`], the first host of a pair is a quorum by itself.
     pub(super) fn is_acked_within(&self, now: Time, limit: Duration) -> bool {
-        let in_time = |p: &Peer| p.has_acked_within(now, limit);
         let is_quorum_alone = self.partition == Partition::Majority
             && self
                 .partition
                 .allows_serving(&self.cluster, |host| *host == self.me);
+        if is_quorum_alone || self.is_majority(|peer| peer.has_acked_within(now, limit)) {
+            return true;
+        }
+
         let mut live = self.membership.live_peers().peekable();
-        is_quorum_alone || self.is_majority(in_time) || live.peek().is_some() && live.all(in_time)
+        live.peek().is_some() && live.all(|peer| peer.has_acked_within(now, limit))
     }
 
     /// Returns the timeout for a timely acknowledgement: two heartbeat intervals, plus half an
@@ -294,13 +326,14 @@ impl Node {
     /// Returns the peers that have a better grade, could take over and may be running.
     fn better_peers(&self, now: Time) -> impl Iterator<Item = &Peer> {
         let grade = self.connectivity.grade;
-        self.configured_peers()
-            .take_while(move |_| grade.has_fault())
-            .filter(move |p| {
-                grade.is_worse_than(&self.grade_of(&p.report.host))
-                    && self.could_take_over(&p.report)
-                    && self.may_be_running(now, p)
-            })
+        // Without a fault there is no better grade, so the peers need not be visited.
+        let candidates = grade.has_fault().then(|| self.configured_peers());
+
+        candidates.into_iter().flatten().filter(move |peer| {
+            grade.is_worse_than(&self.grade_of(&peer.report.host))
+                && self.could_take_over(&peer.report)
+                && self.may_be_running(now, peer)
+        })
     }
 
     fn could_take_over(&self, report: &Report) -> bool {
@@ -308,26 +341,33 @@ impl Node {
         // waiting for this host.
         let may_join =
             self.partition == Partition::Serve && self.supports(&report.host, Capability::Grades);
-        (report.state.is_serving() || report.state == HostState::Joining && may_join)
+        let may_serve =
+            report.state.is_serving() || (report.state == HostState::Joining && may_join);
+        let receives_traffic =
+            !report.no_delivery || self.grade_of(&report.host).serves_some_clients;
+
+        let mut services = self.cluster.services.iter();
+        may_serve
             && report.config == self.cluster.config
-            && (!report.no_delivery || self.grade_of(&report.host).serves_some_clients)
-            && self
-                .cluster
-                .services
-                .iter()
-                .any(|service| service.may_run_on(&self.cluster, &report.host))
+            && receives_traffic
+            && services.any(|service| service.may_run_on(&self.cluster, &report.host))
     }
 
     /// Returns whether a peer is heard, or its silence could be due to the fault that makes this
     /// host's probes fail.
     fn may_be_running(&self, now: Time, peer: &Peer) -> bool {
-        let heard = peer.heard.max(peer.partly_heard.unwrap_or_default());
-        let is_hidden_by = |failure: Failure| {
-            failure.since.since(heard) <= DETECTION_TIME + self.timing.lease
-                && (failure.contact.is_none()
-                    || failure.is_lossy && now.since(heard) < LOSSY_PEER_TIMEOUT)
+        if now.since(peer.heard) < self.expiry() {
+            return true;
+        }
+        let Some(failure) = self.connectivity.failure else {
+            return false;
         };
-        now.since(peer.heard) < self.expiry() || self.connectivity.failure.is_some_and(is_hidden_by)
+
+        let heard = peer.heard.max(peer.partly_heard.unwrap_or_default());
+        let was_heard_until_failure =
+            failure.since.since(heard) <= DETECTION_TIME + self.timing.lease;
+        let reports_may_be_lost = failure.is_lossy && now.since(heard) < LOSSY_PEER_TIMEOUT;
+        was_heard_until_failure && (failure.contact.is_none() || reports_may_be_lost)
     }
 
     fn is_long_outranked(&self, now: Time) -> bool {
@@ -343,6 +383,7 @@ impl Node {
             .connectivity
             .failure
             .map_or(now, |failure| failure.contact.unwrap_or(failure.since));
+
         now.since(contact.min(self.isolation.last_frame)) >= self.timing.isolation_timeout()
             && self.partition == Partition::Serve
             && self.has_silent_peer(now, self.timing.silence_timeout())
@@ -352,13 +393,7 @@ impl Node {
         let heard = self
             .configured_peers()
             .filter(|p| now.since(p.heard) < limit);
-        heard.count()
-            < self
-                .cluster
-                .hosts
-                .keys()
-                .filter(|host| **host != self.me)
-                .count()
+        heard.count() < self.other_hosts().count()
     }
 }
 

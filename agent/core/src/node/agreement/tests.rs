@@ -1,7 +1,7 @@
 use alloc::sync::Arc;
 use alloc::vec;
 
-use super::super::Peer;
+use super::super::membership::Peer;
 use super::super::testing::{NOW, host, ms, peer, report, set};
 use super::*;
 use crate::report::HostState;
