@@ -24,27 +24,11 @@ pub(crate) struct BoundedStream {
 }
 
 impl BoundedStream {
-    pub(crate) async fn connect(
-        Endpoints { from, to }: Endpoints,
-        clock: Deadline,
-    ) -> Result<Self, String> {
-        let fail = |error: io::Error| io_text(&error);
-        let socket = if to.is_ipv4() {
-            TcpSocket::new_v4()
-        } else {
-            TcpSocket::new_v6()
-        }
-        .map_err(fail)?;
-        // Without a bind, the kernel picks the port based on both endpoints, so it can reuse a port
-        // that another connection has left in TIME_WAIT.
-        if !from.ip().is_unspecified() {
-            socket.bind(from).map_err(fail)?;
-            crate::own_address::keep_local(&socket);
-        }
-        let stream = clock
-            .step("no connection", socket.connect(to))
-            .await?
-            .map_err(fail)?;
+    pub(crate) async fn connect(ends: Endpoints, clock: Deadline) -> Result<Self, String> {
+        let socket = open_socket(ends).map_err(|error| io_text(&error))?;
+        let connected = clock.step("no connection", socket.connect(ends.to)).await?;
+        let stream = connected.map_err(|error| io_text(&error))?;
+
         // A socket may connect to itself if the target port is in the ephemeral range and has no
         // listener.
         if stream.local_addr().ok() == stream.peer_addr().ok() {
@@ -52,6 +36,21 @@ impl BoundedStream {
         }
         Ok(BoundedStream { stream, read: 0 })
     }
+}
+
+fn open_socket(ends: Endpoints) -> io::Result<TcpSocket> {
+    let socket = match ends.to {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+
+    // Without a bind, the kernel picks the port based on both endpoints, so it can reuse a port
+    // that another connection has left in TIME_WAIT.
+    if !ends.from.ip().is_unspecified() {
+        socket.bind(ends.from)?;
+        crate::own_address::keep_local(&socket);
+    }
+    Ok(socket)
 }
 
 /// The local and remote addresses of a socket.
@@ -98,6 +97,7 @@ impl AsyncRead for BoundedStream {
                 "the server sent more than {MAX_READ_KIB} KiB"
             ))));
         }
+
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         self.read += buf.filled().len() - before;

@@ -43,15 +43,14 @@ impl Target {
             CheckKind::Udp { .. } => &[Protocol::Udp],
             _ => &[Protocol::Tcp],
         };
-        let at = |address: &IpAddr| SocketAddr::new(*address, self.port);
-        let addresses = self.addresses.iter();
-        addresses
-            .flat_map(|address| {
-                protocols
-                    .iter()
-                    .map(move |protocol| (at(address), *protocol))
-            })
-            .collect()
+
+        let mut endpoints = Vec::new();
+        for &address in &self.addresses {
+            for &protocol in protocols {
+                endpoints.push((SocketAddr::new(address, self.port), protocol));
+            }
+        }
+        endpoints
     }
 }
 
@@ -108,45 +107,50 @@ impl Checker {
     pub async fn check_once(&mut self) -> Result<(), Failure> {
         let clock = Deadline::start(self.target.timeout);
         self.percentage = None;
+
         if let CheckKind::Exec { command, user } = &self.kind {
-            let Target {
-                addresses, port, ..
-            } = &self.target;
-            let server = addresses.first();
-            let given = server.map_or(CommandInput::Nothing, |address| {
-                CommandInput::Server(SocketAddr::new(*address, *port))
-            });
+            let input = match self.target.addresses.first() {
+                Some(&address) => CommandInput::Server(SocketAddr::new(address, self.target.port)),
+                None => CommandInput::Nothing,
+            };
             let output =
-                exec::run(command, user.as_deref(), given, clock, &mut self.lingering).await?;
+                exec::run(command, user.as_deref(), input, clock, &mut self.lingering).await?;
             self.percentage = percentage(&output);
-            return Ok(());
+        } else {
+            self.percentage = self.check_endpoints(clock).await?;
         }
-        let places = self.target.endpoints(&self.kind);
-        if places.is_empty() {
+        Ok(())
+    }
+
+    /// Checks all endpoints concurrently, and returns the lowest percentage that any reported.
+    async fn check_endpoints(&self, clock: Deadline) -> Result<Option<u8>, Failure> {
+        let endpoints = self.target.endpoints(&self.kind);
+        if endpoints.is_empty() {
             return Err("there is no address to check".to_owned().into());
         }
-        let this = &*self;
-        let attempts = places.into_iter().map(|(address, protocol)| async move {
-            let attempt = this.attempt(address, protocol, clock).await;
-            attempt.map_err(|why| Failure::at(address, protocol, why))
+
+        let attempts = endpoints.into_iter().map(|(address, protocol)| async move {
+            let result = self.attempt(address, protocol, clock).await;
+            result.map_err(|why| Failure::at(address, protocol, why))
         });
-        let (mut percentages, mut failures) = (Vec::new(), Vec::new());
+
+        let mut percentages = Vec::new();
+        let mut failures = Vec::new();
         for result in join_all(attempts).await {
             match result {
                 Ok(percentage) => percentages.push(percentage),
                 Err(failure) => failures.push(failure),
             }
         }
+
         let mut failures = failures.into_iter();
         match failures.next() {
-            None => {
-                self.percentage = percentages.into_iter().flatten().min();
-                Ok(())
-            }
+            None => Ok(percentages.into_iter().flatten().min()),
             Some(first) => Err(first.with_others(failures)),
         }
     }
 
+    /// Checks one endpoint, and returns the percentage that an HTTP server reported.
     async fn attempt(
         &self,
         to: SocketAddr,
@@ -159,15 +163,14 @@ impl Checker {
         } else {
             Endpoints::local(to)
         };
+
         match &self.kind {
             CheckKind::Tcp => BoundedStream::connect(ends, clock).await.map(|_| None),
             CheckKind::Tls { tls } => {
                 let stream = BoundedStream::connect(ends, clock).await?;
-                tls::handshake(stream, to.ip(), tls, base, None, clock)
-                    .await?
-                    .close(clock)
-                    .await
-                    .map(|()| None)
+                let stream = tls::handshake(stream, to.ip(), tls, base, None, clock).await?;
+                stream.close(clock).await?;
+                Ok(None)
             }
             CheckKind::Http {
                 tls,
@@ -178,17 +181,16 @@ impl Checker {
                 body,
                 digest,
             } => {
-                let stream = BoundedStream::connect(ends, clock).await?;
-                let has_host = host.is_some();
-                let host = http::host(host.as_deref(), to, tls.is_some());
-                let (header, body, digest) = (header.as_ref(), body.as_deref(), digest.as_deref());
                 let wanted = http::Expected {
                     status,
-                    header,
-                    body,
-                    digest,
-                    has_host,
+                    header: header.as_ref(),
+                    body: body.as_deref(),
+                    digest: digest.as_deref(),
+                    has_host: host.is_some(),
                 };
+                let host = http::host(host.as_deref(), to, tls.is_some());
+
+                let stream = BoundedStream::connect(ends, clock).await?;
                 let Some(tls) = tls else {
                     return http::send_request(stream, path, &host, wanted, clock).await;
                 };
@@ -207,20 +209,21 @@ impl Checker {
                     rcode,
                     answer: answer.as_deref(),
                 };
-                let exchanged = match protocol {
-                    Protocol::Udp => dns::query_udp(ends, &dns_query, wanted, clock).await,
-                    Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, clock).await,
-                };
-                exchanged.map(|()| None)
+
+                match protocol {
+                    Protocol::Udp => dns::query_udp(ends, &dns_query, wanted, clock).await?,
+                    Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, clock).await?,
+                }
+                Ok(None)
             }
-            CheckKind::Udp { send, reply } => udp::probe(ends, send, reply.as_ref(), clock)
-                .await
-                .map(|()| None),
+            CheckKind::Udp { send, reply } => {
+                udp::probe(ends, send, reply.as_ref(), clock).await?;
+                Ok(None)
+            }
             CheckKind::Smtp { host } => {
                 let stream = BoundedStream::connect(ends, clock).await?;
-                smtp::greet(stream, host.as_deref(), clock)
-                    .await
-                    .map(|()| None)
+                smtp::greet(stream, host.as_deref(), clock).await?;
+                Ok(None)
             }
             CheckKind::Exec { .. } => Ok(None),
         }

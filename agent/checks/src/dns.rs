@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
-use hickory_proto::rr::{Name, RecordType};
+use hickory_proto::rr::{Name, Record, RecordType};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
 use onemac_config::{Keyword, Rcode};
@@ -46,18 +46,22 @@ impl DnsQuery {
         let fail = |why: &dyn std::fmt::Display| {
             format!("cannot build a query for {name} {record}: {why}")
         };
+
         let mut name = Name::from_ascii(name).map_err(|error| fail(&error))?;
         name.set_fqdn(true);
         let record: RecordType = record.as_str().parse().map_err(|error| fail(&error))?;
         let query = Query::query(name.clone(), record);
+
         // The ID is random. Recursion is requested, as clients do, and a nameserver that is not a
         // resolver ignores the flag.
         let mut message = Message::query();
         message.metadata.recursion_desired = true;
         message.add_query(query.clone());
+
         let mut edns = Edns::new();
         edns.set_max_payload(PAYLOAD);
         message.set_edns(edns);
+
         let bytes = message.to_vec().map_err(|error| fail(&error))?;
         Ok(DnsQuery {
             query,
@@ -76,8 +80,9 @@ impl DnsQuery {
             [query] => query.name == self.query.name && query.query_type == self.query.query_type,
             _ => false,
         };
-        (metadata.id == self.id && metadata.message_type == MessageType::Response && echoed)
-            .then_some(message)
+
+        let is_response = metadata.id == self.id && metadata.message_type == MessageType::Response;
+        (is_response && echoed).then_some(message)
     }
 
     /// Validates a response. The error describes what is wrong with it.
@@ -90,34 +95,36 @@ impl DnsQuery {
                 accepted.join(" or ")
             ));
         }
+
         if let Some(why) = explain_empty_response(message) {
             return Err(why);
         }
-        // A truncated response tells the client to retry over TCP, so the server is working.
-        let (Some(data), false) = (wanted.answer, message.metadata.truncation) else {
-            return Ok(());
-        };
-        let records = message
+
+        match wanted.answer {
+            // A truncated response tells the client to retry over TCP, so the server is working.
+            Some(data) if !message.metadata.truncation => self.validate_answer(message, data),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a response has a record of the queried type with this data.
+    fn validate_answer(&self, message: &Message, data: &str) -> Result<(), String> {
+        let kind = self.query.query_type;
+        let records: Vec<String> = message
             .answers
             .iter()
-            .filter(|record| record.record_type() == self.query.query_type);
-        let found: Vec<String> = records.map(|record| record.data.to_string()).collect();
-        if found
-            .iter()
-            .any(|found| is_same(self.query.query_type, found, data))
-        {
-            return Ok(());
+            .filter(|record| record.record_type() == kind)
+            .map(|record| record.data.to_string())
+            .collect();
+
+        if records.is_empty() {
+            return Err(format!("returned no {kind} record, expected {data}"));
         }
-        match &found[..] {
-            [] => Err(format!(
-                "returned no {} record, expected {data}",
-                self.query.query_type
-            )),
-            found => Err(format!(
-                "returned {} instead of {data}",
-                excerpt(found.join(", ").as_bytes())
-            )),
+        if !records.iter().any(|record| is_same(kind, record, data)) {
+            let found = excerpt(records.join(", ").as_bytes());
+            return Err(format!("returned {found} instead of {data}"));
         }
+        Ok(())
     }
 }
 
@@ -126,22 +133,15 @@ impl DnsQuery {
 /// recursive. Returns `None` for a genuine "no such record" response (NODATA).
 fn explain_empty_response(message: &Message) -> Option<String> {
     let flags = &message.metadata;
-    let authority = |kind| {
-        message
-            .authorities
-            .iter()
-            .find(|record| record.record_type() == kind)
-    };
     let is_empty = flags.response_code == ResponseCode::NoError && message.answers.is_empty();
-    if !is_empty || flags.authoritative || authority(RecordType::SOA).is_some() {
+    if !is_empty || flags.authoritative || authority(message, RecordType::SOA).is_some() {
         return None;
     }
-    let what = match authority(RecordType::NS) {
+
+    let what = match authority(message, RecordType::NS) {
         Some(referral) => {
-            format!(
-                "referral to {} instead of an answer",
-                excerpt(referral.name.to_ascii().as_bytes())
-            )
+            let zone = excerpt(referral.name.to_ascii().as_bytes());
+            format!("referral to {zone} instead of an answer")
         }
         None if flags.recursion_available || flags.truncation => return None,
         None => "empty, non-authoritative response".to_owned(),
@@ -149,6 +149,14 @@ fn explain_empty_response(message: &Message) -> Option<String> {
     Some(format!(
         "{what}; the server has not loaded the zone and did not resolve the name"
     ))
+}
+
+/// Returns the first record of a type in the authority section.
+fn authority(message: &Message, kind: RecordType) -> Option<&Record> {
+    message
+        .authorities
+        .iter()
+        .find(|record| record.record_type() == kind)
 }
 
 /// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was
@@ -160,55 +168,79 @@ pub(crate) async fn query_udp(
     clock: Deadline,
 ) -> Result<(), String> {
     let mut unrelated = 0;
-    let exchange = async {
-        // The bind fails while the address is not on this host, which prevents another host from
-        // responding.
-        let there = UdpSocket::bind(ends.from).await?;
-        let own = own_address(ends.from.ip()).filter(|_| !ends.from.ip().is_unspecified());
-        let socket = match own {
-            Some(own) => UdpSocket::bind((own, 0)).await?,
-            None => there,
-        };
-        // If the server's port is closed and in the ephemeral range, the kernel may assign it to
-        // this socket, which would then receive its own query.
-        if socket.local_addr()? == ends.to {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
-        keep_local(&socket);
-        enable_icmp_errors(&socket, ends.to)?;
-        socket.send_to(&dns_query.bytes, ends.to).await?;
-        let mut again = std::pin::pin!(sleep_until(clock.at_fraction(0.5)));
-        let mut is_retransmitted = false;
-        let mut buffer = [0; 4096];
-        loop {
-            let (length, from) = tokio::select! {
-                received = socket.recv_from(&mut buffer) => received?,
-                () = &mut again, if !is_retransmitted => {
-                    is_retransmitted = true;
-                    socket.send_to(&dns_query.bytes, ends.to).await?;
-                    continue;
-                }
-            };
-            let answer = dns_query.parse_response(&buffer[..length]);
-            if answer.is_some() && (from.ip(), from.port()) == (ends.to.ip(), ends.to.port()) {
-                return Ok(answer);
-            }
-            if answer.is_some() && Some(from.ip()) == own {
-                return Err(io::Error::other(format!(
-                    "responses come from {}, so clients ignore them; make the server bind to {} \
-                     explicitly",
-                    from.ip(),
-                    ends.to.ip()
-                )));
-            }
-            unrelated += 1;
-            if unrelated > UNRELATED_MAX {
-                return Ok(None);
-            }
-        }
+    let exchange = exchange_udp(ends, dns_query, clock, &mut unrelated);
+    let outcome = clock.step("no response", exchange).await;
+
+    let response = finish(outcome, unrelated)?;
+    dns_query.validate(&response, wanted)
+}
+
+/// Sends the query and waits for its response. Returns `None` after too many `unrelated` messages.
+async fn exchange_udp(
+    ends: Endpoints,
+    dns_query: &DnsQuery,
+    clock: Deadline,
+    unrelated: &mut usize,
+) -> io::Result<Option<Message>> {
+    // The bind fails while the address is not on this host, which prevents another host from
+    // responding.
+    let default_socket = UdpSocket::bind(ends.from).await?;
+    let host_address = if ends.from.ip().is_unspecified() {
+        None
+    } else {
+        own_address(ends.from.ip())
     };
-    let exchanged: Result<io::Result<_>, _> = clock.step("no response", exchange).await;
-    finish(exchanged, unrelated).and_then(|answer| dns_query.validate(&answer, wanted))
+    let socket = match host_address {
+        Some(address) => UdpSocket::bind((address, 0)).await?,
+        None => default_socket,
+    };
+    prepare_socket(&socket, ends.to)?;
+
+    socket.send_to(&dns_query.bytes, ends.to).await?;
+    let mut retransmit_timer = std::pin::pin!(sleep_until(clock.at_fraction(0.5)));
+    let mut is_retransmitted = false;
+
+    let mut buffer = [0; 4096];
+    while *unrelated <= UNRELATED_MAX {
+        let received = tokio::select! {
+            received = socket.recv_from(&mut buffer) => Some(received?),
+            () = &mut retransmit_timer, if !is_retransmitted => None,
+        };
+        let Some((length, from)) = received else {
+            is_retransmitted = true;
+            socket.send_to(&dns_query.bytes, ends.to).await?;
+            continue;
+        };
+
+        if let Some(response) = dns_query.parse_response(&buffer[..length]) {
+            if from.ip() == ends.to.ip() && from.port() == ends.to.port() {
+                return Ok(Some(response));
+            }
+            if Some(from.ip()) == host_address {
+                return Err(wrong_source_error(from.ip(), ends.to.ip()));
+            }
+        }
+        *unrelated += 1;
+    }
+    Ok(None)
+}
+
+fn wrong_source_error(source: IpAddr, vip: IpAddr) -> io::Error {
+    io::Error::other(format!(
+        "responses come from {source}, so clients ignore them; make the server bind to {vip} \
+         explicitly"
+    ))
+}
+
+fn prepare_socket(socket: &UdpSocket, to: SocketAddr) -> io::Result<()> {
+    // If the server's port is closed and in the ephemeral range, the kernel may assign it to this
+    // socket, which would then receive its own query.
+    if socket.local_addr()? == to {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+
+    keep_local(socket);
+    enable_icmp_errors(socket, to)
 }
 
 /// Makes the kernel report ICMP errors, such as a closed port, to a socket that is not connected.
@@ -228,42 +260,51 @@ pub(crate) async fn query_tcp(
     clock: Deadline,
 ) -> Result<(), String> {
     let mut stream = BoundedStream::connect(ends, clock).await?;
+
     let mut unrelated = 0;
-    let exchange = async {
-        let length = u16::try_from(dns_query.bytes.len())
-            .unwrap_or(u16::MAX)
-            .to_be_bytes();
-        stream
-            .write_all(&[&length[..], &dns_query.bytes].concat())
-            .await?;
-        loop {
-            let mut buffer = vec![0; stream.read_u16().await?.into()];
-            stream.read_exact(&mut buffer).await?;
-            if let Some(answer) = dns_query.parse_response(&buffer) {
-                return Ok(Some(answer));
-            }
-            unrelated += 1;
-            if unrelated > UNRELATED_MAX {
-                return Ok(None);
-            }
+    let exchange = exchange_tcp(&mut stream, dns_query, &mut unrelated);
+    let outcome = clock.step("no response", exchange).await;
+
+    let response = finish(outcome, unrelated)?;
+    dns_query.validate(&response, wanted)
+}
+
+/// Sends the query and waits for its response. Returns `None` after too many `unrelated` messages.
+async fn exchange_tcp(
+    stream: &mut BoundedStream,
+    dns_query: &DnsQuery,
+    unrelated: &mut usize,
+) -> io::Result<Option<Message>> {
+    let length = u16::try_from(dns_query.bytes.len()).unwrap_or(u16::MAX);
+    let request = [&length.to_be_bytes()[..], &dns_query.bytes].concat();
+    stream.write_all(&request).await?;
+
+    while *unrelated <= UNRELATED_MAX {
+        let length = stream.read_u16().await?;
+        let mut buffer = vec![0; length.into()];
+        stream.read_exact(&mut buffer).await?;
+
+        if let Some(response) = dns_query.parse_response(&buffer) {
+            return Ok(Some(response));
         }
-    };
-    let exchanged: Result<std::io::Result<_>, _> = clock.step("no response", exchange).await;
-    finish(exchanged, unrelated).and_then(|answer| dns_query.validate(&answer, wanted))
+        *unrelated += 1;
+    }
+    Ok(None)
 }
 
 /// Converts the outcome of a query into a result. An error also mentions any unrelated messages
 /// that were received.
 fn finish(
-    exchanged: Result<std::io::Result<Option<Message>>, String>,
+    outcome: Result<io::Result<Option<Message>>, String>,
     unrelated: usize,
 ) -> Result<Message, String> {
-    let why = match exchanged {
-        Ok(Ok(Some(answer))) => return Ok(answer),
+    let why = match outcome {
+        Ok(Ok(Some(response))) => return Ok(response),
         Ok(Ok(None)) => "no response".to_owned(),
         Ok(Err(error)) => io_text(&error),
-        Err(late) => late,
+        Err(timeout) => timeout,
     };
+
     Err(match unrelated {
         0 => why,
         1 => format!("{why}, only a message that does not match the query"),
@@ -277,6 +318,7 @@ fn is_same(kind: RecordType, found: &str, wanted: &str) -> bool {
     if kind == RecordType::TXT {
         return found == wanted || found == wanted.trim_matches('"');
     }
+
     found
         .split_whitespace()
         .map(normalise)

@@ -62,16 +62,17 @@ impl Hook {
     pub async fn run(&mut self, input: &[u8], limit: Duration) -> Result<(), String> {
         let user = geteuid().as_raw().to_string();
         let clock = Deadline::start(limit);
-        run(
+        let input = CommandInput::Input(input);
+
+        let result = run(
             &self.command,
             Some(&user),
-            CommandInput::Input(input),
+            input,
             clock,
             &mut self.lingering,
         )
-        .await
-        .map(drop)
-        .map_err(|failure| failure.to_string())
+        .await;
+        result.map(drop).map_err(|failure| failure.to_string())
     }
 }
 
@@ -85,14 +86,11 @@ pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result
         .user
         .clone()
         .unwrap_or_else(|| geteuid().as_raw().to_string());
-    let (given, clock) = (
-        CommandInput::Role(service, role),
-        Deadline::start(hook.timeout),
-    );
-    run(&hook.command, Some(&user), given, clock, &mut None)
-        .await
-        .map(drop)
-        .map_err(|failure| failure.to_string())
+    let input = CommandInput::Role(service, role);
+    let clock = Deadline::start(hook.timeout);
+
+    let result = run(&hook.command, Some(&user), input, clock, &mut None).await;
+    result.map(drop).map_err(|failure| failure.to_string())
 }
 
 /// A command that was started, and its process group.
@@ -100,7 +98,7 @@ pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result
 pub(crate) struct Running {
     child: Child,
     group: Pid,
-    end: AsyncFd<OwnedFd>,
+    pidfd: AsyncFd<OwnedFd>,
     reaped: bool,
 }
 
@@ -128,6 +126,29 @@ impl CommandInput<'_> {
             }
         }
     }
+
+    fn pass_to(self, command: &mut Command) -> io::Result<()> {
+        match self {
+            Self::Nothing => {}
+            Self::Server(server) => {
+                command.env("SERVER_ADDRESS", server.ip().to_string());
+                command.env("SERVER_PORT", server.port().to_string());
+            }
+            Self::Role(service, role) => {
+                command.env("ONEMAC_SERVICE", service);
+                command.env("ONEMAC_ROLE", role.to_string());
+            }
+            Self::Input(data) => {
+                // Writing to a pipe would block if the input is large and the command does not read
+                // it.
+                let mut file = fs::File::from(memfd_create(c"input", MFdFlags::MFD_CLOEXEC)?);
+                file.write_all(data)?;
+                file.rewind()?;
+                command.stdin(file);
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Runs a command to completion and returns the start of its output. A command that was killed on
@@ -135,43 +156,49 @@ impl CommandInput<'_> {
 pub(crate) async fn run(
     command: &[String],
     user: Option<&str>,
-    given: CommandInput<'_>,
+    input: CommandInput<'_>,
     clock: Deadline,
     lingering: &mut Option<Running>,
 ) -> Result<Vec<u8>, Failure> {
-    if lingering
-        .as_mut()
-        .is_some_and(|earlier| earlier.status().is_none())
+    if let Some(previous) = lingering
+        && previous.status().is_none()
     {
-        return Err(
-            "the previous run of the command was killed but has not exited yet"
-                .to_owned()
-                .into(),
-        );
+        let why = "the previous run of the command was killed but has not exited yet";
+        return Err(why.to_owned().into());
     }
     *lingering = None;
-    let (mut running, mut output) = start(command, user, given)?;
+
+    let (mut running, mut output) = start(command, user, input)?;
     let mut captured = CapturedOutput {
-        log: given.log(),
+        log: input.log(),
         ..CapturedOutput::default()
     };
+
     let is_unrestricted = scripts_are_unrestricted();
     // The agent may restart while a hook is still running. Checks run too often to prepare for that
     // every time.
-    let spare = (is_unrestricted && captured.log.is_some()).then(|| SpareReader::start(&output));
-    let is_role_hook = matches!(given, CommandInput::Role(..));
-    let watched = tokio::select! {
-        watched = clock.step("did not finish", watch(&running, &mut output, &mut captured)) => watched,
+    let spare = if is_unrestricted && captured.log.is_some() {
+        Some(SpareReader::start(&output))
+    } else {
+        None
+    };
+
+    let is_role_hook = matches!(input, CommandInput::Role(..));
+    let exit = watch(&running, &mut output, &mut captured);
+    let exited = tokio::select! {
+        result = clock.step("did not finish", exit) => result.flatten(),
         never = stop_jobs::keep_unblocking(running.group), if is_role_hook => match never {},
     };
+
     // keepalived lets a script leave a process in the background, such as a server that it has
     // restarted.
-    let spares_group = is_unrestricted && matches!(watched, Ok(Ok(())));
+    let spares_group = is_unrestricted && exited.is_ok();
     if !spares_group {
         // Kill the rest of the group too. The group ID cannot have been reused, because the leader
         // has not been reaped.
         running.kill();
     }
+
     let is_closed = captured.drain_pipe(&output);
     if is_unrestricted && !is_closed {
         let spare = spare.unwrap_or_else(|| SpareReader::start(&output));
@@ -179,32 +206,45 @@ pub(crate) async fn run(
             log.follow(output, spare);
         }
     }
+
     let status = running.status();
-    let why = match (watched, status) {
-        (Ok(Ok(())), Some(status)) if status.success() => return Ok(captured.first),
-        (Ok(Ok(())), Some(status)) => status_text(status),
-        (Ok(Ok(())), None) => "the exit status of the command is unknown".to_owned(),
-        (Ok(Err(why)) | Err(why), _) => why,
+    let why = match (exited, status) {
+        (Ok(()), Some(status)) if status.success() => return Ok(captured.first),
+        (Ok(()), Some(status)) => status_text(status),
+        (Ok(()), None) => "the exit status of the command is unknown".to_owned(),
+        (Err(why), _) => why,
     };
     if !running.reaped {
         *lingering = Some(running);
     }
+
+    let why = explain_failure(why, &captured, command, user, input);
+    let exit_code = status.and_then(|status| status.code());
+    Err(Failure::of_command(why, exit_code))
+}
+
+/// Appends the end of a command's output to `why`, and a hint if its restrictions may be the cause.
+fn explain_failure(
+    mut why: String,
+    captured: &CapturedOutput,
+    command: &[String],
+    user: Option<&str>,
+    input: CommandInput<'_>,
+) -> String {
     let output = excerpt(&captured.last);
-    let has_user_key = !matches!(given, CommandInput::Input(_));
-    let hint = Sandbox::detect(unprivileged(user).filter(|_| has_user_key)).hint(command, &output);
-    let why = if output.is_empty() {
-        why
-    } else {
-        format!("{why}: {output}")
+    if !output.is_empty() {
+        why = format!("{why}: {output}");
+    }
+
+    let user = match input {
+        // The `on_event` command has no `user` key to suggest.
+        CommandInput::Input(_) => None,
+        _ => unprivileged(user),
     };
-    let why = match hint {
+    match Sandbox::detect(user).hint(command, &output) {
         Some(hint) => format!("{why} ({hint})"),
         None => why,
-    };
-    Err(Failure::of_command(
-        why,
-        status.and_then(|status| status.code()),
-    ))
+    }
 }
 
 /// Returns the name of the user that a check runs as, or `None` for root.
@@ -214,22 +254,25 @@ fn unprivileged(user: Option<&str>) -> Option<&str> {
     } else {
         "the agent's user"
     };
-    Some(user.unwrap_or(default)).filter(|user| !matches!(*user, "root" | "0"))
+
+    match user.unwrap_or(default) {
+        "root" | "0" => None,
+        name => Some(name),
+    }
 }
 
 fn start(
     command: &[String],
     user: Option<&str>,
-    given: CommandInput<'_>,
+    input: CommandInput<'_>,
 ) -> Result<(Running, Receiver), String> {
-    let is_check = matches!(given, CommandInput::Nothing | CommandInput::Server(_));
-    let is_unrestricted = scripts_are_unrestricted();
-    let prefix = Launch {
+    let launch = Launch {
         user,
-        is_check,
-        is_unrestricted,
-    }
-    .prefix()?;
+        is_check: matches!(input, CommandInput::Nothing | CommandInput::Server(_)),
+        is_unrestricted: scripts_are_unrestricted(),
+    };
+    let prefix = launch.prefix()?;
+
     let mut prepared = Command::new(&prefix[0]);
     // None of these options makes the standard library use fork.
     prepared
@@ -241,68 +284,35 @@ fn start(
         .current_dir("/")
         .stdin(Stdio::null())
         .process_group(0);
-    let fail = |error: io::Error| format!("cannot start the command: {}", io_text(&error));
-    match given {
-        CommandInput::Nothing => {}
-        CommandInput::Server(server) => {
-            prepared
-                .env("SERVER_ADDRESS", server.ip().to_string())
-                .env("SERVER_PORT", server.port().to_string());
-        }
-        CommandInput::Role(service, role) => {
-            prepared
-                .env("ONEMAC_SERVICE", service)
-                .env("ONEMAC_ROLE", role.to_string());
-        }
-        CommandInput::Input(input) => {
-            // Writing to a pipe would block if the input is large and the command does not read it.
-            let file = memfd_create(c"input", MFdFlags::MFD_CLOEXEC)
-                .map_err(|errno| fail(errno.into()))?;
-            let mut file = fs::File::from(file);
-            file.write_all(input)
-                .and_then(|()| file.rewind())
-                .map_err(fail)?;
-            prepared.stdin(file);
-        }
-    }
-    let (reader, writer) = io::pipe().map_err(fail)?;
-    prepared
-        .stdout(writer.try_clone().map_err(fail)?)
-        .stderr(writer);
-    let output = Receiver::from_owned_fd(reader.into()).map_err(fail)?;
+
+    let (running, output) = spawn(prepared, input)
+        .map_err(|error| format!("cannot start the command: {}", io_text(&error)))?;
+
+    let score = if launch.is_unrestricted {
+        NEUTRAL_OOM_SCORE
+    } else {
+        OOM_SCORE
+    };
+    // The command may already have exited.
+    let _ = fs::write(format!("/proc/{}/oom_score_adj", running.child.id()), score);
+
+    Ok((running, output))
+}
+
+/// Starts a prepared command, and returns it with the pipe that carries its stdout and stderr.
+fn spawn(mut command: Command, input: CommandInput<'_>) -> io::Result<(Running, Receiver)> {
+    input.pass_to(&mut command)?;
+
+    let (reader, writer) = io::pipe()?;
+    command.stdout(writer.try_clone()?).stderr(writer);
+    let output = Receiver::from_owned_fd(reader.into())?;
+
     set_cloexec_on_all_files();
-    let mut child = prepared.spawn().map_err(fail)?;
+    let child = command.spawn()?;
     // Closes our write ends of the pipe.
-    drop(prepared);
-    let group = Pid::from_child(&child);
-    let end = pidfd_open(group, PidfdFlags::empty())
-        .map_err(io::Error::from)
-        .and_then(register_pidfd);
-    match end {
-        Ok(end) => {
-            // The command may already have exited.
-            let score = if is_unrestricted {
-                NEUTRAL_OOM_SCORE
-            } else {
-                OOM_SCORE
-            };
-            let _ = fs::write(format!("/proc/{}/oom_score_adj", child.id()), score);
-            Ok((
-                Running {
-                    child,
-                    group,
-                    end,
-                    reaped: false,
-                },
-                output,
-            ))
-        }
-        Err(error) => {
-            let _ = kill_process_group(group, Signal::KILL);
-            let _ = child.try_wait();
-            Err(fail(error))
-        }
-    }
+    drop(command);
+
+    Ok((Running::new(child)?, output))
 }
 
 /// Registers a pidfd with the runtime. It becomes readable when the process exits.
@@ -313,22 +323,32 @@ fn register_pidfd(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     registered.map_err(io::Error::from)
 }
 
+enum ProcessEvent {
+    /// The number of bytes of output, which is 0 once the pipe is closed.
+    Wrote(usize),
+    Exited,
+}
+
 /// Reads the output until the command exits, even if other processes still hold the pipe open.
 async fn watch(
     running: &Running,
     output: &mut Receiver,
     captured: &mut CapturedOutput,
 ) -> Result<(), String> {
-    let mut open = true;
+    let mut is_open = true;
     let mut buffer = [0; 4096];
     loop {
-        let length = tokio::select! {
-            ended = running.end.readable() => {
-                return ended.map(drop).map_err(|error| io_text(&error));
-            }
-            read = output.read(&mut buffer), if open => read.map_err(|error| io_text(&error))?,
+        let event = tokio::select! {
+            exited = running.pidfd.readable() => exited.map(|_| ProcessEvent::Exited),
+            read = output.read(&mut buffer), if is_open => read.map(ProcessEvent::Wrote),
         };
-        open = length > 0;
+        let length = match event {
+            Ok(ProcessEvent::Wrote(length)) => length,
+            Ok(ProcessEvent::Exited) => return Ok(()),
+            Err(error) => return Err(io_text(&error)),
+        };
+
+        is_open = length > 0;
         captured.add(&buffer[..length]);
         if captured.total > OUTPUT_KIB * 1024 {
             return Err(format!("wrote more than {OUTPUT_KIB} KiB"));
@@ -337,6 +357,28 @@ async fn watch(
 }
 
 impl Running {
+    /// Starts watching the leader of a process group. The group is killed if that fails.
+    fn new(mut child: Child) -> io::Result<Self> {
+        let group = Pid::from_child(&child);
+        let pidfd = pidfd_open(group, PidfdFlags::empty())
+            .map_err(io::Error::from)
+            .and_then(register_pidfd);
+
+        match pidfd {
+            Ok(pidfd) => Ok(Running {
+                child,
+                group,
+                pidfd,
+                reaped: false,
+            }),
+            Err(error) => {
+                let _ = kill_process_group(group, Signal::KILL);
+                let _ = child.try_wait();
+                Err(error)
+            }
+        }
+    }
+
     /// Kills the process group, unless its leader has been reaped and the ID may have been reused.
     fn kill(&self) {
         if !self.reaped {
@@ -359,11 +401,12 @@ impl Drop for Running {
         if self.status().is_some() {
             return;
         }
-        let end = self.end.get_ref().try_clone().and_then(register_pidfd);
-        if let (Ok(end), Ok(runtime)) = (end, Handle::try_current()) {
+
+        let pidfd = self.pidfd.get_ref().try_clone().and_then(register_pidfd);
+        if let (Ok(pidfd), Ok(runtime)) = (pidfd, Handle::try_current()) {
             let group = self.group;
             runtime.spawn(async move {
-                let _ = end.readable().await;
+                let _ = pidfd.readable().await;
                 let _ = rustix::process::waitpid(Some(group), rustix::process::WaitOptions::NOHANG);
             });
         }
@@ -384,12 +427,14 @@ impl CapturedOutput {
         if let Some(log) = &mut self.log {
             log.add(bytes);
         }
+
         let room = MAX_EXCERPT_LEN.saturating_sub(self.total).min(bytes.len());
         self.first.extend_from_slice(&bytes[..room]);
         self.total += bytes.len();
+
         self.last.extend_from_slice(bytes);
-        let beyond = self.last.len().saturating_sub(MAX_EXCERPT_LEN);
-        self.last.drain(..beyond);
+        let excess = self.last.len().saturating_sub(MAX_EXCERPT_LEN);
+        self.last.drain(..excess);
     }
 
     /// Drains the data that is already in the pipe, without waiting for processes that are still

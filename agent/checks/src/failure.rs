@@ -72,14 +72,17 @@ impl fmt::Display for Failure {
             write!(f, "{address}/{protocol}: ")?;
         }
         f.write_str(&self.why)?;
+
         let first = self.place.map(|(address, _)| address.ip());
         let addresses: BTreeSet<IpAddr> = self
             .others
             .iter()
             .map(|(address, _)| address.ip())
-            .filter(|it| Some(*it) != first)
+            .filter(|address| Some(*address) != first)
             .collect();
-        match (&Vec::from_iter(addresses)[..], self.others.first()) {
+        let other_addresses = Vec::from_iter(addresses);
+
+        match (&other_addresses[..], self.others.first()) {
             ([], None) => Ok(()),
             ([], Some((_, protocol))) => write!(f, "{OTHER_FAILURES}over {protocol})"),
             ([address], _) => write!(f, "{OTHER_FAILURES}at {address})"),
@@ -113,6 +116,7 @@ pub(crate) fn excerpt(bytes: &[u8]) -> String {
         .filter(|w| !w.is_empty())
         .collect();
     let mut line = words.join(" ");
+
     if line.len() > MAX_EXCERPT_LEN {
         let end = (0..=MAX_EXCERPT_LEN)
             .rev()

@@ -9,13 +9,14 @@ pub(crate) fn percentage(response: &[u8]) -> Option<u8> {
         .take_while(|byte| byte.is_ascii_digit())
         .count();
     let (number, rest) = response.split_at(digits);
+
     // Fractions and larger numbers mean something else, and digits followed by a letter are part of
     // a word.
-    let ends = rest
+    let is_whole_word = rest
         .first()
         .is_none_or(|next| *next == b'%' || next.is_ascii_whitespace());
     let number: u8 = std::str::from_utf8(number).ok()?.parse().ok()?;
-    (ends && number <= 100).then_some(number)
+    (is_whole_word && number <= 100).then_some(number)
 }
 
 #[cfg(test)]

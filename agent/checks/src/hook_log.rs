@@ -47,21 +47,27 @@ impl HookLog {
         let Ok(mut pipe) = output.into_blocking_fd().map(File::from) else {
             return;
         };
-        let copy = move || {
-            let mut buffer = [0; 4096];
-            while self.count <= MAX_LINES
-                && let Ok(length @ 1..) = pipe.read(&mut buffer)
-            {
-                self.add(&buffer[..length]);
-            }
-            drop(spare);
-        };
+
         // The agent's memory is locked, so the stack is kept small.
         let thread = std::thread::Builder::new()
             .name("hook-output".into())
             .stack_size(128 << 10);
-        if let Err(error) = thread.spawn(copy) {
+        let spawned = thread.spawn(move || {
+            self.copy_from(&mut pipe);
+            drop(spare);
+        });
+        if let Err(error) = spawned {
             tracing::warn!("cannot read the output of a hook's background processes: {error}");
+        }
+    }
+
+    /// Logs the data from a pipe until it is closed or the limit is reached.
+    fn copy_from(&mut self, pipe: &mut File) {
+        let mut buffer = [0; 4096];
+        while self.count <= MAX_LINES
+            && let Ok(length @ 1..) = pipe.read(&mut buffer)
+        {
+            self.add(&buffer[..length]);
         }
     }
 
@@ -70,6 +76,7 @@ impl HookLog {
         if line.is_empty() || self.count > MAX_LINES {
             return;
         }
+
         self.count += 1;
         if self.count > MAX_LINES {
             tracing::info!(

@@ -44,12 +44,12 @@ pub(crate) struct Expected<'a> {
 /// Returns the value of the `Host` header. This is `name` if given, and otherwise the address,
 /// including the port unless it is the scheme's default.
 pub(crate) fn host(name: Option<&str>, to: SocketAddr, tls: bool) -> String {
-    let usual = if tls { 443 } else { 80 };
+    let default_port = if tls { 443 } else { 80 };
     match (name, to) {
         // IPv6 literals must be enclosed in brackets (RFC 9110, section 7.2).
         (Some(name), _) if name.parse::<Ipv6Addr>().is_ok() => format!("[{name}]"),
         (Some(name), _) => name.to_owned(),
-        (None, to) if to.port() != usual => to.to_string(),
+        (None, to) if to.port() != default_port => to.to_string(),
         (None, SocketAddr::V4(to)) => to.ip().to_string(),
         (None, SocketAddr::V6(to)) => format!("[{}]", to.ip()),
     }
@@ -67,15 +67,8 @@ pub(crate) async fn send_request<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let request = Request::get(path)
-        .header(HOST, host)
-        .header(
-            USER_AGENT,
-            concat!("onemac/", env!("CARGO_PKG_VERSION"), " health check"),
-        )
-        .header(CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| format!("cannot build the HTTP request: {error}"))?;
+    let request = build_request(path, host)?;
+
     let handshake = http1::Builder::new()
         .max_buf_size(HEAD_MAX)
         .allow_obsolete_multiline_headers_in_responses(true)
@@ -83,24 +76,37 @@ where
         .handshake(TokioIo::new(RequestFirst::new(stream)))
         .await;
     let (mut sender, connection) = handshake.map_err(|error| text(&error))?;
+
     // Dropping a `JoinSet` aborts its tasks, so the connection task does not outlive this function.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
-    let answer = clock
+
+    let response = clock
         .step("no response", sender.send_request(request))
         .await?
         .map_err(|error| text(&error))?;
-    validate_status(answer.status(), wanted)?;
-    validate_headers(answer.headers(), wanted)?;
+    validate_status(response.status(), wanted)?;
+    validate_headers(response.headers(), wanted)?;
+
     let body_check = async {
         match wanted.digest {
-            Some(digest) => validate_digest(answer, wanted.body, digest).await,
-            None => validate_body(answer, wanted.body).await,
+            Some(digest) => validate_digest(response, wanted.body, digest).await,
+            None => validate_body(response, wanted.body).await,
         }
     };
     clock
         .step("the response body did not finish", body_check)
         .await?
+}
+
+fn build_request(path: &str, host: &str) -> Result<Request<Empty<Bytes>>, String> {
+    let user_agent = concat!("onemac/", env!("CARGO_PKG_VERSION"), " health check");
+    Request::get(path)
+        .header(HOST, host)
+        .header(USER_AGENT, user_agent)
+        .header(CONNECTION, "close")
+        .body(Empty::new())
+        .map_err(|error| format!("cannot build the HTTP request: {error}"))
 }
 
 fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), String> {
@@ -113,6 +119,7 @@ fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), Strin
         }
         _ => format!("returned {status}, which is not listed in `status`"),
     };
+
     if status.is_client_error() && !wanted.has_host {
         // The key comes early, because other hosts show only the start of a reason.
         return Err(format!("{why}; try `host` with the site's name"));
@@ -124,10 +131,12 @@ fn validate_headers(headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), Str
     let Some((name, value)) = wanted.header else {
         return Ok(());
     };
+
     let found = headers.get_all(name.as_str());
     if found.iter().any(|found| found == value) {
         return Ok(());
     }
+
     Err(match found.iter().next() {
         Some(other) => format!(
             "header {name} is “{}” instead of “{value}”",
@@ -155,19 +164,15 @@ impl<'a> BodyPrefix<'a> {
 
     fn add(&mut self, data: &[u8]) {
         let room = BODY_KIB * 1024 - self.seen.len();
-        // A match may start in earlier data, but searching the whole buffer again would be slow if
-        // data arrives byte by byte.
-        let from = self
-            .seen
-            .len()
-            .saturating_sub(self.wanted.map_or(0, <[u8]>::len));
+        let old_length = self.seen.len();
         self.seen.extend_from_slice(&data[..data.len().min(room)]);
-        let has = |wanted: &[u8]| {
-            self.seen[from..]
-                .windows(wanted.len())
-                .any(|part| part == wanted)
-        };
-        self.found |= self.wanted.is_some_and(has);
+
+        if let Some(wanted) = self.wanted {
+            // A match may start in earlier data, but searching the whole buffer again would be slow
+            // if data arrives byte by byte.
+            let unsearched = &self.seen[old_length.saturating_sub(wanted.len())..];
+            self.found |= unsearched.windows(wanted.len()).any(|part| part == wanted);
+        }
     }
 
     fn is_full(&self) -> bool {
@@ -176,16 +181,19 @@ impl<'a> BodyPrefix<'a> {
 
     /// Returns whether further data can no longer change the result.
     fn is_complete(&self) -> bool {
-        self.is_full() || self.wanted.is_some() && self.found
+        self.is_full() || (self.wanted.is_some() && self.found)
     }
 
     fn validate(&self) -> Result<Option<u8>, String> {
-        let Some(wanted) = self.wanted.filter(|_| !self.found) else {
-            return Ok(percentage(&self.seen));
+        let wanted = match self.wanted {
+            Some(wanted) if !self.found => wanted,
+            _ => return Ok(percentage(&self.seen)),
         };
-        let place = match self.is_full() {
-            true => format!("the first {BODY_KIB} KiB of the body"),
-            false => "the body".to_owned(),
+
+        let place = if self.is_full() {
+            format!("the first {BODY_KIB} KiB of the body")
+        } else {
+            "the body".to_owned()
         };
         Err(format!("{place} does not contain “{}”", excerpt(wanted)))
     }
@@ -193,48 +201,55 @@ impl<'a> BodyPrefix<'a> {
 
 /// Reads the body until it ends, the text is found, or [`BODY_KIB`] KiB have been read.
 async fn validate_body(
-    answer: Response<Incoming>,
+    response: Response<Incoming>,
     wanted: Option<&str>,
 ) -> Result<Option<u8>, String> {
-    let mut beginning = BodyPrefix::new(wanted);
-    let mut body = answer.into_body();
-    while !beginning.is_complete()
-        && let Some(frame) = body.frame().await
+    let mut prefix = BodyPrefix::new(wanted);
+    let mut body = response.into_body();
+    while !prefix.is_complete()
+        && let Some(data) = next_data(&mut body).await?
     {
-        let Ok(data) = frame.map_err(|error| text(&error))?.into_data() else {
-            continue;
-        };
-        beginning.add(&data);
+        prefix.add(&data);
     }
-    beginning.validate()
+    prefix.validate()
 }
 
 /// Reads the whole body and verifies its digest.
 async fn validate_digest(
-    answer: Response<Incoming>,
+    response: Response<Incoming>,
     wanted: Option<&str>,
     digest: &str,
 ) -> Result<Option<u8>, String> {
-    let (mut beginning, mut md5) = (BodyPrefix::new(wanted), Md5::new());
-    let mut body = answer.into_body();
-    while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|error| text(&error))?.into_data() else {
-            continue;
-        };
-        beginning.add(&data);
+    let mut prefix = BodyPrefix::new(wanted);
+    let mut md5 = Md5::new();
+    let mut body = response.into_body();
+    while let Some(data) = next_data(&mut body).await? {
+        prefix.add(&data);
         md5.add(&data);
     }
+
     let found: String = md5
         .finish()
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    match found == digest {
-        true => beginning.validate(),
-        false => Err(format!(
+    if found != digest {
+        return Err(format!(
             "the digest of the body is {found} instead of {digest}"
-        )),
+        ));
     }
+    prefix.validate()
+}
+
+/// Returns the next piece of a body, or `None` at its end. Trailers are skipped.
+async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, String> {
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| text(&error))?;
+        if let Ok(data) = frame.into_data() {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
 }
 
 fn text(error: &hyper::Error) -> String {
@@ -242,14 +257,15 @@ fn text(error: &hyper::Error) -> String {
     // the real error.
     if error.is_canceled() {
         let cause = error.source().and_then(|cause| cause.downcast_ref());
-        return cause.map_or_else(
-            || "connection closed before the request was sent".to_owned(),
-            text,
-        );
+        return match cause {
+            Some(cause) => text(cause),
+            None => "connection closed before the request was sent".to_owned(),
+        };
     }
     if error.is_incomplete_message() {
         return "connection closed before the response was complete".to_owned();
     }
+
     match error.source() {
         Some(cause) => match cause.downcast_ref::<std::io::Error>() {
             Some(cause) => io_text(cause),

@@ -29,6 +29,7 @@ pub fn command_path(of_unit: Option<String>) -> String {
     let inherited = of_unit
         .or_else(|| env::var("PATH").ok())
         .unwrap_or_default();
+
     let mut directories = Vec::new();
     for directory in inherited.split(':').chain(STANDARD_PATH.split(':')) {
         if directory.starts_with('/') && !directories.contains(&directory) {
@@ -50,6 +51,7 @@ pub fn command_environment(user: Option<&str>, path: &str) -> [(&'static str, St
     let home = look_up_user(user.unwrap_or(&default))
         .ok()
         .and_then(|account| account.home);
+
     [
         ("PATH", path.into()),
         ("HOME", home.unwrap_or_else(|| "/".into())),
@@ -88,26 +90,31 @@ impl Launch<'_> {
                 SETPRIV[0]
             ));
         };
+
         // Kill the command when the agent exits.
         let mut words = vec![(*setpriv).to_owned(), "--pdeathsig=KILL".into()];
+
         let identity = identity(self.user)?;
-        if let Some((uid, _)) = identity {
-            words.extend([format!("--reuid={uid}"), "--inh-caps=-all".into()]);
-            words.extend((!self.is_unrestricted).then(|| "--no-new-privs".into()));
+        if let Some(Account { uid, .. }) = identity {
+            words.push(format!("--reuid={uid}"));
+            words.push("--inh-caps=-all".into());
+            if !self.is_unrestricted {
+                words.push("--no-new-privs".into());
+            }
         }
-        match identity.map_or(getegid().as_raw(), |(_, gid)| gid) {
+
+        let gid = match &identity {
+            Some(account) => account.gid,
+            None => getegid().as_raw(),
+        };
+        if self.is_check && geteuid().is_root() {
             // The nftables rules keep this group's packets for a VIP on this host. The user's own
             // group is retained for file access.
-            gid if self.is_check && geteuid().is_root() => {
-                words.extend([
-                    format!("--regid={LOCAL_CHECK_GID}"),
-                    format!("--groups={gid}"),
-                ]);
-            }
-            gid if identity.is_some() => {
-                words.extend([format!("--regid={gid}"), "--clear-groups".into()])
-            }
-            _ => {}
+            words.push(format!("--regid={LOCAL_CHECK_GID}"));
+            words.push(format!("--groups={gid}"));
+        } else if identity.is_some() {
+            words.push(format!("--regid={gid}"));
+            words.push("--clear-groups".into());
         }
         Ok(words)
     }
@@ -128,20 +135,23 @@ pub(crate) fn set_cloexec_on_all_files() {
     };
 }
 
-/// Returns the user and group IDs to switch to, or `None` to keep the agent's own.
-fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
+/// Returns the account to switch to, or `None` to keep the agent's own.
+fn identity(user: Option<&str>) -> Result<Option<Account>, String> {
     let own = geteuid();
     if user.is_none() && !own.is_root() {
         return Ok(None);
     }
+
     let user = user.unwrap_or(USER);
-    let Account { uid, gid, .. } = look_up_user(user)?;
-    match (uid == own.as_raw(), own.is_root()) {
-        (true, _) => Ok(None),
-        (false, true) => Ok(Some((uid, gid))),
-        (false, false) => Err(format!(
+    let account = look_up_user(user)?;
+    if account.uid == own.as_raw() {
+        Ok(None)
+    } else if own.is_root() {
+        Ok(Some(account))
+    } else {
+        Err(format!(
             "the agent must run as root to run a command as {user}"
-        )),
+        ))
     }
 }
 
@@ -155,6 +165,7 @@ fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
 pub fn look_up_user(user: &str) -> Result<Account, String> {
     let users = fs::read_to_string("/etc/passwd")
         .map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
+
     find_user(&users, user).ok_or_else(|| {
         format!(
             "user {user} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric \
@@ -165,26 +176,32 @@ pub fn look_up_user(user: &str) -> Result<Account, String> {
 
 /// Looks up a user by name or numeric ID in the contents of `/etc/passwd`.
 fn find_user(users: &str, user: &str) -> Option<Account> {
-    let number = user.parse().ok();
-    let known = users.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let (name, uid, gid) = (
-            fields.next()?,
-            fields.nth(1)?.parse().ok()?,
-            fields.next()?.parse().ok()?,
-        );
-        let home = fields.nth(1).filter(|home| !home.is_empty());
-        (name == user || number == Some(uid)).then(|| Account {
-            uid,
-            gid,
-            home: home.map(Into::into),
-        })
-    });
-    known.or(number.map(|uid| Account {
+    let numeric_id = user.parse().ok();
+    for (name, account) in users.lines().filter_map(parse_passwd_line) {
+        if name == user || numeric_id == Some(account.uid) {
+            return Some(account);
+        }
+    }
+
+    numeric_id.map(|uid| Account {
         uid,
         gid: NOGROUP,
         home: None,
-    }))
+    })
+}
+
+/// Parses `name:password:uid:gid:comment:home:shell` into the name and the account.
+fn parse_passwd_line(line: &str) -> Option<(&str, Account)> {
+    let mut fields = line.split(':');
+    let name = fields.next()?;
+    let uid = fields.nth(1)?.parse().ok()?;
+    let gid = fields.next()?.parse().ok()?;
+    let home = fields
+        .nth(1)
+        .filter(|home| !home.is_empty())
+        .map(Into::into);
+
+    Some((name, Account { uid, gid, home }))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::AsFd;
 
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::{setsockopt, sockopt};
 use onemac_config::is_agent_interface;
 
@@ -32,18 +32,21 @@ pub(crate) fn keep_local(socket: &impl AsFd) {
 
 /// Returns the source address that this host uses to reach the clients of a VIP. Returns `None` if
 /// that is the VIP itself, or if the host has no address of that IP version.
-pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {
-    if shared.is_loopback() {
+pub(crate) fn own_address(vip: IpAddr) -> Option<IpAddr> {
+    if vip.is_loopback() {
         return None;
     }
-    let address = default_route_source(shared).ok().or_else(|| first(shared));
-    address.filter(|address| *address != shared)
+
+    let address = default_route_source(vip)
+        .ok()
+        .or_else(|| first_interface_address(vip));
+    address.filter(|address| *address != vip)
 }
 
 /// Returns the source address of the default route. Nothing is sent, because connecting the socket
 /// is enough to make the kernel look up the route.
-fn default_route_source(shared: IpAddr) -> io::Result<IpAddr> {
-    let (any, documentation_address): (IpAddr, IpAddr) = match shared {
+fn default_route_source(vip: IpAddr) -> io::Result<IpAddr> {
+    let (any, unused_address): (IpAddr, IpAddr) = match vip {
         // These addresses are reserved for benchmarking, so no machine has them (RFC 2544, RFC
         // 5180).
         IpAddr::V4(_) => (
@@ -55,26 +58,31 @@ fn default_route_source(shared: IpAddr) -> io::Result<IpAddr> {
             Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1).into(),
         ),
     };
+
     let socket = UdpSocket::bind((any, 0))?;
-    socket.connect((documentation_address, 9))?;
+    socket.connect((unused_address, 9))?;
     Ok(socket.local_addr()?.ip())
 }
 
 /// Returns the first address of the same IP version on an interface that onemac did not create.
-fn first(shared: IpAddr) -> Option<IpAddr> {
-    let addresses = getifaddrs()
+fn first_interface_address(vip: IpAddr) -> Option<IpAddr> {
+    getifaddrs()
         .ok()?
-        .filter(|it| !is_agent_interface(&it.interface_name))
-        .filter_map(|it| {
-            let address = it.address?;
-            let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
-            v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
-        });
-    let is_usable = |address: &IpAddr| match address {
+        .filter(|entry| !is_agent_interface(&entry.interface_name))
+        .filter_map(ip_address)
+        .filter(is_routable)
+        .find(|address| address.is_ipv4() == vip.is_ipv4())
+}
+
+fn ip_address(entry: InterfaceAddress) -> Option<IpAddr> {
+    let address = entry.address?;
+    let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
+    v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
+}
+
+fn is_routable(address: &IpAddr) -> bool {
+    match address {
         IpAddr::V4(v4) => !v4.is_loopback(),
         IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),
-    };
-    addresses
-        .filter(is_usable)
-        .find(|address| address.is_ipv4() == shared.is_ipv4())
+    }
 }

@@ -37,6 +37,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for RequestFirst<S> {
             self.waiting_reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
+
         match ready!(Pin::new(&mut self.stream).poll_read(cx, buf)) {
             Ok(()) => self.has_read = true,
             // Closing a socket with an unread request sends a reset, which therefore counts as the
@@ -58,6 +59,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RequestFirst<S> {
         if let Some(reader) = self.waiting_reader.take() {
             reader.wake();
         }
+
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 

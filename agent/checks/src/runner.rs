@@ -5,7 +5,7 @@
 //! even while it holds a lock. The two sides therefore share no locks, and results are passed
 //! through a bounded queue on which this thread never blocks.
 
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -69,9 +69,11 @@ impl Job {
         let protocols = match &service.protocols[..] {
             // The `default` service covers all protocols.
             [] => vec![Protocol::Tcp, Protocol::Udp],
-            some => some.to_vec(),
+            listed => listed.to_vec(),
         };
-        let job = |(index, check): (usize, &Check)| {
+
+        let mut jobs = Vec::new();
+        for (index, check) in service.check.iter().enumerate() {
             let target = Target {
                 addresses: addresses.clone(),
                 remote: false,
@@ -80,14 +82,14 @@ impl Job {
                 timeout: check.timeout,
                 base: base.to_owned(),
             };
-            Job {
+            jobs.push(Job {
                 service: service.name.clone(),
                 index,
                 check: check.clone(),
                 target,
-            }
-        };
-        service.check.iter().enumerate().map(job).collect()
+            });
+        }
+        jobs
     }
 }
 
@@ -131,15 +133,17 @@ impl Runner {
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let (orders, ordered) = unbounded_channel();
+
+        let (job_sender, job_receiver) = unbounded_channel();
         let (results, receiver) = channel(QUEUE);
         let lost = Arc::default();
-        let all = SharedResources {
+        let shared = SharedResources {
             results,
             lost: Arc::clone(&lost),
             sockets: Arc::new(Semaphore::new(SOCKETS)),
             clock,
         };
+
         thread::Builder::new()
             .name("checks".into())
             .spawn(move || {
@@ -150,9 +154,13 @@ impl Runner {
                     );
                     return;
                 }
-                runtime.block_on(all.serve(ordered, Rng::with_seed(seed)));
+                runtime.block_on(shared.serve(job_receiver, Rng::with_seed(seed)));
             })?;
-        let runner = Runner { jobs: orders, lost };
+
+        let runner = Runner {
+            jobs: job_sender,
+            lost,
+        };
         runner.replace(jobs);
         Ok((runner, receiver))
     }
@@ -181,19 +189,18 @@ struct SharedResources {
 }
 
 impl SharedResources {
-    async fn serve(self, mut orders: UnboundedReceiver<Vec<Job>>, mut random: Rng) {
+    async fn serve(self, mut job_lists: UnboundedReceiver<Vec<Job>>, mut random: Rng) {
         // Each task has its own `JoinSet`, which aborts the task when it is dropped.
         let mut running: HashMap<(String, usize), (Job, JoinSet<()>)> = HashMap::new();
-        while let Some(jobs) = orders.recv().await {
+        while let Some(jobs) = job_lists.recv().await {
             running.retain(|_, (job, _)| jobs.contains(job));
+
             for job in jobs {
-                running
-                    .entry((job.service.clone(), job.index))
-                    .or_insert_with(|| {
-                        let mut task = JoinSet::new();
-                        task.spawn(self.clone().run_job(job.clone(), random.fork()));
-                        (job, task)
-                    });
+                if let Entry::Vacant(entry) = running.entry((job.service.clone(), job.index)) {
+                    let mut task = JoinSet::new();
+                    task.spawn(self.clone().run_job(job.clone(), random.fork()));
+                    entry.insert((job, task));
+                }
             }
         }
     }
@@ -201,10 +208,12 @@ impl SharedResources {
     async fn run_job(self, job: Job, mut random: Rng) {
         let interval = job.check.interval;
         let mut checker = Checker::new(job.check.kind, job.target);
-        let places = match checker.sockets() {
+        let permits = match checker.sockets() {
             0 => COMMAND,
             sockets => sockets.min(SOCKETS),
         };
+        let permits = u32::try_from(permits).unwrap_or(u32::MAX);
+
         // The first attempt runs immediately, because the service is not served until then. The
         // second is delayed randomly to spread out the services' checks.
         let mut due = Instant::now();
@@ -213,31 +222,27 @@ impl SharedResources {
             sleep_until(due).await;
             due = Instant::now() + wait;
             wait = gap(interval, &mut random);
+
             // Waiting for sockets does not count towards the timeout, so other services' broken
             // servers cannot use it up.
-            let Ok(held) = self
-                .sockets
-                .acquire_many(u32::try_from(places).unwrap_or(u32::MAX))
-                .await
-            else {
+            let Ok(held) = self.sockets.acquire_many(permits).await else {
                 return;
             };
-            let result = checker
-                .check_once()
-                .await
-                .map_err(|failure| failure.to_string());
+            let result = checker.check_once().await;
             drop(held);
-            let percentage = checker.percentage();
+
             let outcome = Outcome {
                 service: job.service.clone(),
                 index: job.index,
-                result,
+                result: result.map_err(|failure| failure.to_string()),
                 at: (self.clock)(),
-                percentage,
+                percentage: checker.percentage(),
             };
             match self.results.try_send(outcome) {
                 Ok(()) => {}
-                Err(TrySendError::Full(_)) => drop(self.lost.fetch_add(1, Ordering::Relaxed)),
+                Err(TrySendError::Full(_)) => {
+                    self.lost.fetch_add(1, Ordering::Relaxed);
+                }
                 Err(TrySendError::Closed(_)) => return,
             }
         }

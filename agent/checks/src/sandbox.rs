@@ -16,6 +16,13 @@ pub const DROP_IN_ADVICE: &str =
 const HIDDEN: [&str; 5] = ["/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/"];
 /// Programs that are known to work in the sandbox.
 const UNAFFECTED: [&str; 3] = ["pgrep", "killall", "systemctl"];
+/// Phrases with which a command reports that it lacks a permission.
+const DENIED: [&str; 4] = [
+    "not permitted",
+    "permission denied",
+    "access denied",
+    "must be root",
+];
 
 /// Whether commands run as they do under keepalived.
 pub(crate) fn scripts_are_unrestricted() -> bool {
@@ -43,6 +50,7 @@ impl<'a> Sandbox<'a> {
     pub(crate) fn detect(user: Option<&'a str>) -> Self {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let cannot_gain_privileges = nix::sys::prctl::get_no_new_privs().unwrap_or(false);
+
         Sandbox {
             user,
             is_sandboxed: is_systemd_unit()
@@ -56,61 +64,31 @@ impl<'a> Sandbox<'a> {
     /// explain it.
     pub(crate) fn hint(self, command: &[String], output: &str) -> Option<String> {
         let output = output.to_ascii_lowercase();
-        let contains = |phrases: &[&str]| phrases.iter().any(|phrase| output.contains(phrase));
-        let is_denied = contains(&[
-            "not permitted",
-            "permission denied",
-            "access denied",
-            "must be root",
-        ]);
-        let is_hidden = |word: &str| {
-            HIDDEN
-                .iter()
-                .any(|dir| word.trim_start_matches(['\'', '"']).starts_with(dir))
-        };
-        let sandbox = |what: &str| {
-            Some(format!(
-                "the sandbox of the systemd unit {what}; {DROP_IN_ADVICE}"
-            ))
-        };
         if self.is_sandboxed
-            && (is_denied || contains(&["no such file", "not found"]))
-            && output.split(' ').any(is_hidden)
+            && let Some(restriction) = evident_restriction(&output)
         {
-            return sandbox("hides /home, /root and /tmp");
+            return Some(sandbox_hint(restriction));
         }
-        if self.is_sandboxed && contains(&["read-only file system"]) {
-            return sandbox("makes the file system read-only");
-        }
-        if self.is_sandboxed && contains(&["no new privileges"]) {
-            return sandbox("does not allow sudo");
-        }
-        if self.hides_processes && (output.is_empty() || contains(&["no process"])) {
+
+        if self.hides_processes && (output.is_empty() || output.contains("no process")) {
             return Some(
                 "the command cannot see other users' processes (hidepid on /proc, or \
                  ProtectProc=); set `user` to the user of the process it looks for"
                     .into(),
             );
         }
+
+        let is_denied = contains_any(&output, &DENIED);
         // With -q or 2>/dev/null, a refused signal leaves no output.
-        let words = || {
-            command
-                .iter()
-                .flat_map(|argument| argument.split_whitespace())
-        };
-        let sends_signal =
-            || words().any(|word| word == "-0") && words().any(|word| word.contains("kill"));
+        let may_be_refused_signal = output.is_empty() && sends_null_signal(command);
+        let needs_privileges =
+            is_denied || output.contains("no new privileges") || may_be_refused_signal;
+
         match self.user {
-            Some(user)
-                if is_denied
-                    || contains(&["no new privileges"])
-                    || output.is_empty() && sends_signal() =>
-            {
-                Some(format!(
-                    "the command runs as {user}; set `user: root` if it needs privileges"
-                ))
-            }
-            None if is_denied && self.is_sandboxed => sandbox("limits what root may do"),
+            Some(user) if needs_privileges => Some(format!(
+                "the command runs as {user}; set `user: root` if it needs privileges"
+            )),
+            None if is_denied && self.is_sandboxed => Some(sandbox_hint("limits what root may do")),
             // Commands such as `ss -p` and `mail` fail or hang without a message.
             _ if self.is_sandboxed && !is_unaffected(command) => Some(format!(
                 "it ran in the sandbox of the systemd unit; if it works in a shell, \
@@ -119,6 +97,44 @@ impl<'a> Sandbox<'a> {
             _ => None,
         }
     }
+}
+
+/// Returns the restriction of the sandbox that a command's lowercase output points to.
+fn evident_restriction(output: &str) -> Option<&'static str> {
+    let is_inaccessible =
+        contains_any(output, &DENIED) || contains_any(output, &["no such file", "not found"]);
+
+    if is_inaccessible && output.split(' ').any(is_hidden_path) {
+        Some("hides /home, /root and /tmp")
+    } else if output.contains("read-only file system") {
+        Some("makes the file system read-only")
+    } else if output.contains("no new privileges") {
+        Some("does not allow sudo")
+    } else {
+        None
+    }
+}
+
+fn sandbox_hint(restriction: &str) -> String {
+    format!("the sandbox of the systemd unit {restriction}; {DROP_IN_ADVICE}")
+}
+
+fn contains_any(text: &str, phrases: &[&str]) -> bool {
+    phrases.iter().any(|phrase| text.contains(phrase))
+}
+
+fn is_hidden_path(word: &str) -> bool {
+    let path = word.trim_start_matches(['\'', '"']);
+    HIDDEN.iter().any(|directory| path.starts_with(directory))
+}
+
+/// Whether a command looks for a process the way `killall -0` does.
+fn sends_null_signal(command: &[String]) -> bool {
+    let words: Vec<&str> = command
+        .iter()
+        .flat_map(|argument| argument.split_whitespace())
+        .collect();
+    words.contains(&"-0") && words.iter().any(|word| word.contains("kill"))
 }
 
 /// Whether a command is known to work in the sandbox.

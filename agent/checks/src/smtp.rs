@@ -27,10 +27,12 @@ pub(crate) async fn greet(
 ) -> Result<(), String> {
     let mut stream = BufReader::new(stream);
     expect(&mut stream, "220", "no greeting", clock).await?;
-    let own = rustix::system::uname();
-    let name = host.map_or_else(|| own.nodename().to_string_lossy(), Into::into);
+
+    let uname = rustix::system::uname();
+    let name = host.map_or_else(|| uname.nodename().to_string_lossy(), Into::into);
     send_line(&mut stream, &format!("EHLO {name}"), clock).await?;
     expect(&mut stream, "250", "no reply to EHLO", clock).await?;
+
     // The server would log a warning if we did not send QUIT and read its reply.
     tokio::spawn(timeout(QUIT_TIMEOUT, async move {
         stream.write_all(b"QUIT\r\n").await?;
@@ -57,6 +59,7 @@ async fn expect(
         .step(missing, reply(stream))
         .await?
         .map_err(|error| io_text(&error))?;
+
     if last.starts_with(code.as_bytes()) {
         return Ok(());
     }
@@ -71,6 +74,7 @@ async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
             .take(LINE_MAX)
             .read_until(b'\n', &mut line)
             .await?;
+
         match (line.last(), line.get(3)) {
             (None, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
             (Some(b'\n'), Some(b'-')) => {}
@@ -79,6 +83,7 @@ async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
             _ => return Ok(line),
         }
     }
+
     Err(io::Error::other(format!(
         "the reply has more than {LINES_MAX} lines"
     )))

@@ -42,6 +42,7 @@ fn spawn(output: &Receiver) -> io::Result<PipeWriter> {
     // A duplicate of the descriptor would share its non-blocking mode.
     let pipe = File::open(format!("/proc/self/fd/{}", output.as_raw_fd()))?;
     let (released, hold) = io::pipe()?;
+
     let mut shell = Command::new("/bin/sh");
     shell
         .args(["-c", SCRIPT])
@@ -49,12 +50,14 @@ fn spawn(output: &Receiver) -> io::Result<PipeWriter> {
         .env("PATH", command_path(None))
         .current_dir("/")
         .process_group(0);
+
     set_cloexec_on_all_files();
     let status = shell
         .stdin(released)
         .stdout(pipe)
         .stderr(Stdio::null())
         .status()?;
+
     if status.success() {
         Ok(hold)
     } else {

@@ -33,37 +33,43 @@ pub(crate) async fn keep_unblocking(group: Pid) -> Infallible {
 }
 
 async fn unblock(group: Pid) -> Result<(), Failure> {
-    for name in command_lines(group)
-        .iter()
-        .flat_map(|line| units_to_stop(line))
-    {
-        // The hook may use an alias, or leave out `.service`.
-        let unit = systemctl(&["show", "--property=Id", "--value", "--", name]).await?;
-        let unit = unit.trim();
-        let own = systemctl(&[
-            "list-jobs",
-            "--no-legend",
-            "onemac.service",
-            "onemac@*.service",
+    for command_line in command_lines(group) {
+        for name in units_to_stop(&command_line) {
+            unblock_unit(name).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Lets a unit's queued stop job run at once, if the agent is being stopped.
+async fn unblock_unit(name: &str) -> Result<(), Failure> {
+    // The hook may use an alias, or leave out `.service`.
+    let unit = systemctl(&["show", "--property=Id", "--value", "--", name]).await?;
+    let unit = unit.trim();
+
+    let agent_jobs = systemctl(&[
+        "list-jobs",
+        "--no-legend",
+        "onemac.service",
+        "onemac@*.service",
+    ])
+    .await?;
+    let unit_jobs = systemctl(&["list-jobs", "--no-legend", "--", unit]).await?;
+
+    let agent_is_stopping = stop_job(&agent_jobs, "running").is_some();
+    if agent_is_stopping && let Some(kind) = stop_job(&unit_jobs, "waiting") {
+        tracing::info!(
+            "a role hook is waiting for systemd to {kind} {unit}, so that is done before the agent \
+             exits"
+        );
+        systemctl(&[
+            "--no-block",
+            "--job-mode=ignore-dependencies",
+            kind,
+            "--",
+            unit,
         ])
         .await?;
-        let job = systemctl(&["list-jobs", "--no-legend", "--", unit]).await?;
-        if stop_job(&own, "running").is_some()
-            && let Some(kind) = stop_job(&job, "waiting")
-        {
-            tracing::info!(
-                "a role hook is waiting for systemd to {kind} {unit}, so that is done before the \
-                 agent exits"
-            );
-            systemctl(&[
-                "--no-block",
-                "--job-mode=ignore-dependencies",
-                kind,
-                "--",
-                unit,
-            ])
-            .await?;
-        }
     }
     Ok(())
 }
@@ -83,12 +89,11 @@ fn command_lines(group: Pid) -> Vec<String> {
 /// Returns the units that this command line asks systemd to stop or restart.
 fn units_to_stop(command_line: &str) -> Vec<&str> {
     let mut words = command_line.split_terminator('\0');
-    if !words
-        .next()
-        .is_some_and(|program| Path::new(program).ends_with("systemctl"))
-    {
+    let program = words.next().unwrap_or_default();
+    if !Path::new(program).ends_with("systemctl") {
         return Vec::new();
     }
+
     let from_verb = words.skip_while(|word| !matches!(*word, "stop" | "restart" | "disable"));
     from_verb
         .skip(1)
@@ -99,11 +104,13 @@ fn units_to_stop(command_line: &str) -> Vec<&str> {
 /// Returns the type of a job in the output of `systemctl list-jobs` that stops a unit and is in
 /// this state.
 fn stop_job<'a>(jobs: &'a str, state: &str) -> Option<&'a str> {
-    jobs.lines()
-        .find_map(|job| match job.split_whitespace().collect::<Vec<_>>()[..] {
-            [_, _, kind @ ("stop" | "restart"), found] if found == state => Some(kind),
+    jobs.lines().find_map(|job| {
+        let columns: Vec<&str> = job.split_whitespace().collect();
+        match columns[..] {
+            [_id, _unit, kind @ ("stop" | "restart"), found] if found == state => Some(kind),
             _ => None,
-        })
+        }
+    })
 }
 
 /// Runs systemctl and returns the start of its output.
@@ -113,7 +120,9 @@ async fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
         .chain(arguments)
         .map(|word| (*word).to_owned())
         .collect();
-    let (clock, mut lingering) = (Deadline::start(SYSTEMCTL_TIMEOUT), None);
+    let clock = Deadline::start(SYSTEMCTL_TIMEOUT);
+    let mut lingering = None;
+
     let output = Box::pin(exec::run(
         &command,
         Some("root"),

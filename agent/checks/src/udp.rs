@@ -1,5 +1,7 @@
 //! Sends a UDP datagram and validates the response, if one is expected.
 
+use std::io;
+
 use onemac_config::BytePattern;
 use tokio::net::UdpSocket;
 
@@ -15,30 +17,36 @@ pub(crate) async fn probe(
     reply: Option<&BytePattern>,
     clock: Deadline,
 ) -> Result<(), String> {
-    let exchange = async {
-        let socket = UdpSocket::bind(ends.from).await?;
-        crate::own_address::keep_local(&socket);
-        // The kernel reports ICMP errors to connected sockets.
-        socket.connect(ends.to).await?;
-        if socket.local_addr().ok() == Some(ends.to) {
-            return Err(std::io::ErrorKind::ConnectionRefused.into());
-        }
-        socket.send(&send.exact().unwrap_or_default()).await?;
-        let mut buffer = vec![0; usize::from(u16::MAX)];
-        let length = socket.recv(&mut buffer).await?;
-        buffer.truncate(length);
-        Ok::<_, std::io::Error>(buffer)
+    let response = match clock.step("no response", exchange(ends, send)).await {
+        Ok(result) => result.map_err(|error| io_text(&error))?,
+        Err(timeout) if reply.is_some() => return Err(timeout),
+        Err(_) => return Ok(()),
     };
-    match (clock.step("no response", exchange).await, reply) {
-        (Ok(Ok(answer)), Some(wanted)) if !wanted.matches_prefix(&answer) => {
-            let begin = &answer[..answer.len().min(wanted.len())];
-            Err(format!(
-                "replied {} instead of {wanted}",
-                BytePattern::from(begin)
-            ))
-        }
-        (Ok(Ok(_)), _) | (Err(_), None) => Ok(()),
-        (Ok(Err(error)), _) => Err(io_text(&error)),
-        (Err(late), Some(_)) => Err(late),
+
+    if let Some(wanted) = reply
+        && !wanted.matches_prefix(&response)
+    {
+        let prefix = BytePattern::from(&response[..response.len().min(wanted.len())]);
+        return Err(format!("replied {prefix} instead of {wanted}"));
     }
+    Ok(())
+}
+
+/// Sends a datagram and waits for the response.
+async fn exchange(ends: Endpoints, send: &BytePattern) -> io::Result<Vec<u8>> {
+    let socket = UdpSocket::bind(ends.from).await?;
+    crate::own_address::keep_local(&socket);
+
+    // The kernel reports ICMP errors to connected sockets.
+    socket.connect(ends.to).await?;
+    if socket.local_addr().ok() == Some(ends.to) {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+
+    socket.send(&send.exact().unwrap_or_default()).await?;
+
+    let mut buffer = vec![0; usize::from(u16::MAX)];
+    let length = socket.recv(&mut buffer).await?;
+    buffer.truncate(length);
+    Ok(buffer)
 }

@@ -28,23 +28,11 @@ const NO_APPLICATION_PROTOCOL: i32 = 120;
 pub(super) fn certificate(ssl: &SslRef, name: &str) -> Option<String> {
     let result = ssl.verify_result();
     let leaf = ssl.peer_cert_chain().and_then(|chain| chain.get(0));
+
     Some(match result.as_raw() {
         sys::X509_V_OK => return None,
         sys::X509_V_ERR_HOSTNAME_MISMATCH | sys::X509_V_ERR_IP_ADDRESS_MISMATCH => {
-            let fix = if name.parse::<IpAddr>().is_ok() {
-                "; set `host` to a name in the certificate"
-            } else {
-                ""
-            };
-            match leaf.map(names).unwrap_or_default() {
-                names if names.is_empty() => {
-                    format!("the certificate is not valid for {name}{fix}")
-                }
-                names => format!(
-                    "the certificate is for {}, not {name}{fix}",
-                    excerpt(names.join(", ").as_bytes())
-                ),
-            }
+            name_mismatch(leaf, name)
         }
         sys::X509_V_ERR_CERT_HAS_EXPIRED => match leaf.and_then(days_since_expiry) {
             Some(0) => "the certificate expired less than a day ago".to_owned(),
@@ -76,6 +64,22 @@ pub(super) fn certificate(ssl: &SslRef, name: &str) -> Option<String> {
     })
 }
 
+fn name_mismatch(leaf: Option<&X509Ref>, name: &str) -> String {
+    let fix = if name.parse::<IpAddr>().is_ok() {
+        "; set `host` to a name in the certificate"
+    } else {
+        ""
+    };
+
+    let valid_names = leaf.map(names).unwrap_or_default();
+    if valid_names.is_empty() {
+        format!("the certificate is not valid for {name}{fix}")
+    } else {
+        let valid_names = excerpt(valid_names.join(", ").as_bytes());
+        format!("the certificate is for {valid_names}, not {name}{fix}")
+    }
+}
+
 /// Explains a failed handshake, read or write.
 pub(super) fn protocol(error: &ssl::Error, has_client_cert: bool) -> String {
     let Some(stack) = error.ssl_error() else {
@@ -84,6 +88,7 @@ pub(super) fn protocol(error: &ssl::Error, has_client_cert: bool) -> String {
             .map_or_else(|| "connection closed".to_owned(), io_text);
         return format!("TLS: {cause}");
     };
+
     let reason = reason(stack);
     match (alert(error), reason.as_str()) {
         (Some(CERTIFICATE_REQUIRED), _) if !has_client_cert => {
@@ -93,25 +98,23 @@ pub(super) fn protocol(error: &ssl::Error, has_client_cert: bool) -> String {
         (Some(alert), _)
             if CERTIFICATE_REJECTED.contains(&alert) || alert == CERTIFICATE_REQUIRED =>
         {
-            match has_client_cert {
-                true => format!("the server rejected the client certificate ({reason})"),
-                false => {
-                    format!(
-                        "the server rejected the handshake ({reason}); it may require \
-                         `client_cert`"
-                    )
-                }
+            if has_client_cert {
+                format!("the server rejected the client certificate ({reason})")
+            } else {
+                format!(
+                    "the server rejected the handshake ({reason}); it may require `client_cert`"
+                )
             }
         }
         (Some(HANDSHAKE_FAILURE), _) => {
-            let or = if has_client_cert {
+            let verb = if has_client_cert {
                 "rejects the"
             } else {
                 "requires a"
             };
             format!(
-                "the server rejected the handshake: it has no cipher in common, or it {or} client \
-                 certificate (`client_cert`)"
+                "the server rejected the handshake: it has no cipher in common, or it {verb} \
+                 client certificate (`client_cert`)"
             )
         }
         (Some(UNRECOGNIZED_NAME), _) => {
@@ -160,21 +163,8 @@ pub(super) fn reason(stack: &ErrorStack) -> String {
 
 /// Returns the subject alternative names, or the common name if there are none.
 fn names(certificate: &X509Ref) -> Vec<String> {
-    let text = |name: &GeneralNameRef| {
-        let v4 = name
-            .ipaddress()
-            .and_then(|bytes| <[u8; 4]>::try_from(bytes).ok())
-            .map(IpAddr::from);
-        let v6 = name
-            .ipaddress()
-            .and_then(|bytes| <[u8; 16]>::try_from(bytes).ok())
-            .map(IpAddr::from);
-        name.dnsname()
-            .map(str::to_owned)
-            .or(v4.or(v6).map(|address| address.to_string()))
-    };
     match certificate.subject_alt_names() {
-        Some(names) => names.iter().filter_map(text).collect(),
+        Some(names) => names.iter().filter_map(alt_name_text).collect(),
         None => {
             let common_names = certificate.subject_name().entries_by_nid(Nid::COMMONNAME);
             common_names
@@ -182,6 +172,18 @@ fn names(certificate: &X509Ref) -> Vec<String> {
                 .collect()
         }
     }
+}
+
+/// Returns a subject alternative name as text, if it is a domain name or an IP address.
+fn alt_name_text(name: &GeneralNameRef) -> Option<String> {
+    if let Some(domain) = name.dnsname() {
+        return Some(domain.to_owned());
+    }
+
+    let bytes = name.ipaddress()?;
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    let v6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);
+    v4.or(v6).ok().map(|address| address.to_string())
 }
 
 /// Returns the number of whole days since the certificate expired, or `None` if it has not.

@@ -19,29 +19,34 @@ const FILE_MAX_KIB: u64 = 1024;
 /// Reads the certificates from a PEM file, which must contain at least one.
 pub(super) fn certificates(file: &Path) -> Result<Vec<X509>, String> {
     let fail = |why: String| format!("cannot read the certificates in {}: {why}", file.display());
-    let found =
-        X509::stack_from_pem(&read(file).map_err(fail)?).map_err(|error| fail(reason(&error)))?;
-    if found.is_empty() {
-        Err(fail("the file contains no PEM certificate".to_owned()))
-    } else {
-        Ok(found)
+
+    let pem = read(file).map_err(fail)?;
+    let certificates = X509::stack_from_pem(&pem).map_err(|error| fail(reason(&error)))?;
+    if certificates.is_empty() {
+        return Err(fail("the file contains no PEM certificate".to_owned()));
     }
+    Ok(certificates)
 }
 
 /// Reads an unencrypted private key from a PEM file.
 pub(super) fn private_key(file: &Path) -> Result<PKey<Private>, String> {
     let fail = |why: String| format!("cannot read the private key in {}: {why}", file.display());
+    let pem = read(file).map_err(fail)?;
+
     let mut is_encrypted = false;
     // Without a callback, OpenSSL would prompt for the passphrase on the terminal.
-    let key = PKey::private_key_from_pem_callback(&read(file).map_err(fail)?, |_| {
+    let key = PKey::private_key_from_pem_callback(&pem, |_| {
         is_encrypted = true;
         Ok(0)
     });
-    key.map_err(|_| match is_encrypted {
-        true => fail("it is encrypted; remove the passphrase with `openssl pkey`".to_owned()),
-        false => fail(
-            "the file contains no PEM private key; set `client_key` to the key file".to_owned(),
-        ),
+
+    key.map_err(|_| {
+        let why = if is_encrypted {
+            "it is encrypted; remove the passphrase with `openssl pkey`"
+        } else {
+            "the file contains no PEM private key; set `client_key` to the key file"
+        };
+        fail(why.to_owned())
     })
 }
 
@@ -50,6 +55,7 @@ pub(super) fn private_key(file: &Path) -> Result<PKey<Private>, String> {
 pub(super) fn system_roots() -> Result<Vec<Vec<u8>>, String> {
     let found = rustls_native_certs::load_native_certs();
     let roots: Vec<Vec<u8>> = found.certs.iter().map(|der| der.to_vec()).collect();
+
     if roots.is_empty() {
         let why = found
             .errors
@@ -64,16 +70,18 @@ pub(super) fn system_roots() -> Result<Vec<Vec<u8>>, String> {
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, String> {
-    let mut text = Vec::new();
     // Opening a FIFO would otherwise block every check.
     let opened = File::options()
         .read(true)
         .custom_flags(libc::O_NONBLOCK)
         .open(file);
-    match opened.and_then(|opened| opened.take(FILE_MAX_KIB * 1024 + 1).read_to_end(&mut text)) {
-        Ok(length) if length as u64 > FILE_MAX_KIB * 1024 => {
-            Err(format!("it is larger than {FILE_MAX_KIB} KiB"))
-        }
+
+    let limit = FILE_MAX_KIB * 1024;
+    let mut text = Vec::new();
+    let length = opened.and_then(|file| file.take(limit + 1).read_to_end(&mut text));
+
+    match length {
+        Ok(length) if length as u64 > limit => Err(format!("it is larger than {FILE_MAX_KIB} KiB")),
         Ok(_) => Ok(text),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(format!(
             "{}; the systemd unit makes file permissions apply to root too, so put a copy that \

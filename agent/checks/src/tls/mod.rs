@@ -37,16 +37,17 @@ pub(crate) async fn handshake(
     let ssl = session::new(options, &name, base, alpn)?;
     let mut stream = SslStream::new(ssl, stream).map_err(|error| errors::library(&error))?;
     let has_client_cert = options.client.is_some();
-    let Err(error) = clock
-        .step("no TLS handshake", Pin::new(&mut stream).connect())
-        .await?
-    else {
+
+    let connect = Pin::new(&mut stream).connect();
+    let Err(error) = clock.step("no TLS handshake", connect).await? else {
         return Ok(TlsStream::new(stream, has_client_cert));
     };
+
     // OpenSSL records a verification result even when it is told to ignore it.
-    let rejected = options
-        .verify
-        .then(|| errors::certificate(stream.ssl(), &name))
-        .flatten();
-    Err(rejected.unwrap_or_else(|| errors::protocol(&error, has_client_cert)))
+    if options.verify
+        && let Some(why) = errors::certificate(stream.ssl(), &name)
+    {
+        return Err(why);
+    }
+    Err(errors::protocol(&error, has_client_cert))
 }

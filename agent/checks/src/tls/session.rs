@@ -42,44 +42,44 @@ pub(super) fn new(
 ) -> Result<Ssl, String> {
     static WITH_SYSTEM_ROOTS: Cache = Mutex::new(None);
     static WITHOUT_ROOTS: Cache = Mutex::new(None);
-    let context = match options.verify && options.ca.is_none() {
-        true => cached(&WITH_SYSTEM_ROOTS, files::system_roots)?,
-        false => cached(&WITHOUT_ROOTS, || Ok(Vec::new()))?,
+
+    let context = if options.verify && options.ca.is_none() {
+        cached(&WITH_SYSTEM_ROOTS, files::system_roots)?
+    } else {
+        cached(&WITHOUT_ROOTS, || Ok(Vec::new()))?
     };
-    let roots = options
-        .ca
-        .as_ref()
-        .map(|file| files::certificates(&base.join(file)))
-        .transpose()?;
+    let roots = match &options.ca {
+        Some(file) => Some(files::certificates(&base.join(file))?),
+        None => None,
+    };
+
     let mut ssl =
         configure(&context, options.verify, roots, name, alpn).map_err(|error| library(&error))?;
     if let Some(client) = &options.client {
-        present(&mut ssl, client, base)?;
+        set_client_certificate(&mut ssl, client, base)?;
     }
     Ok(ssl)
 }
 
 fn cached(cache: &Cache, read: fn() -> Result<Vec<Vec<u8>>, String>) -> Result<SslContext, String> {
     let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(cached) = cache
-        .as_ref()
-        .filter(|cached| cached.read_at.elapsed() < REFRESH)
+    if let Some(cached) = &*cache
+        && cached.read_at.elapsed() < REFRESH
     {
         return Ok(cached.context.clone());
     }
+
     let roots = read()?;
     // Parsing all the certificates delays every running check, so only do it when they have
     // changed.
     let context = match cache.take().filter(|cached| cached.roots == roots) {
         Some(cached) => cached.context,
-        None => context(
-            roots
-                .iter()
-                .filter_map(|der| X509::from_der(der).ok())
-                .collect(),
-        )
-        .map_err(|error| library(&error))?,
+        None => {
+            let parsed = roots.iter().filter_map(|der| X509::from_der(der).ok());
+            context(parsed.collect()).map_err(|error| library(&error))?
+        }
     };
+
     *cache = Some(Cached {
         context: context.clone(),
         roots,
@@ -90,6 +90,7 @@ fn cached(cache: &Cache, read: fn() -> Result<Vec<Vec<u8>>, String>) -> Result<S
 
 fn context(roots: Vec<X509>) -> Result<SslContext, ErrorStack> {
     let mut context = SslContext::builder(SslMethod::tls_client())?;
+
     // Many web servers close the connection without close_notify, and browsers accept that.
     context
         .set_options(SslOptions::ALL | SslOptions::IGNORE_UNEXPECTED_EOF | LEGACY_SERVER_CONNECT);
@@ -97,6 +98,7 @@ fn context(roots: Vec<X509>) -> Result<SslContext, ErrorStack> {
     context.set_mode(
         SslMode::AUTO_RETRY | SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE,
     );
+
     context.set_verify_cert_store(store(roots)?)?;
     Ok(context.build())
 }
@@ -117,6 +119,7 @@ fn configure(
     alpn: Option<&[u8]>,
 ) -> Result<Ssl, ErrorStack> {
     let mut ssl = Ssl::new(context)?;
+
     let address = name.parse::<IpAddr>().ok();
     // SNI carries domain names only (RFC 6066, section 3).
     if address.is_none() {
@@ -125,6 +128,7 @@ fn configure(
     if let Some(alpn) = alpn {
         ssl.set_alpn_protos(alpn)?;
     }
+
     if !verify {
         // The server is not authenticated, so refusing weak algorithms would protect nothing.
         ssl.set_verify(SslVerifyMode::NONE);
@@ -133,11 +137,13 @@ fn configure(
         ssl.set_cipher_list("ALL:!aNULL:!eNULL")?;
         return Ok(ssl);
     }
+
     ssl.set_verify(SslVerifyMode::PEER);
     ssl.set_min_proto_version(Some(SslVersion::TLS1_2))?;
     if let Some(roots) = roots {
         ssl.set_verify_cert_store(store(roots)?)?;
     }
+
     let verification = ssl.param_mut();
     // Every trusted certificate is a trust anchor, even an intermediate one.
     verification.set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
@@ -149,14 +155,16 @@ fn configure(
     Ok(ssl)
 }
 
-fn present(ssl: &mut Ssl, client: &ClientCertificate, base: &Path) -> Result<(), String> {
+fn set_client_certificate(
+    ssl: &mut Ssl,
+    client: &ClientCertificate,
+    base: &Path,
+) -> Result<(), String> {
     let cert_file = base.join(&client.cert);
-    let key_file = client
-        .key
-        .as_ref()
-        .map_or_else(|| cert_file.clone(), |key| base.join(key));
+    let key_file = base.join(client.key.as_ref().unwrap_or(&client.cert));
     let mut chain = files::certificates(&cert_file)?.into_iter();
     let key = files::private_key(&key_file)?;
+
     let unusable = |error| {
         format!(
             "cannot use the client certificate in {}: {}",
@@ -164,17 +172,22 @@ fn present(ssl: &mut Ssl, client: &ClientCertificate, base: &Path) -> Result<(),
             reason(&error)
         )
     };
+
     if let Some(leaf) = chain.next() {
-        if !leaf.public_key().map_err(unusable)?.public_eq(&key) {
-            let (key_file, cert_file) = (key_file.display(), cert_file.display());
+        let public_key = leaf.public_key().map_err(unusable)?;
+        if !public_key.public_eq(&key) {
             return Err(format!(
-                "the key in {key_file} does not match the first certificate in {cert_file}"
+                "the key in {} does not match the first certificate in {}",
+                key_file.display(),
+                cert_file.display()
             ));
         }
         ssl.set_certificate(&leaf).map_err(unusable)?;
     }
+
     ssl.set_private_key(&key).map_err(unusable)?;
-    chain
-        .try_for_each(|issuer| ssl.add_chain_cert(issuer))
-        .map_err(unusable)
+    for issuer in chain {
+        ssl.add_chain_cert(issuer).map_err(unusable)?;
+    }
+    Ok(())
 }

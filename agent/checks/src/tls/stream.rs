@@ -34,15 +34,16 @@ impl TlsStream {
     pub(crate) async fn close(mut self, clock: Deadline) -> Result<(), String> {
         let is_undecided =
             self.has_client_cert && self.inner.ssl().version2() == Some(SslVersion::TLS1_3);
+
         // It is not a failure if the server has already closed its end.
         let _ = clock.step("no TLS shutdown", self.inner.shutdown()).await;
         if !is_undecided {
             return Ok(());
         }
-        match clock
-            .step("no TLS shutdown", self.inner.read(&mut [0]))
-            .await
-        {
+
+        let mut byte = [0];
+        let read = self.inner.read(&mut byte);
+        match clock.step("no TLS shutdown", read).await {
             Ok(Err(error)) if is_alert(&error) => Err(self.explain(error).to_string()),
             _ => Ok(()),
         }
@@ -62,6 +63,13 @@ fn tls_error(error: &io::Error) -> Option<&ssl::Error> {
 
 fn is_alert(error: &io::Error) -> bool {
     tls_error(error).and_then(errors::alert).is_some()
+}
+
+fn is_reset(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
+    )
 }
 
 impl AsyncRead for TlsStream {
@@ -85,14 +93,7 @@ impl AsyncWrite for TlsStream {
         match ready!(Pin::new(&mut self.inner).poll_write(cx, buf)) {
             // The server has reset the connection. Report success anyway, so that the caller
             // proceeds to read the alert with the reason.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
-                ) =>
-            {
-                Poll::Ready(Ok(buf.len()))
-            }
+            Err(error) if is_reset(&error) => Poll::Ready(Ok(buf.len())),
             result => Poll::Ready(result.map_err(|error| self.explain(error))),
         }
     }
