@@ -16,7 +16,6 @@ use tokio::task::JoinSet;
 use crate::clock::Deadline;
 use crate::failure::{excerpt, io_text};
 use crate::feedback::percentage;
-use crate::md5::Md5;
 use crate::request_first::RequestFirst;
 
 /// Amount of the body that is read and searched, in KiB.
@@ -221,18 +220,14 @@ async fn validate_digest(
     digest: &str,
 ) -> Result<Option<u8>, String> {
     let mut prefix = BodyPrefix::new(wanted);
-    let mut md5 = Md5::new();
+    let mut md5 = md5::Context::new();
     let mut body = response.into_body();
     while let Some(data) = next_data(&mut body).await? {
         prefix.add(&data);
-        md5.add(&data);
+        md5.consume(&data);
     }
 
-    let found: String = md5
-        .finish()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let found = format!("{:x}", md5.finalize());
     if found != digest {
         return Err(format!(
             "the digest of the body is {found} instead of {digest}"

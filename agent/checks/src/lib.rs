@@ -32,7 +32,6 @@ mod feedback;
 mod hook_log;
 mod http;
 mod launch;
-mod md5;
 mod own_address;
 mod request_first;
 mod runner;
