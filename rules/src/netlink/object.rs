@@ -9,11 +9,16 @@ use std::{
 
 use nftnl::nftnl_sys::{self as sys, libc};
 
-use super::Error;
+use super::{Error, transaction::Scratch};
 use crate::{
     bytecode::{Attribute, Bytecode},
     model::*,
 };
+
+/// Upper bound on the bytes that the fixed-size attributes of one object occupy in a message.
+const FIXED_ATTRIBUTES_BYTES: usize = 256;
+/// Upper bound on the headers, terminator and padding around one value, even a nested one.
+const ATTRIBUTE_OVERHEAD_BYTES: usize = 32;
 
 /// A libnftnl object, freed on drop.
 pub(crate) struct Owned<T> {
@@ -22,6 +27,8 @@ pub(crate) struct Owned<T> {
     /// Function that serialises the object into a message. `None` for expressions, which are
     /// serialised with their rule.
     build: Option<Build<T>>,
+    /// Upper bound on the bytes that `build` writes. libnftnl does not check for room itself.
+    max_bytes: usize,
 }
 
 type Build<T> = unsafe fn(*mut libc::nlmsghdr, *mut T);
@@ -37,14 +44,21 @@ impl<T> Owned<T> {
             pointer,
             free,
             build,
+            max_bytes: FIXED_ATTRIBUTES_BYTES,
         }
     }
 
-    /// Writes the object after the header of a message, which must have room for any object.
-    pub(super) fn write(&self, header: *mut libc::nlmsghdr) {
+    /// Accounts for a value of `len` bytes. Every name, key and other value of variable length must
+    /// be counted when it is set.
+    fn count_value(&mut self, len: usize) {
+        self.max_bytes += len + ATTRIBUTE_OVERHEAD_BYTES;
+    }
+
+    /// Appends the object to the message that has been started in `scratch`.
+    pub(super) fn write(&self, scratch: &mut Scratch) {
         if let Some(build) = self.build {
-            // SAFETY: headers come from `Scratch::header`, which has room for any message; the
-            // object is valid.
+            let header = scratch.reserve(self.max_bytes);
+            // SAFETY: the object is valid, and `max_bytes` are free after the message.
             unsafe { build(header, self.pointer.as_ptr()) }
         }
     }
@@ -155,7 +169,10 @@ impl TableId<'_> {
 /// Builds a table object. `userdata` holds the comment when the table is being created.
 pub(crate) fn table(home: TableId<'_>, userdata: &[u8]) -> Result<Owned<sys::nftnl_table>, Error> {
     let name = c_string(home.table)?;
-    let object = empty_table();
+    let mut object = empty_table();
+    object.count_value(name.count_bytes());
+    object.count_value(userdata.len());
+
     // SAFETY: the object is valid; libnftnl copies name and user data.
     unsafe {
         sys::nftnl_table_set_u32(
@@ -178,8 +195,13 @@ pub(crate) fn table(home: TableId<'_>, userdata: &[u8]) -> Result<Owned<sys::nft
 
 /// Builds a chain object that only identifies the chain, for use in a request.
 pub(crate) fn chain_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nftnl_chain>, Error> {
-    let (table, name) = (c_string(home.table)?, c_string(name)?);
-    let object = empty_chain();
+    let table = c_string(home.table)?;
+    let name = c_string(name)?;
+
+    let mut object = empty_chain();
+    object.count_value(table.count_bytes());
+    object.count_value(name.count_bytes());
+
     let c = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings.
     unsafe {
@@ -203,7 +225,11 @@ pub(crate) fn chain(home: TableId<'_>, chain: &Chain) -> Result<Owned<sys::nftnl
         .map(c_string)
         .transpose()?;
     let userdata = chain.userdata();
-    let object = chain_named(home, &chain.name)?;
+
+    let mut object = chain_named(home, &chain.name)?;
+    object.count_value(device.as_deref().map_or(0, CStr::count_bytes));
+    object.count_value(userdata.len());
+
     let c = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings and user data.
     unsafe {
@@ -236,7 +262,11 @@ pub(crate) fn rule_selector(
 ) -> Result<Owned<sys::nftnl_rule>, Error> {
     let table = c_string(home.table)?;
     let chain = chain.map(c_string).transpose()?;
-    let object = empty_rule();
+
+    let mut object = empty_rule();
+    object.count_value(table.count_bytes());
+    object.count_value(chain.as_deref().map_or(0, CStr::count_bytes));
+
     let r = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings.
     unsafe {
@@ -259,13 +289,16 @@ pub(crate) fn rule(
     chain: &str,
     rule: &Rule,
 ) -> Result<Owned<sys::nftnl_rule>, Error> {
-    let object = rule_selector(home, Some(chain))?;
-    let userdata = rule.userdata();
+    let mut object = rule_selector(home, Some(chain))?;
     for code in rule.bytecode(home.family) {
         let expression = expression(&code)?;
+        object.count_value(expression.max_bytes);
         // SAFETY: both pointers are valid, and the rule takes ownership of the expression.
         unsafe { sys::nftnl_rule_add_expr(object.as_ptr(), expression.release()) };
     }
+
+    let userdata = rule.userdata();
+    object.count_value(userdata.len());
     if !userdata.is_empty() {
         // SAFETY: the object is valid; libnftnl copies the data.
         unsafe {
@@ -283,12 +316,16 @@ pub(crate) fn rule(
 /// Builds an expression object.
 pub(crate) fn expression(code: &Bytecode) -> Result<Owned<sys::nftnl_expr>, Error> {
     // SAFETY: the name is NUL-terminated. libnftnl returns null for an unknown expression.
-    let object = Owned::new(
-        unsafe { sys::nftnl_expr_alloc(code.name.as_ptr()) },
-        sys::nftnl_expr_free,
-        None,
-    );
+    let pointer = unsafe { sys::nftnl_expr_alloc(code.name.as_ptr()) };
+    let mut object = Owned::new(pointer, sys::nftnl_expr_free, None);
+
     for (number, value) in &code.attributes {
+        object.count_value(match value {
+            Attribute::U8(_) | Attribute::U32(_) | Attribute::U64(_) => size_of::<u64>(),
+            Attribute::Bytes(bytes) => bytes.len(),
+            Attribute::Text(text) => text.len(),
+        });
+
         let number = *number as u16;
         // SAFETY: the expression is valid; libnftnl copies what it is given.
         unsafe {
@@ -350,8 +387,10 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
 
 /// Builds a set object that only identifies the set, for use in a request.
 pub(crate) fn set_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nftnl_set>, Error> {
-    let object = set_selector(home)?;
+    let mut object = set_selector(home)?;
     let name = c_string(name)?;
+    object.count_value(name.count_bytes());
+
     // SAFETY: the object is valid; libnftnl copies the string.
     unsafe { sys::nftnl_set_set_str(object.as_ptr(), sys::NFTNL_SET_NAME as u16, name.as_ptr()) };
     Ok(object)
@@ -360,7 +399,9 @@ pub(crate) fn set_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nftn
 /// Builds a set object that selects all sets of a table, for use in a request.
 pub(crate) fn set_selector(home: TableId<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
     let table = c_string(home.table)?;
-    let object = empty_set();
+    let mut object = empty_set();
+    object.count_value(table.count_bytes());
+
     // SAFETY: the object is valid; libnftnl copies the string.
     unsafe {
         sys::nftnl_set_set_u32(
@@ -375,8 +416,10 @@ pub(crate) fn set_selector(home: TableId<'_>) -> Result<Owned<sys::nftnl_set>, E
 
 /// Builds a set object without its elements. `id` must be unique within the transaction.
 pub(crate) fn set(home: TableId<'_>, set: &Set, id: u32) -> Result<Owned<sys::nftnl_set>, Error> {
-    let object = set_named(home, &set.name)?;
+    let mut object = set_named(home, &set.name)?;
     let userdata = set.userdata();
+    object.count_value(userdata.len());
+
     let s = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies the data.
     unsafe {
@@ -421,59 +464,75 @@ pub(crate) fn elements(
     elements: &[RawElement],
 ) -> Result<Owned<sys::nftnl_set>, Error> {
     let mut object = set_named(home, set)?;
-    // SAFETY: called with two valid pointers.
-    object.build =
-        Some(|header, set| unsafe { sys::nftnl_set_elems_nlmsg_build_payload(header, set) });
+    object.build = Some(|header, set| {
+        // SAFETY: called with two valid pointers.
+        unsafe { sys::nftnl_set_elems_nlmsg_build_payload(header, set) }
+    });
+
     for element in elements {
-        let verdict = match &element.data {
-            Some(Data::Verdict(verdict)) => Some(verdict),
-            _ => None,
-        };
-        let chain = verdict.and_then(Verdict::chain).map(c_string).transpose()?;
-        // SAFETY: the element is valid after the null check, and the set takes ownership of it. All
-        // other data is copied.
-        unsafe {
-            let Some(raw) = NonNull::new(sys::nftnl_set_elem_alloc()) else {
-                std::process::abort()
-            };
-            sys::nftnl_set_elem_set(
-                raw.as_ptr(),
-                sys::NFTNL_SET_ELEM_KEY as u16,
-                element.key.as_ptr().cast(),
-                element.key.len() as u32,
-            );
-            if let Some(ms) = element.timeout_ms {
-                sys::nftnl_set_elem_set_u64(raw.as_ptr(), sys::NFTNL_SET_ELEM_TIMEOUT as u16, ms);
-            }
-            let data = match &element.data {
-                Some(Data::Mac(mac)) => mac.0.to_vec(),
-                Some(Data::Mark(number)) => number.to_ne_bytes().to_vec(),
-                Some(Data::Verdict(_)) | None => Vec::new(),
-            };
-            if !data.is_empty() {
-                sys::nftnl_set_elem_set(
-                    raw.as_ptr(),
-                    sys::NFTNL_SET_ELEM_DATA as u16,
-                    data.as_ptr().cast(),
-                    data.len() as u32,
-                );
-            }
-            if let Some(verdict) = verdict {
-                sys::nftnl_set_elem_set_u32(
-                    raw.as_ptr(),
-                    sys::NFTNL_SET_ELEM_VERDICT as u16,
-                    verdict.number(),
-                );
-            }
-            if let Some(chain) = &chain {
-                sys::nftnl_set_elem_set_str(
-                    raw.as_ptr(),
-                    sys::NFTNL_SET_ELEM_CHAIN as u16,
-                    chain.as_ptr(),
-                );
-            }
-            sys::nftnl_set_elem_add(object.as_ptr(), raw.as_ptr());
-        }
+        add_element(&mut object, element)?;
     }
     Ok(object)
+}
+
+fn add_element(object: &mut Owned<sys::nftnl_set>, element: &RawElement) -> Result<(), Error> {
+    let verdict = match &element.data {
+        Some(Data::Verdict(verdict)) => Some(verdict),
+        _ => None,
+    };
+    let chain = verdict.and_then(Verdict::chain).map(c_string).transpose()?;
+    let data = match &element.data {
+        Some(Data::Mac(mac)) => mac.0.to_vec(),
+        Some(Data::Mark(number)) => number.to_ne_bytes().to_vec(),
+        Some(Data::Verdict(_)) | None => Vec::new(),
+    };
+
+    object.max_bytes += FIXED_ATTRIBUTES_BYTES;
+    object.count_value(element.key.len());
+    object.count_value(data.len());
+    object.count_value(chain.as_deref().map_or(0, CStr::count_bytes));
+
+    // SAFETY: the element is valid after the null check, and the set takes ownership of it. All
+    // other data is copied.
+    unsafe {
+        let Some(raw) = NonNull::new(sys::nftnl_set_elem_alloc()) else {
+            std::process::abort()
+        };
+
+        sys::nftnl_set_elem_set(
+            raw.as_ptr(),
+            sys::NFTNL_SET_ELEM_KEY as u16,
+            element.key.as_ptr().cast(),
+            element.key.len() as u32,
+        );
+        if let Some(ms) = element.timeout_ms {
+            sys::nftnl_set_elem_set_u64(raw.as_ptr(), sys::NFTNL_SET_ELEM_TIMEOUT as u16, ms);
+        }
+
+        if !data.is_empty() {
+            sys::nftnl_set_elem_set(
+                raw.as_ptr(),
+                sys::NFTNL_SET_ELEM_DATA as u16,
+                data.as_ptr().cast(),
+                data.len() as u32,
+            );
+        }
+        if let Some(verdict) = verdict {
+            sys::nftnl_set_elem_set_u32(
+                raw.as_ptr(),
+                sys::NFTNL_SET_ELEM_VERDICT as u16,
+                verdict.number(),
+            );
+        }
+        if let Some(chain) = &chain {
+            sys::nftnl_set_elem_set_str(
+                raw.as_ptr(),
+                sys::NFTNL_SET_ELEM_CHAIN as u16,
+                chain.as_ptr(),
+            );
+        }
+
+        sys::nftnl_set_elem_add(object.as_ptr(), raw.as_ptr());
+    }
+    Ok(())
 }

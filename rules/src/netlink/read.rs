@@ -142,7 +142,7 @@ pub(crate) fn table_userdata(
         libc::NFT_MSG_GETTABLE,
         home,
         0,
-        |header| named.write(header),
+        |request| named.write(request),
         &mut |message| {
             let object = object::empty_table();
             // SAFETY: the message is complete and the object is valid. The data is copied before
@@ -175,7 +175,7 @@ pub(crate) fn sets(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<FoundSe
         libc::NFT_MSG_GETSET,
         home,
         DUMP,
-        |header| named.write(header),
+        |request| named.write(request),
         &mut |message| {
             let object = object::empty_set();
             let s = object.as_ptr();
@@ -310,7 +310,7 @@ pub(crate) fn each_element(
         libc::NFT_MSG_GETSETELEM,
         home,
         DUMP,
-        |header| named.write(header),
+        |request| named.write(request),
         &mut of_message,
     )?;
     Ok(())
@@ -491,7 +491,7 @@ pub(crate) fn each_rule(
         libc::NFT_MSG_GETRULE,
         home,
         DUMP,
-        |header| named.write(header),
+        |request| named.write(request),
         &mut |message| {
             let object = object::empty_rule();
             let mut expressions = Vec::new();

@@ -199,14 +199,13 @@ impl Socket {
         kind: i32,
         home: TableId<'_>,
         flags: i32,
-        fill: impl Fn(*mut libc::nlmsghdr),
+        fill: impl Fn(&mut Scratch),
         each: &mut dyn FnMut(*const libc::nlmsghdr) -> bool,
     ) -> Result<bool, Error> {
         self.sequence = self.next_sequence();
-        fill(
-            self.scratch
-                .header(kind, home.family_number(), flags, self.sequence),
-        );
+        self.scratch
+            .start_message(kind, home.family_number(), flags, self.sequence);
+        fill(&mut self.scratch);
         self.send(self.scratch.message(), what)?;
         let dump = flags & libc::NLM_F_DUMP == libc::NLM_F_DUMP;
         let mut readable = true;

@@ -366,11 +366,11 @@ impl Transaction {
         flags: i32,
         object: Result<Owned<T>, Error>,
     ) -> Result<(), Error> {
+        let object = object?;
         let sequence = self.next_sequence();
-        object?.write(
-            self.scratch
-                .header(kind, home.family_number(), flags, sequence),
-        );
+        self.scratch
+            .start_message(kind, home.family_number(), flags, sequence);
+        object.write(&mut self.scratch);
         self.keep(about, what);
         Ok(())
     }
@@ -425,18 +425,27 @@ impl Scratch {
         self.0.as_mut_ptr().cast()
     }
 
-    /// Starts an nf_tables message. The payload is written after the returned header.
-    pub(crate) fn header(
-        &mut self,
-        kind: i32,
-        family: u16,
-        flags: i32,
-        sequence: u32,
-    ) -> *mut libc::nlmsghdr {
-        // SAFETY: there is room for the largest message, aligned for its header.
+    /// Starts an nf_tables message, replacing the previous one.
+    pub(crate) fn start_message(&mut self, kind: i32, family: u16, flags: i32, sequence: u32) {
+        // SAFETY: the buffer is aligned for a header, and is always far larger than one.
         unsafe {
-            sys::nftnl_nlmsg_build_hdr(self.start(), kind as u16, family, flags as u16, sequence)
+            sys::nftnl_nlmsg_build_hdr(self.start(), kind as u16, family, flags as u16, sequence);
         }
+    }
+
+    /// Makes room to append `bytes` bytes to the current message, and returns its header.
+    pub(super) fn reserve(&mut self, bytes: usize) -> *mut libc::nlmsghdr {
+        let used = self.message().len();
+        assert!(
+            used >= size_of::<libc::nlmsghdr>(),
+            "no message was started"
+        );
+
+        let words = (used + bytes).div_ceil(size_of::<u32>());
+        if words > self.0.len() {
+            self.0.resize(words, 0);
+        }
+        self.start().cast()
     }
 
     /// Returns the current message, padded to a multiple of four bytes.
