@@ -42,9 +42,7 @@ pub(crate) struct Source {
     pub(crate) prefixes: HashMap<IpAddr, u8>,
     /// VIPs that this cluster cannot serve. A note gives the reason for each.
     pub(crate) elsewhere: HashSet<IpAddr>,
-    /// The gateway addresses through which real servers reply to NAT directors, as tuples of line,
-    /// address and interface.
-    pub(crate) gateways: Vec<(usize, IpAddr, String)>,
+    pub(crate) gateways: Vec<ServerGateway>,
     /// The known directors, starting with the one that the file belongs to.
     pub(crate) directors: Vec<Director>,
     /// The groups of VIPs, with the rules for which host holds each group.
@@ -67,6 +65,13 @@ impl Source {
             self.to_fill_in.push(note);
         }
     }
+}
+
+/// An address through which real servers reply to NAT directors.
+pub(crate) struct ServerGateway {
+    pub(crate) line: usize,
+    pub(crate) address: IpAddr,
+    pub(crate) interface: String,
 }
 
 /// A host of the cluster.
@@ -129,61 +134,119 @@ const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports
                              on one host, add the service `{ name: default, mode: single }`";
 
 /// A service with its line number in the source file.
-type Built = (usize, Service);
+struct Built {
+    line: usize,
+    service: Service,
+}
 
-pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
-    let Source {
-        program,
-        services,
-        vips,
-        prefixes,
-        elsewhere,
-        gateways,
-        directors,
-        vip_groups,
-        interface,
-        port_offset,
-        mut general,
-        to_fill_in,
-        mut lost,
-        mut unknown,
-    } = source;
-    let mut placeholders = to_fill_in;
-    let names_vips = !vips.is_empty();
-    let services = dedup_services(services, &elsewhere, &mut lost);
-    let named: HashSet<IpAddr> = vips.iter().map(|(_, address)| *address).collect();
-    let (services, mut vips) = usable(services, vips, &mut lost);
-    note_unlisted_vips(&services, named, &mut placeholders);
-    let stand_ins = vip_for_marks(&services, names_vips, &mut vips, &mut placeholders);
+/// Converts a parsed file to a config, with notes on everything that differs.
+pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
+    let mut vips = select_services_and_vips(&mut source);
+    let lists_vips = !source.vips.is_empty();
+    let placeholder_vips = vip_for_marks(
+        &source.services,
+        lists_vips,
+        &mut vips,
+        &mut source.to_fill_in,
+    );
     if vips.is_empty() {
-        lost.push(Note::general(
+        source.lost.push(Note::general(
             "the file contains no address that can be used as a VIP",
         ));
-        return Err(ImportErrors(lost));
+        return Err(ImportErrors(source.lost));
     }
-    owned_vips(&directors, &vips, &mut lost);
+
+    note_owned_vips(&source.directors, &vips, &mut source.lost);
     let hosts = text::hosts(
-        &directors,
-        interface.as_deref(),
+        &source.directors,
+        source.interface.as_deref(),
         &vips,
-        &services,
-        &mut placeholders,
+        &source.services,
+        &mut source.to_fill_in,
     );
-    let own: Vec<IpAddr> = directors
-        .iter()
-        .filter_map(|director| director.address)
-        .collect();
-    let own = if own.len() == directors.len() {
-        own
-    } else {
-        Vec::new()
+
+    let drafts = draft_services(&mut source, &vips);
+    let mut taken = Taken::new(&source.services, &drafts, placeholder_vips);
+    let mut built: Vec<Built> = Vec::new();
+    for draft in drafts {
+        let line = draft.line;
+        if let Some(service) = taken.service(draft, &vips, &mut source.to_fill_in, &mut source.lost)
+        {
+            built.push(Built { line, service });
+        }
+    }
+
+    let groups = apply_vip_groups(&mut source, &vips, &hosts, &mut built);
+    let is_router = source.general.router;
+    source.general.cuts_sessions = is_router && groups.iter().any(VipGroup::is_tracked);
+    built.extend(active_standby::services(
+        &groups,
+        &hosts,
+        &mut taken,
+        is_router,
+        &mut source.lost,
+    ));
+    drop_excess_services(&mut built, &mut source.lost);
+
+    gateways::finalize(
+        &mut built,
+        &source.gateways,
+        &mut source.to_fill_in,
+        &mut source.lost,
+    );
+    let services: Vec<&Service> = built.iter().map(|built| &built.service).collect();
+    source
+        .general
+        .finalize(&services, &mut source.to_fill_in, &mut source.lost);
+
+    render(source, &vips, hosts, built)
+}
+
+/// Drops the virtual services that this cluster cannot serve, and returns the cluster's VIPs.
+fn select_services_and_vips(source: &mut Source) -> Vec<IpAddr> {
+    let services = std::mem::take(&mut source.services);
+    source.services = dedup_services(services, &source.elsewhere, &mut source.lost);
+
+    let mut vips = VipList::default();
+    source
+        .services
+        .retain(|service| match service.target.address() {
+            Some(address) => vips.add(
+                service.line,
+                address,
+                "virtual service on",
+                &mut source.lost,
+            ),
+            None => true,
+        });
+    for &(line, address) in &source.vips {
+        vips.add(line, address, "address", &mut source.lost);
+    }
+    vips.note_excess(&mut source.lost);
+
+    let listed = source.vips.iter().map(|(_, address)| *address).collect();
+    note_unlisted_vips(&source.services, listed, &mut source.to_fill_in);
+    vips.addresses
+}
+
+/// Converts the real servers of each virtual service, and merges the equivalent services.
+fn draft_services(source: &mut Source, vips: &[IpAddr]) -> Vec<Draft> {
+    let host_addresses: Option<Vec<IpAddr>> =
+        source.directors.iter().map(|host| host.address).collect();
+    let known = backends::KnownAddresses {
+        vips,
+        hosts: host_addresses.as_deref().unwrap_or_default(),
+        gateways: &source.gateways,
     };
+    let lost = &mut source.lost;
+
     let mut drafts = Vec::new();
-    for service in &services {
-        if let Some(backends) = backends::backends(service, (&vips, &own, &gateways), &mut lost) {
+    for service in &source.services {
+        if let Some(backends) = backends::backends(service, &known, lost) {
             drafts.push(Draft::new(service, backends));
         }
     }
+
     let mut drafts = merge::merge(drafts);
     if let Some(first) = drafts.get(MAX_SERVICES) {
         let what = format_args!(
@@ -194,73 +257,87 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
         lost.push(Note::new(first.line, what));
         drafts.truncate(MAX_SERVICES);
     }
-    let mut taken = Taken::new(&services, &drafts, stand_ins);
-    let mut built: Vec<Built> = Vec::new();
-    for draft in drafts {
-        let line = draft.line;
-        built.extend(
-            taken
-                .service(draft, &vips, &mut placeholders, &mut lost)
-                .map(|service| (line, service)),
-        );
-    }
-    let served: HashSet<IpAddr> = services.iter().filter_map(address_of).collect();
-    let by_mark = services.iter().any(|service| address_of(service).is_none());
-    let mut rest = None;
-    let mut held = active_standby::merge_groups(vip_groups, &vips, &mut lost);
-    let master_only: HashSet<usize> = services
+    drafts
+}
+
+/// Applies the VIP groups' failover rules to the services in `built`. Returns the groups that still
+/// need an active/standby service, without their load-balanced VIPs.
+fn apply_vip_groups(
+    source: &mut Source,
+    vips: &[IpAddr],
+    hosts: &[text::Host],
+    built: &mut [Built],
+) -> Vec<VipGroup> {
+    let Source { services, lost, .. } = source;
+    let balanced_vips: HashSet<IpAddr> = services
         .iter()
-        .filter(|it| it.is_master_only)
-        .map(|it| it.line)
+        .filter_map(|service| service.target.address())
         .collect();
-    for holding in &mut held {
-        let mut is_used = false;
-        for service in built
-            .iter_mut()
-            .filter(|(line, _)| master_only.contains(line))
-        {
-            if holding.covers(&service.1, &vips) {
-                active_standby::serve_on_master(holding, &hosts, service, &mut lost);
-                is_used = true;
+    let has_marks = services
+        .iter()
+        .any(|service| service.target.address().is_none());
+    let master_only_lines: HashSet<usize> = services
+        .iter()
+        .filter(|service| service.is_master_only)
+        .map(|service| service.line)
+        .collect();
+
+    let mut groups =
+        active_standby::merge_groups(std::mem::take(&mut source.vip_groups), vips, lost);
+    let mut group_for_other_traffic = None;
+    for group in &mut groups {
+        let mut has_master_only_service = false;
+        for entry in built.iter_mut() {
+            if master_only_lines.contains(&entry.line) && group.covers(&entry.service, vips) {
+                active_standby::serve_on_master(group, hosts, entry, lost);
+                has_master_only_service = true;
             }
         }
-        active_standby::check_directors(holding, &vips, &mut built, &mut lost);
+        active_standby::check_directors(group, vips, built, lost);
+
+        // A firewall mark may apply to any VIP.
+        let vip_count = group.addresses.len();
+        group
+            .addresses
+            .retain(|vip| !has_marks && !balanced_vips.contains(vip));
+        let had_balanced_vips = group.addresses.len() < vip_count;
+        if group.addresses.is_empty() {
+            active_standby::drop_hooks(group, lost);
+        }
+
         // On a router, or alongside an active/standby virtual server, the remaining traffic also
         // stays on the master.
-        let keeps_rest = general.router || is_used;
-        let is_balanced = |address: &mut IpAddr| by_mark || served.contains(address);
-        let balanced = holding.addresses.extract_if(.., is_balanced).count();
-        if holding.addresses.is_empty() {
-            active_standby::drop_hooks(holding, &mut lost);
+        let keeps_other_traffic = source.general.router || has_master_only_service;
+        if had_balanced_vips && keeps_other_traffic {
+            group_for_other_traffic.get_or_insert_with(|| group.clone());
+        } else if had_balanced_vips {
+            source.to_fill_in.push(Note::new(group.line, ALL_DIRECTORS));
         }
-        if balanced > 0 && keeps_rest {
-            rest.get_or_insert_with(|| holding.clone());
-        } else if balanced > 0 {
-            placeholders.push(Note::new(holding.line, ALL_DIRECTORS));
-        }
-        if keeps_rest || !holding.addresses.is_empty() {
-            unknown.append(&mut holding.unknown);
-            placeholders.extend(active_standby::note_first_host(holding, &hosts));
+
+        if keeps_other_traffic || !group.addresses.is_empty() {
+            source.unknown.append(&mut group.unknown);
+            source
+                .to_fill_in
+                .extend(active_standby::note_first_host(group, hosts));
         }
     }
-    held.retain(|holding| !holding.addresses.is_empty());
-    if let Some(rest) = rest.filter(|_| held.is_empty()) {
-        held.push(VipGroup {
+
+    groups.retain(|group| !group.addresses.is_empty());
+    if groups.is_empty()
+        && let Some(group) = group_for_other_traffic
+    {
+        groups.push(VipGroup {
             checks: Vec::new(),
             links: Vec::new(),
             all_failed: AllFailed::Serve,
-            ..rest
+            ..group
         });
     }
-    general.cuts_sessions = general.router && held.iter().any(VipGroup::is_tracked);
-    built.extend(active_standby::services(
-        &held,
-        &hosts,
-        &mut taken,
-        general.router,
-        &mut lost,
-    ));
-    if let Some((line, _)) = built.get(MAX_SERVICES) {
+    groups
+}
+
+fn drop_excess_services(built: &mut Vec<Built>, lost: &mut Vec<Note>) {
+    if let Some(Built { line, .. }) = built.get(MAX_SERVICES) {
         let what = format_args!(
             "the VIPs without a virtual server need a service, but the limit of {MAX_SERVICES} is \
              reached. Move them to a second cluster"
@@ -268,44 +345,52 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
         lost.push(Note::new(*line, what));
         built.truncate(MAX_SERVICES);
     }
-    gateways::finalize(&mut built, &gateways, &mut placeholders, &mut lost);
-    general.finalize(
-        &built.iter().map(|(_, service)| service).collect::<Vec<_>>(),
-        &mut placeholders,
-        &mut lost,
-    );
-    let vips = vips.iter().map(|vip| {
-        (
-            *vip,
-            prefixes
-                .get(vip)
-                .copied()
-                .filter(|length| needs_route(*vip, *length, &directors)),
-        )
+}
+
+/// Renders a valid config, headed by the notes.
+fn render(
+    source: Source,
+    vips: &[IpAddr],
+    hosts: Vec<text::Host>,
+    built: Vec<Built>,
+) -> Result<Imported, ImportErrors> {
+    let Source {
+        program,
+        to_fill_in: mut placeholders,
+        mut lost,
+        mut unknown,
+        ..
+    } = source;
+
+    let vips = vips.iter().map(|&vip| {
+        let prefix = source.prefixes.get(&vip).copied();
+        let needed = prefix.filter(|length| needs_route(vip, *length, &source.directors));
+        (vip, needed)
     });
-    let mut seen = HashSet::new();
-    placeholders.retain(|note| seen.insert(note.what.clone()));
     let mut config = text::ConfigText {
-        port_offset,
+        port_offset: source.port_offset,
         vips: vips.collect(),
         hosts,
-        general,
+        general: source.general,
         built,
     };
     let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
+
+    let mut seen = HashSet::new();
+    placeholders.retain(|note| seen.insert(note.what.clone()));
     lost.sort();
     lost.dedup();
     unknown.sort();
     unknown.dedup();
+
     let mut imported = Imported {
         yaml,
         placeholders,
         lost,
         unknown,
     };
-    imported
-        .yaml
-        .insert_str(0, &header::render(program, &imported));
+    let header = header::render(program, &imported);
+    imported.yaml.insert_str(0, &header);
     Ok(imported)
 }
 
@@ -319,23 +404,13 @@ fn needs_route(vip: IpAddr, length: u8, hosts: &[Director]) -> bool {
 }
 
 /// Adds a note if a VIP is also a node's own address, as it is for a VRRP address owner.
-fn owned_vips(hosts: &[Director], vips: &[IpAddr], lost: &mut Vec<Note>) {
-    for address in hosts
-        .iter()
-        .filter_map(|host| host.address)
-        .filter(|address| vips.contains(address))
-    {
+fn note_owned_vips(hosts: &[Director], vips: &[IpAddr], lost: &mut Vec<Note>) {
+    let host_addresses = hosts.iter().filter_map(|host| host.address);
+    for address in host_addresses.filter(|address| vips.contains(address)) {
         lost.push(Note::general(format_args!(
             "{address} is both a VIP and a node's own address, which onemac does not support. \
              Give that node another address, and enter it as its `gossip` address"
         )));
-    }
-}
-
-fn address_of(service: &VirtualService) -> Option<IpAddr> {
-    match service.target {
-        Target::Address { address, .. } => Some(address),
-        Target::Mark { .. } => None,
     }
 }
 
@@ -353,14 +428,15 @@ fn dedup_services(
             Target::Mark { mark, .. } => Target::Mark { mark, ipv6: false },
             address @ Target::Address { .. } => address,
         };
+
         if let Some(first) = first_lines.get(&key) {
             let what = format_args!(
                 "this virtual service is already defined on line {first}; only the first \
                  definition is used"
             );
             lost.push(Note::new(service.line, what));
-        } else if let Some(address) =
-            address_of(&service).filter(|address| elsewhere.contains(address))
+        } else if let Some(address) = service.target.address()
+            && elsewhere.contains(&address)
         {
             lost.push(Note::new(
                 service.line,
@@ -377,15 +453,18 @@ fn dedup_services(
     kept
 }
 
-/// Returns the services whose address can be a VIP, and the deduplicated list of VIPs.
-fn usable(
-    services: Vec<VirtualService>,
-    vips: Vec<(usize, IpAddr)>,
-    lost: &mut Vec<Note>,
-) -> (Vec<VirtualService>, Vec<IpAddr>) {
-    let (mut shared, mut known) = (Vec::new(), HashSet::new());
-    let mut beyond = None;
-    let mut share = |line: usize, address: IpAddr, what: &str| {
+/// Collects distinct, valid VIPs, up to the limit for a cluster.
+#[derive(Default)]
+struct VipList {
+    addresses: Vec<IpAddr>,
+    known: HashSet<IpAddr>,
+    /// The lines of the entries that exceeded the limit.
+    excess_lines: Vec<usize>,
+}
+
+impl VipList {
+    /// Returns whether the address is now in the list. `what` describes the entry in notes.
+    fn add(&mut self, line: usize, address: IpAddr, what: &str, lost: &mut Vec<Note>) -> bool {
         if let Some(fault) = address_fault(address) {
             let what = format_args!(
                 "the {what} {address} is skipped: it is {fault}, which cannot be a VIP"
@@ -393,73 +472,57 @@ fn usable(
             lost.push(Note::new(line, what));
             return false;
         }
-        if known.contains(&address) {
+
+        if self.known.contains(&address) {
             return true;
         }
-        if shared.len() == MAX_VIPS {
-            beyond.get_or_insert((line, 0)).1 += 1;
+        if self.addresses.len() == MAX_VIPS {
+            self.excess_lines.push(line);
             return false;
         }
-        known.insert(address);
-        shared.push(address);
+
+        self.known.insert(address);
+        self.addresses.push(address);
         true
-    };
-    let services: Vec<VirtualService> = services
-        .into_iter()
-        .filter(|service| {
-            address_of(service)
-                .is_none_or(|address| share(service.line, address, "virtual service on"))
-        })
-        .collect();
-    for (line, address) in vips {
-        share(line, address, "address");
     }
-    if let Some((line, count)) = beyond {
+
+    fn note_excess(&self, lost: &mut Vec<Note>) {
+        let Some(&line) = self.excess_lines.first() else {
+            return;
+        };
+
+        let count = self.excess_lines.len();
         let what = format_args!(
             "{count} entries, starting with this one, exceed the limit of {MAX_VIPS} VIPs per \
              cluster. Move them to a second cluster"
         );
         lost.push(Note::new(line, what));
     }
-    (services, shared)
 }
 
 /// Adds a placeholder VIP for each address family if the file has no other VIPs, because firewall
 /// mark services do not specify an address.
 fn vip_for_marks(
     services: &[VirtualService],
-    names_vips: bool,
+    lists_vips: bool,
     vips: &mut Vec<IpAddr>,
     placeholders: &mut Vec<Note>,
 ) -> Vec<IpAddr> {
-    let mut stand_ins = Vec::new();
+    let mut placeholder_vips = Vec::new();
     for service in services {
         let Target::Mark { mark, ipv6 } = service.target else {
             continue;
         };
-        let is_it = |vip: &IpAddr| vip.is_ipv6() == ipv6;
-        if stand_ins.iter().any(is_it) || names_vips && vips.iter().any(is_it) {
+        let has_placeholder = has_family(&placeholder_vips, ipv6);
+        if has_placeholder || (lists_vips && has_family(vips, ipv6)) {
             continue;
         }
-        let used = vips.iter().copied().chain(
-            services
-                .iter()
-                .flat_map(|s| s.servers.iter().map(|s| s.address)),
-        );
-        let used: HashSet<IpAddr> = used.collect();
-        let ipv4 = (1..=254).map(|last| IpAddr::V4(Ipv4Addr::new(192, 0, 2, last)));
-        let all_v6 =
-            (1..=254).map(|last| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, last)));
-        let mut free: Box<dyn Iterator<Item = IpAddr>> = if ipv6 {
-            Box::new(all_v6)
-        } else {
-            Box::new(ipv4)
-        };
-        let Some(vip) = free.find(|vip| !used.contains(vip)) else {
+        let Some(vip) = unused_example_address(services, vips, ipv6) else {
             continue;
         };
+
         vips.push(vip);
-        stand_ins.push(vip);
+        placeholder_vips.push(vip);
         placeholders.push(Note::new(
             service.line,
             format_args!(
@@ -467,7 +530,31 @@ fn vip_for_marks(
             ),
         ));
     }
-    stand_ins
+    placeholder_vips
+}
+
+fn has_family(addresses: &[IpAddr], ipv6: bool) -> bool {
+    addresses.iter().any(|address| address.is_ipv6() == ipv6)
+}
+
+/// Returns an address from the documentation ranges that is neither a VIP nor a real server.
+fn unused_example_address(
+    services: &[VirtualService],
+    vips: &[IpAddr],
+    ipv6: bool,
+) -> Option<IpAddr> {
+    let servers = services.iter().flat_map(|service| &service.servers);
+    let mut used: HashSet<IpAddr> = servers.map(|server| server.address).collect();
+    used.extend(vips);
+
+    let mut candidates = (1..=254_u8).map(|last| {
+        if ipv6 {
+            IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, last.into()))
+        } else {
+            IpAddr::V4(Ipv4Addr::new(192, 0, 2, last))
+        }
+    });
+    candidates.find(|address| !used.contains(address))
 }
 
 /// Adds a note for each virtual service address that is not among the `named` VIPs. Does nothing if
@@ -480,8 +567,11 @@ fn note_unlisted_vips(
     if named.is_empty() {
         return;
     }
+
     for service in services {
-        if let Some(address) = address_of(service).filter(|address| named.insert(*address)) {
+        if let Some(address) = service.target.address()
+            && named.insert(address)
+        {
             let what = format_args!(
                 "`vips`: {address} is not in any `virtual_ipaddress`, but onemac will manage it \
                  as a VIP. Remove it from the hosts' interfaces, or from `vips`"

@@ -45,12 +45,14 @@ impl GlobalSettings {
             );
             lost.push(Note::new(line, what));
         }
+
         self.pause = self.pause.max(pause);
     }
 
     /// Removes the settings for IPVS.
     pub(crate) fn drop_ipvs_settings(&mut self) {
-        (self.sync, self.timeouts) = (None, None);
+        self.sync = None;
+        self.timeouts = None;
     }
 
     /// Enables connection synchronisation on this interface. A director runs both a sending and a
@@ -72,12 +74,16 @@ impl GlobalSettings {
             interface: interface.to_owned(),
             id: id.unwrap_or(ID),
         };
-        if let Some((first, _)) = self.sync.as_ref().filter(|(_, first)| *first != sync) {
+
+        if let Some((first, existing)) = &self.sync
+            && *existing != sync
+        {
             return Err(format!(
                 "the sync interface or ID differs from the one on line {first}, which is used \
                  instead"
             ));
         }
+
         self.without_id = id.is_none();
         self.sync.get_or_insert((line, sync));
         Ok(())
@@ -114,10 +120,10 @@ impl GlobalSettings {
             }
             *timeout = Some(Duration::from_secs(seconds.min(TIMEOUT_MAX)));
         }
-        self.timeouts = self
-            .timeouts
-            .take()
-            .filter(|(_, timeouts)| *timeouts != IpvsTimeouts::default());
+
+        if *timeouts == IpvsTimeouts::default() {
+            self.timeouts = None;
+        }
     }
 
     /// Drops the IPVS-only settings if no service uses IPVS. With nftables, every director picks
@@ -133,14 +139,15 @@ impl GlobalSettings {
             .filter_map(|service| service.backends.as_ref());
         if !backends.any(|backends| backends.effective_engine() == Engine::Ipvs) {
             self.sync = None;
-            lost.extend(self.timeouts.take().map(|(line, _)| {
+            if let Some((line, _)) = self.timeouts.take() {
                 let what = "the timeouts for IPVS do not apply, because nftables forwards these \
                             services. Set `net.netfilter.nf_conntrack_tcp_timeout_*` instead";
-                Note::new(line, what)
-            }));
+                lost.push(Note::new(line, what));
+            }
         }
-        if let Some((line, ConnectionSync { interface, id })) =
-            self.sync.as_ref().filter(|_| self.without_id)
+
+        if self.without_id
+            && let Some((line, ConnectionSync { interface, id })) = &self.sync
         {
             let what = format_args!(
                 "`sync`: replace the ID {id} with one that no other cluster on {interface} uses"
@@ -150,24 +157,31 @@ impl GlobalSettings {
     }
 
     fn timing_to_yaml(&self) -> String {
-        let (default, mut comments, mut keys) = (Timing::default(), String::new(), Vec::new());
+        let default = Timing::default();
+        let mut comments = String::new();
+        let mut keys = Vec::new();
+
         // A pause may begin just before a heartbeat is due.
         let heartbeat_ms = default.heartbeat.as_millis();
         let lease_ms = (self.pause.as_millis().next_multiple_of(heartbeat_ms) + heartbeat_ms)
             .min(LEASE_MAX.as_millis());
         if lease_ms > default.lease.as_millis() {
             comments += &format!(
-                "# keepalived waits {:.1} s for a silent master, and this lease rides out the same pauses. To fail over in under a\n\
-                 # second, remove `lease`; a longer pause then moves the VIPs and runs the role hooks.\n",
+                "# keepalived waits {:.1} s for a silent master, and this lease rides out the \
+                 same pauses. To fail over in under a\n\
+                 # second, remove `lease`; a longer pause then moves the VIPs and runs the role \
+                 hooks.\n",
                 self.pause.as_secs_f64()
             );
             keys.push(format!("lease: {lease_ms}ms"));
         }
+
         if self.cuts_sessions {
             comments += "# `drain_timeout` moves forwarded sessions as soon as the check fails, \
                          as keepalived does.\n";
             keys.push("drain_timeout: 0s".into());
         }
+
         if keys.is_empty() {
             String::new()
         } else {
@@ -185,19 +199,20 @@ impl GlobalSettings {
             }
             yaml += &format!("link: {link}\n");
         }
+
         yaml += &self.timing_to_yaml();
         if let Some((_, ConnectionSync { interface, id })) = &self.sync {
             yaml += &format!("sync: {{ interface: \"{interface}\", id: {id} }}\n");
         }
+
         if let Some((_, IpvsTimeouts { tcp, tcpfin, udp })) = &self.timeouts {
-            let named = [("tcp", tcp), ("tcpfin", tcpfin), ("udp", udp)];
-            let named = named
-                .iter()
-                .filter_map(|(key, timeout)| Some(format!("{key}: {}s", (**timeout)?.as_secs())));
-            yaml += &format!(
-                "ipvs_timeouts: {{ {} }}\n",
-                named.collect::<Vec<_>>().join(", ")
-            );
+            let mut entries = Vec::new();
+            for (key, timeout) in [("tcp", tcp), ("tcpfin", tcpfin), ("udp", udp)] {
+                if let Some(timeout) = timeout {
+                    entries.push(format!("{key}: {}s", timeout.as_secs()));
+                }
+            }
+            yaml += &format!("ipvs_timeouts: {{ {} }}\n", entries.join(", "));
         }
         yaml
     }

@@ -27,6 +27,9 @@ use arguments::{Arguments, Command};
 /// The persistence timeout for `-p` without a value (`IPVS_SVC_PERSISTENT_TIMEOUT`).
 const PERSISTENCE_SECONDS: u64 = 360;
 
+const RESTORE_NOTE: &str =
+    "this command reads the table from another file. Import that file instead";
+
 /// Converts a saved ipvsadm table to a cluster config.
 ///
 /// # Errors
@@ -36,34 +39,19 @@ pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
     if let Some(note) = check_input_format(text) {
         return Err(ImportErrors::one(note));
     }
-    let reason = || format!("the input has more than {MAX_LINES} lines");
-    limits::ensure(text.lines().count() <= MAX_LINES, MAX_LINES + 1, reason)?;
-    let mut table = Table::default();
-    let mut lines = text
-        .lines()
-        .enumerate()
-        .map(|(index, line)| (index + 1, line));
-    while let Some((number, line)) = lines.next() {
-        let mut line = line.to_owned();
-        while line.ends_with('\\') {
-            line.pop();
-            line.extend([" ", lines.next().map(|(_, next)| next).unwrap_or_default()]);
-        }
-        match commands(&line) {
-            Ok(all) => all.iter().for_each(|words| table.take(number, words)),
-            Err(what) => table
-                .lost
-                .push(Note::new(number, format_args!("`{}`: {what}", line.trim()))),
-        }
-    }
+    limits::ensure(text.lines().count() <= MAX_LINES, MAX_LINES + 1, || {
+        format!("the input has more than {MAX_LINES} lines")
+    })?;
+
     let Table {
         services,
         general,
         mut lost,
-        others,
+        other_command_lines,
         ..
-    } = table;
-    if let Some((line, count)) = others {
+    } = replay(text);
+    if let Some(&line) = other_command_lines.first() {
+        let count = other_command_lines.len();
         let what = format_args!(
             "commands other than ipvsadm are skipped ({count}, starting here). The agent \
              configures the VIPs and forwarding itself; move anything else to the host's own \
@@ -71,12 +59,14 @@ pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
         );
         lost.push(Note::new(line, what));
     }
+
     if services.is_empty() {
         lost.push(Note::general(
             "the file contains no virtual service. `ipvsadm-save -n` prints the current table",
         ));
         return Err(ImportErrors(lost));
     }
+
     let services = services.into_values().collect();
     assemble(Source {
         program: "ipvsadm",
@@ -87,29 +77,79 @@ pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
     })
 }
 
+/// Executes the commands of a file against an empty table.
+fn replay(text: &str) -> Table {
+    let mut table = Table::default();
+    let mut lines = (1..).zip(text.lines());
+    while let Some((line_number, line)) = lines.next() {
+        let mut line = line.to_owned();
+        while line.ends_with('\\') {
+            line.pop();
+            line.extend([" ", lines.next().map(|(_, next)| next).unwrap_or_default()]);
+        }
+
+        match commands(&line) {
+            Ok(commands) => {
+                for words in &commands {
+                    table.run_command(line_number, words);
+                }
+            }
+            Err(what) => table.lost.push(Note::new(
+                line_number,
+                format_args!("`{}`: {what}", line.trim()),
+            )),
+        }
+    }
+    table
+}
+
 /// If the input is not a plain list of commands, returns a note that explains how to get one.
 fn check_input_format(text: &str) -> Option<Note> {
-    let lines = || {
-        text.lines()
-            .enumerate()
-            .map(|(index, line)| (index + 1, line.trim()))
-    };
-    if let Some((line, _)) = lines().find(|(_, line)| line.starts_with("IP Virtual Server version"))
-    {
+    let mut lines = text.lines().map(str::trim);
+    let listing_header = lines
+        .clone()
+        .position(|line| line.starts_with("IP Virtual Server version"));
+    if let Some(index) = listing_header {
         let what =
             "this is the output of `ipvsadm -L`. Import the output of `ipvsadm-save -n` instead";
-        return Some(Note::new(line, what));
+        return Some(Note::new(index + 1, what));
     }
-    let names = |line: &str| {
-        let mut behind = line.split('$').skip(1);
-        behind.any(|rest| {
+
+    let index = lines.position(|line| !line.starts_with('#') && has_substitution(line))?;
+    let what = "the script uses variables. Run it, and then import the output of `ipvsadm-save -n`";
+    Some(Note::new(index + 1, what))
+}
+
+/// Whether a line of a shell script uses a variable or the output of a command.
+fn has_substitution(line: &str) -> bool {
+    let mut after_dollars = line.split('$').skip(1);
+    line.contains('`')
+        || after_dollars.any(|rest| {
             rest.starts_with(|c: char| c.is_ascii_alphanumeric() || "_{(@*?".contains(c))
         })
-    };
-    let (line, _) =
-        lines().find(|(_, line)| !line.starts_with('#') && (names(line) || line.contains('`')))?;
-    let what = "the script uses variables. Run it, and then import the output of `ipvsadm-save -n`";
-    Some(Note::new(line, what))
+}
+
+/// Returns the arguments for ipvsadm, or `None` if this is another command.
+fn ipvsadm_arguments(words: &[String]) -> Option<&[String]> {
+    // In scripts, the arguments follow the name `ipvsadm`, which may itself follow a wrapper
+    // such as `sudo`.
+    if let Some(index) = words.iter().position(|word| is_program(word, "ipvsadm")) {
+        let arguments = &words[index + 1..];
+        // A command such as `chkconfig ipvsadm on` mentions ipvsadm without running it.
+        let is_mention = arguments
+            .first()
+            .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()));
+        if !is_mention {
+            return Some(arguments);
+        }
+    }
+
+    let is_bare = words.first().is_some_and(|word| word.starts_with('-'));
+    is_bare.then_some(words)
+}
+
+fn is_program(path: &str, name: &str) -> bool {
+    path.rsplit('/').next() == Some(name)
 }
 
 #[derive(Default)]
@@ -119,37 +159,37 @@ struct Table {
     refused: HashSet<String>,
     general: GlobalSettings,
     lost: Vec<Note>,
-    /// The line of the first command other than ipvsadm, and the number of such commands.
-    others: Option<(usize, usize)>,
+    /// The line of each command other than ipvsadm.
+    other_command_lines: Vec<usize>,
 }
 
 /// The virtual services in file order.
 #[derive(Default)]
 struct Services {
     all: Vec<Option<VirtualService>>,
-    places: HashMap<Target, usize>,
+    indices: HashMap<Target, usize>,
 }
 
 impl Services {
     fn get(&mut self, target: Target) -> Option<&mut VirtualService> {
-        self.places
+        self.indices
             .get(&target)
-            .and_then(|place| self.all.get_mut(*place)?.as_mut())
+            .and_then(|index| self.all.get_mut(*index)?.as_mut())
     }
 
     fn add(&mut self, service: VirtualService) {
-        self.places.insert(service.target, self.all.len());
+        self.indices.insert(service.target, self.all.len());
         self.all.push(Some(service));
     }
 
     fn remove(&mut self, target: Target) {
-        if let Some(place) = self.places.remove(&target) {
-            self.all[place] = None;
+        if let Some(index) = self.indices.remove(&target) {
+            self.all[index] = None;
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.indices.is_empty()
     }
 
     fn into_values(self) -> impl Iterator<Item = VirtualService> {
@@ -159,181 +199,183 @@ impl Services {
 
 impl Table {
     /// Executes one command, or adds a note if it is invalid.
-    fn take(&mut self, number: usize, words: &[String]) {
-        // In scripts, the arguments follow the name `ipvsadm`, which may itself follow a wrapper
-        // such as `sudo`.
-        let is = |word: &String, name: &str| word.rsplit('/').next() == Some(name);
-        let start = words
-            .iter()
-            .position(|word| is(word, "ipvsadm"))
-            .map(|at| at + 1);
-        let is_bare = words.first().is_some_and(|word| word.starts_with('-'));
-        // A command such as `chkconfig ipvsadm on` mentions ipvsadm without running it.
-        let is_named = |at: usize| {
-            words
-                .get(at)
-                .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()))
-        };
-        let words = match start.filter(|start| !is_named(*start)) {
-            Some(start) => &words[start..],
-            None if is_bare => words,
-            None if words.iter().any(|word| is(word, "ipvsadm-restore")) => {
-                let what =
-                    "this command reads the table from another file. Import that file instead";
-                return self.lost.push(Note::new(number, what));
+    fn run_command(&mut self, line_number: usize, words: &[String]) {
+        let Some(words) = ipvsadm_arguments(words) else {
+            if words.iter().any(|word| is_program(word, "ipvsadm-restore")) {
+                self.lost.push(Note::new(line_number, RESTORE_NOTE));
+            } else {
+                self.other_command_lines.push(line_number);
             }
-            None => {
-                self.others.get_or_insert((number, 0)).1 += 1;
-                return;
-            }
+            return;
         };
         if words.is_empty() {
             return;
         }
-        let done = Arguments::parse(words).and_then(|arguments| self.execute(number, &arguments));
-        if let Err(what) = done {
+
+        let result =
+            Arguments::parse(words).and_then(|arguments| self.execute(line_number, &arguments));
+        if let Err(what) = result {
             let text = words.join(" ");
             self.lost
-                .push(Note::new(number, format_args!("`{text}`: {what}")));
+                .push(Note::new(line_number, format_args!("`{text}`: {what}")));
         }
     }
 
-    fn execute(&mut self, number: usize, arguments: &Arguments) -> Result<(), String> {
-        let own = ["t", "u", "f", "sctp-service"]
+    fn execute(&mut self, line_number: usize, arguments: &Arguments) -> Result<(), String> {
+        let service_name = ["t", "u", "f", "sctp-service"]
             .iter()
-            .find_map(|option| arguments.value(option));
-        let own = own.unwrap_or_default().to_owned();
+            .find_map(|option| arguments.value(option))
+            .unwrap_or_default();
+        let changes_service = matches!(
+            arguments.command,
+            Command::AddServer | Command::EditServer | Command::DeleteServer | Command::EditService
+        );
+        if changes_service && self.refused.contains(service_name) {
+            return Ok(());
+        }
+
         match arguments.command {
-            Command::AddServer
-            | Command::EditServer
-            | Command::DeleteServer
-            | Command::EditService
-                if self.refused.contains(&own) =>
-            {
-                return Ok(());
-            }
             Command::AddService => {
-                let added = self.add(number, arguments);
-                if added.is_err() {
-                    self.refused.insert(own);
+                if let Err(what) = self.add_service(line_number, arguments) {
+                    self.refused.insert(service_name.to_owned());
+                    return Err(format!("{what}; this virtual service is skipped"));
                 }
-                return added.map_err(|what| format!("{what}; this virtual service is skipped"));
             }
-            Command::EditService => {
-                let edited = service(number, arguments)?;
-                self.persistence_engine(number, arguments);
-                let old = self.known(edited.target)?;
-                *old = VirtualService {
-                    servers: std::mem::take(&mut old.servers),
-                    ..edited
-                };
-            }
+            Command::EditService => self.edit_service(line_number, arguments)?,
             Command::DeleteService => {
                 let target = target(arguments)?;
-                self.known(target)?;
+                self.existing_service(target)?;
                 self.services.remove(target);
             }
             Command::Clear => self.services = Services::default(),
-            Command::AddServer | Command::EditServer => {
-                let (target, server) = (target(arguments)?, server(number, arguments)?);
-                if arguments.has("tun-csum") || arguments.has("tun-remcsum") {
-                    self.lost.push(Note::new(number, TUNNEL_CHECKSUM_NOTE));
-                }
-                let servers = &mut self.known(target)?.servers;
-                let there = servers.iter().position(|other| same(other, &server));
-                match (there, arguments.command) {
-                    (Some(_), Command::AddServer) => {
-                        return Err("this real server was already added".into());
-                    }
-                    (None, Command::EditServer) => {
-                        return Err("there is no such real server to edit".into());
-                    }
-                    (Some(there), _) => servers[there] = server,
-                    (None, _) => servers.push(server),
-                }
-            }
-            Command::DeleteServer => {
-                let (target, server) = (target(arguments)?, server(number, arguments)?);
-                let servers = &mut self.known(target)?.servers;
-                let there = servers.iter().position(|other| same(other, &server));
-                servers.remove(there.ok_or("there is no such real server to delete")?);
-            }
-            Command::SetTimeouts => {
-                let seconds = arguments.words.iter().map(|word| word.parse::<u64>().ok());
-                let seconds: Vec<Option<u64>> = seconds.collect();
-                let [Some(_), Some(_), Some(_)] = seconds[..] else {
-                    return Err(
-                        "--set takes three numbers: the tcp, tcpfin and udp timeouts in seconds"
-                            .into(),
-                    );
-                };
-                self.general.set_timeouts(
-                    number,
-                    [seconds[0], seconds[1], seconds[2]],
-                    &mut self.lost,
-                );
-            }
-            Command::StartDaemon => {
-                let interface = arguments.value("mcast-interface").unwrap_or("eth0");
-                self.general
-                    .enable_sync(number, interface, arguments.value("syncid"))?;
-                let others = ["mcast-group", "mcast-port", "mcast-ttl", "sync-maxlen"];
-                for other in others.into_iter().filter(|other| arguments.has(other)) {
-                    self.lost.push(Note::new(
-                        number,
-                        format_args!("`--{other}` is not supported; the kernel's default is used"),
-                    ));
-                }
-            }
+            Command::AddServer | Command::EditServer => self.set_server(line_number, arguments)?,
+            Command::DeleteServer => self.delete_server(line_number, arguments)?,
+            Command::SetTimeouts => self.set_timeouts(line_number, arguments)?,
+            Command::StartDaemon => self.start_daemon(line_number, arguments)?,
             // onemac runs either both sync daemons or neither.
             Command::StopDaemon => self.general.disable_sync(),
-            Command::Restore => {
-                return Err(
-                    "this command reads the table from another file. Import that file instead"
-                        .into(),
-                );
-            }
+            Command::Restore => return Err(RESTORE_NOTE.into()),
             Command::Other => {}
         }
         Ok(())
     }
 
-    fn add(&mut self, number: usize, arguments: &Arguments) -> Result<(), String> {
+    fn edit_service(&mut self, line_number: usize, arguments: &Arguments) -> Result<(), String> {
+        let edited = service(line_number, arguments)?;
+        self.note_persistence_engine(line_number, arguments);
+
+        let old = self.existing_service(edited.target)?;
+        *old = VirtualService {
+            servers: std::mem::take(&mut old.servers),
+            ..edited
+        };
+        Ok(())
+    }
+
+    /// Adds or edits a real server.
+    fn set_server(&mut self, line_number: usize, arguments: &Arguments) -> Result<(), String> {
+        let target = target(arguments)?;
+        let server = server(line_number, arguments)?;
+        if arguments.has("tun-csum") || arguments.has("tun-remcsum") {
+            self.lost.push(Note::new(line_number, TUNNEL_CHECKSUM_NOTE));
+        }
+
+        let servers = &mut self.existing_service(target)?.servers;
+        let index = servers
+            .iter()
+            .position(|other| same_endpoint(other, &server));
+        match (index, arguments.command) {
+            (Some(_), Command::AddServer) => {
+                return Err("this real server was already added".into());
+            }
+            (None, Command::EditServer) => {
+                return Err("there is no such real server to edit".into());
+            }
+            (Some(index), _) => servers[index] = server,
+            (None, _) => servers.push(server),
+        }
+        Ok(())
+    }
+
+    fn delete_server(&mut self, line_number: usize, arguments: &Arguments) -> Result<(), String> {
+        let target = target(arguments)?;
+        let server = server(line_number, arguments)?;
+
+        let servers = &mut self.existing_service(target)?.servers;
+        let index = servers
+            .iter()
+            .position(|other| same_endpoint(other, &server));
+        servers.remove(index.ok_or("there is no such real server to delete")?);
+        Ok(())
+    }
+
+    fn set_timeouts(&mut self, line_number: usize, arguments: &Arguments) -> Result<(), String> {
+        let seconds = arguments.words.iter().map(|word| word.parse::<u64>().ok());
+        let seconds: Vec<Option<u64>> = seconds.collect();
+        let [Some(tcp), Some(tcpfin), Some(udp)] = seconds[..] else {
+            return Err(
+                "--set takes three numbers: the tcp, tcpfin and udp timeouts in seconds".into(),
+            );
+        };
+
+        self.general
+            .set_timeouts(line_number, [tcp, tcpfin, udp].map(Some), &mut self.lost);
+        Ok(())
+    }
+
+    fn start_daemon(&mut self, line_number: usize, arguments: &Arguments) -> Result<(), String> {
+        let interface = arguments.value("mcast-interface").unwrap_or("eth0");
+        self.general
+            .enable_sync(line_number, interface, arguments.value("syncid"))?;
+
+        let others = ["mcast-group", "mcast-port", "mcast-ttl", "sync-maxlen"];
+        for other in others.into_iter().filter(|other| arguments.has(other)) {
+            self.lost.push(Note::new(
+                line_number,
+                format_args!("`--{other}` is not supported; the kernel's default is used"),
+            ));
+        }
+        Ok(())
+    }
+
+    fn add_service(&mut self, line_number: usize, arguments: &Arguments) -> Result<(), String> {
         if arguments.has("sctp-service") {
             return Err("SCTP is not supported".into());
         }
-        let service = service(number, arguments)?;
+
+        let service = service(line_number, arguments)?;
         if let Some(first) = self.services.get(service.target) {
             let first = first.line;
             self.lost.push(Note::new(
-                number,
+                line_number,
                 format_args!("this virtual service is already defined on line {first}"),
             ));
             return Ok(());
         }
-        self.persistence_engine(number, arguments);
+
+        self.note_persistence_engine(line_number, arguments);
         self.services.add(service);
         Ok(())
     }
 
-    fn known(&mut self, target: Target) -> Result<&mut VirtualService, String> {
+    fn existing_service(&mut self, target: Target) -> Result<&mut VirtualService, String> {
         self.services
             .get(target)
             .ok_or_else(|| "the virtual service has not been added (-A) on an earlier line".into())
     }
 
-    fn persistence_engine(&mut self, number: usize, arguments: &Arguments) {
+    fn note_persistence_engine(&mut self, line_number: usize, arguments: &Arguments) {
         if let Some(engine) = arguments.value("pe") {
             let what = format_args!(
                 "the persistence engine `{engine}` is not supported; persistence uses the \
                  client's IP address"
             );
-            self.lost.push(Note::new(number, what));
+            self.lost.push(Note::new(line_number, what));
         }
     }
 }
 
-fn same(one: &RealServer, other: &RealServer) -> bool {
+fn same_endpoint(one: &RealServer, other: &RealServer) -> bool {
     (one.address, one.port) == (other.address, other.port)
 }
 
@@ -347,6 +389,7 @@ fn target(arguments: &Arguments) -> Result<Target, String> {
             ipv6: arguments.has("6"),
         });
     }
+
     let (protocol, text) = match (arguments.value("t"), arguments.value("u")) {
         (Some(text), _) => (Protocol::Tcp, text),
         (_, Some(text)) => (Protocol::Udp, text),
@@ -360,69 +403,72 @@ fn target(arguments: &Arguments) -> Result<Target, String> {
     })
 }
 
-fn service(number: usize, arguments: &Arguments) -> Result<VirtualService, String> {
+fn service(line_number: usize, arguments: &Arguments) -> Result<VirtualService, String> {
     let target = target(arguments)?;
-    let mut service = VirtualService::new(number, target);
+    let mut service = VirtualService::new(line_number, target);
+
     if let Some(name) = arguments.value("s") {
         service.scheduler = scheduler(name)?;
     }
     if arguments.has("o") {
         service.flags.push(flag("ops")?);
     }
-    for name in arguments
-        .value("b")
-        .into_iter()
-        .flat_map(|flags| flags.split(','))
-    {
-        service.flags.push(flag(name)?);
+    if let Some(names) = arguments.value("b") {
+        for name in names.split(',') {
+            service.flags.push(flag(name)?);
+        }
     }
+
     if arguments.has("p") {
-        let seconds = arguments
-            .value("p")
-            .map_or(Ok(PERSISTENCE_SECONDS), |text| {
-                text.parse()
-                    .map_err(|_| format!("`{text}` is not a timeout in seconds"))
-            })?;
+        let seconds = match arguments.value("p") {
+            Some(text) => text
+                .parse()
+                .map_err(|_| format!("`{text}` is not a timeout in seconds"))?,
+            None => PERSISTENCE_SECONDS,
+        };
         service.persistence = Some(Duration::from_secs(seconds));
     }
     if let Some(mask) = arguments.value("M") {
         service.netmask = netmask(mask)?;
     }
+
     if matches!(target, Target::Address { port: 0, .. }) && service.persistence.is_none() {
         return Err("a virtual service for all ports (port 0) must be persistent: add -p".into());
     }
     Ok(service)
 }
 
-fn server(number: usize, arguments: &Arguments) -> Result<RealServer, String> {
-    let (address, port) = endpoint(
-        arguments
-            .value("r")
-            .ok_or("the real server is missing: -r")?,
-    )?;
+fn server(line_number: usize, arguments: &Arguments) -> Result<RealServer, String> {
+    let text = arguments
+        .value("r")
+        .ok_or("the real server is missing: -r")?;
+    let (address, port) = endpoint(text)?;
     let method = match (arguments.has("m"), arguments.has("i")) {
         (true, false) => Method::Nat,
         (false, true) => Method::Tunnel,
         (true, true) => return Err("-m and -i cannot be combined".into()),
         (false, false) => Method::Direct,
     };
-    let number_of = |option: &str, default: u32| match arguments.value(option) {
+
+    let mut server = RealServer::new(line_number, address, port, method);
+    if method == Method::Tunnel
+        && let Some(kind) = arguments.value("tun-type")
+    {
+        server.tunnel = tunnel(kind, arguments.value("tun-port"))?;
+    }
+    server.weight = number_or(arguments.value("w"), 1)?;
+    server.u_threshold = number_or(arguments.value("x"), 0)?;
+    server.l_threshold = number_or(arguments.value("y"), 0)?;
+    Ok(server)
+}
+
+fn number_or(text: Option<&str>, default: u32) -> Result<u32, String> {
+    match text {
         Some(text) => text
             .parse()
             .map_err(|_| format!("`{text}` is not a whole number")),
         None => Ok(default),
-    };
-    let mut server = RealServer::new(number, address, port, method);
-    if let Some(kind) = arguments
-        .value("tun-type")
-        .filter(|_| method == Method::Tunnel)
-    {
-        server.tunnel = tunnel(kind, arguments.value("tun-port"))?;
     }
-    server.weight = number_of("w", 1)?;
-    server.u_threshold = number_of("x", 0)?;
-    server.l_threshold = number_of("y", 0)?;
-    Ok(server)
 }
 
 /// Parses `192.0.2.1:80`, `192.0.2.1:http`, `[2001:db8::1]:80` or a bare address.
@@ -430,6 +476,7 @@ fn endpoint(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     if let Ok(address) = text.parse() {
         return Ok((address, None));
     }
+
     let (address, port) = match text.strip_prefix('[').and_then(|text| text.split_once(']')) {
         Some((address, port)) => (address, port.strip_prefix(':')),
         None => text
@@ -441,6 +488,7 @@ fn endpoint(text: &str) -> Result<(IpAddr, Option<u16>), String> {
             "`{address}` is not an IP address. Save the table in numeric form with `ipvsadm -S -n`"
         ));
     };
+
     let Some(port) = port else {
         return Ok((address, None));
     };

@@ -29,6 +29,7 @@ mod vrrp;
 use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use onemac_config::{ClientCertificate, Link};
 
@@ -84,14 +85,12 @@ pub struct Options<'a> {
 ///
 /// Returns the reasons if nothing in the file can be converted.
 pub fn keepalived(text: &str) -> Result<Imported, ImportErrors> {
-    keepalived_cluster(
-        &[ConfigFile {
-            name: None,
-            text,
-            directory: None,
-        }],
-        Options::default(),
-    )
+    let file = ConfigFile {
+        name: None,
+        text,
+        directory: None,
+    };
+    keepalived_cluster(&[file], Options::default())
 }
 
 /// Imports the files of a cluster's nodes together. Line numbers in notes continue from one file to
@@ -105,28 +104,29 @@ pub fn keepalived_cluster(
     files: &[ConfigFile<'_>],
     options: Options<'_>,
 ) -> Result<Imported, ImportErrors> {
-    if let Some(line) = files
-        .iter()
-        .flat_map(|file| file.text.lines())
-        .position(has_template_syntax)
-    {
+    let mut lines = files.iter().flat_map(|file| file.text.lines());
+    if let Some(line) = lines.position(has_template_syntax) {
         let what = "this is a template with unresolved variables. Import the rendered file from a \
                     node instead";
         return Err(ImportErrors::one(Note::new(line + 1, what)));
     }
-    let mut source = cluster::combine(nodes::read(files, options.find_file)?, options)?;
+
+    let nodes = nodes::read(files, options.find_file)?;
+    let mut source = cluster::combine(nodes, options)?;
     if source.services.is_empty() && source.vips.is_empty() {
         source.lost.push(Note::general(
             "the file contains no virtual_server or virtual_ipaddress that can be imported",
         ));
         return Err(ImportErrors(source.lost));
     }
+
     assemble(source)
 }
 
 /// Reads a file as keepalived does on `host`. `offset` is added to its line numbers.
 fn read_node(
-    (text, offset): (&str, usize),
+    text: &str,
+    offset: usize,
     host: Option<&str>,
     files: Option<NodeFiles<'_>>,
     usage: &mut Usage,
@@ -137,7 +137,7 @@ fn read_node(
         block: syntax::parse(lines, &mut lost)?,
         ..Statement::default()
     };
-    let statements = &file.block;
+
     let excess = file
         .all("vrrp_instance")
         .nth(MAX_INSTANCES)
@@ -145,60 +145,19 @@ fn read_node(
     limits::ensure(excess.is_none(), excess.unwrap_or_default(), || {
         format!("a node has more than {MAX_INSTANCES} VRRP instances")
     })?;
-    // keepalived uses the first block with a given name.
-    let named = |keyword: &'static str| {
-        let all = statements
-            .iter()
-            .rev()
-            .filter(move |statement| statement.keyword() == keyword);
-        all.filter_map(|statement| Some((statement.value()?, statement)))
-            .collect::<HashMap<_, _>>()
-    };
-    let mut reader = Reader {
-        source: Source {
-            program: "keepalived",
-            lost,
-            ..Source::default()
-        },
-        groups: named("virtual_server_group"),
-        scripts: named("vrrp_script"),
-        processes: named("vrrp_track_process"),
-        files,
-        examined: HashSet::new(),
-        needs_drop_in: false,
-        usage,
-        reviewed: HashSet::new(),
-        sync_groups: statements
-            .iter()
-            .filter(|statement| statement.keyword() == "vrrp_sync_group")
-            .collect(),
-        members: named("vrrp_instance"),
-        instances: Vec::new(),
-        has_virtual_servers: !named("virtual_server").is_empty(),
-        is_strict: false,
-        has_firewall_rules: true,
-        version: None,
-        down_timer_adverts: None,
-        interface: None,
-        script_user: None,
-        client_certificate: None,
-    };
+
+    let mut reader = Reader::new(&file, files, usage, lost);
     // Global settings are read first, wherever they are in the file.
-    for statement in statements
-        .iter()
-        .filter(|statement| statement.keyword() == "global_defs")
-    {
-        reader.global(statement, statements);
+    for block in file.all("global_defs") {
+        reader.global(block, &file);
     }
-    for statement in statements
-        .iter()
-        .filter(|statement| statement.keyword() == "SSL")
-    {
-        reader.ssl(statement);
+    for block in file.all("SSL") {
+        reader.ssl(block);
     }
     reader.review(&["top"], &file);
     reader.report_mail(&file);
-    for statement in statements {
+
+    for statement in &file.block {
         match statement.keyword() {
             "vrrp_instance" => reader.vrrp_instance(statement),
             "vrrp_sync_group" => reader.review(&["vrrp_sync_group"], statement),
@@ -207,11 +166,23 @@ fn read_node(
         }
         reader.usage.check_servers(statement.line)?;
     }
+
     Ok(Node {
         name: host.map(str::to_owned),
         source: reader.source,
         instances: reader.instances,
     })
+}
+
+/// Indexes the top-level blocks of one kind. keepalived uses the first block with a given name.
+fn blocks_by_name<'a>(file: &'a Statement, keyword: &'a str) -> HashMap<&'a str, &'a Statement> {
+    let mut blocks = HashMap::new();
+    for block in file.all(keyword) {
+        if let Some(name) = block.value() {
+            blocks.entry(name).or_insert(block);
+        }
+    }
+    blocks
 }
 
 /// Whether a line contains a Jinja, ERB, Go or shell template placeholder or directive.
@@ -222,6 +193,7 @@ fn has_template_syntax(line: &str) -> bool {
         .next()
         .unwrap_or_default()
         .to_owned();
+
     // Commands may contain their own format strings, as in `docker inspect -f {{.State.Running}}`.
     if ["script", "misc_path", "notify"]
         .iter()
@@ -229,8 +201,10 @@ fn has_template_syntax(line: &str) -> bool {
     {
         line = line.replace("{{.", "").replace("{{ .", "");
     }
-    !line.starts_with(['#', '!'])
-        && (["{{", "{%", "<%"].iter().any(|mark| line.contains(mark)) || has_default(&line))
+
+    let is_comment = line.starts_with(['#', '!']);
+    let has_delimiter = ["{{", "{%", "<%"].iter().any(|mark| line.contains(mark));
+    !is_comment && (has_delimiter || has_default(&line))
 }
 
 /// Whether a line contains `${NAME:-DEFAULT}`.
@@ -278,7 +252,41 @@ struct Reader<'a> {
     client_certificate: Option<ClientCertificate>,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    fn new(
+        file: &'a Statement,
+        files: Option<NodeFiles<'a>>,
+        usage: &'a mut Usage,
+        lost: Vec<Note>,
+    ) -> Self {
+        Reader {
+            source: Source {
+                program: "keepalived",
+                lost,
+                ..Source::default()
+            },
+            groups: blocks_by_name(file, "virtual_server_group"),
+            scripts: blocks_by_name(file, "vrrp_script"),
+            processes: blocks_by_name(file, "vrrp_track_process"),
+            files,
+            examined: HashSet::new(),
+            needs_drop_in: false,
+            usage,
+            reviewed: HashSet::new(),
+            sync_groups: file.all("vrrp_sync_group").collect(),
+            members: blocks_by_name(file, "vrrp_instance"),
+            instances: Vec::new(),
+            has_virtual_servers: !blocks_by_name(file, "virtual_server").is_empty(),
+            is_strict: false,
+            has_firewall_rules: true,
+            version: None,
+            down_timer_adverts: None,
+            interface: None,
+            script_user: None,
+            client_certificate: None,
+        }
+    }
+
     fn report_unsupported(&mut self, statement: &Statement, what: impl Display) {
         self.source.lost.push(Note::new(statement.line, what));
     }
@@ -296,9 +304,29 @@ impl Reader<'_> {
 
     /// Returns the parsed value, or adds a note and returns `None` if it is invalid.
     fn read<T>(&mut self, statement: &Statement, value: Result<T, String>) -> Option<T> {
-        value
-            .map_err(|what| self.report_unsupported(statement, what))
-            .ok()
+        match value {
+            Ok(value) => Some(value),
+            Err(what) => {
+                self.report_unsupported(statement, what);
+                None
+            }
+        }
+    }
+
+    /// Reads a block's integer setting. Returns `None` if it is absent or, with a note, invalid.
+    fn read_number<T: TryFrom<u64>>(&mut self, block: &Statement, keyword: &str) -> Option<T> {
+        let statement = block.get(keyword)?;
+        self.read(statement, number(statement.value(), keyword))
+    }
+
+    /// Reports an invalid number of seconds, and returns the default that replaces it.
+    fn fall_back_to_seconds(&mut self, statement: &Statement, default: f64) -> f64 {
+        let what = format!(
+            "`{}`: expected a number of seconds; {default} s is used instead",
+            statement.words.join(" ")
+        );
+        self.report_unsupported(statement, what);
+        default
     }
 
     /// Adds notes for the statements in a block that onemac has no equivalent for. `kinds` names
@@ -315,6 +343,7 @@ impl Reader<'_> {
                 self.report_unsupported(statement, what);
                 continue;
             }
+
             match keywords::find(kinds, keyword) {
                 // The value is left out, because it could be a misplaced password.
                 None => self.report_ignored(
@@ -332,13 +361,13 @@ impl Reader<'_> {
                 Some(Handling::Read | Handling::Unsupported(_) | Handling::Irrelevant) => {}
             }
 
-            self.one_value(statement);
+            self.report_extra_words(statement);
         }
     }
 
     /// Adds a note about extra words after a setting's value. keepalived ignores them, but the
     /// author probably expected them to have an effect.
-    fn one_value(&mut self, statement: &Statement) {
+    fn report_extra_words(&mut self, statement: &Statement) {
         const SETTINGS: &str = "delay_loop lb_algo lvs_sched persistence_timeout \
                                 persistence_granularity protocol quorum hysteresis weight \
                                 uthreshold lthreshold retry nb_get_retry delay_before_retry \
@@ -347,37 +376,44 @@ impl Reader<'_> {
                                 advert_int preempt_delay unicast_src_ip interval timeout rise fall";
         const LISTS: &str = "virtual_ipaddress virtual_ipaddress_excluded unicast_peer \
                              track_script track_interface track_process group";
+
         let keyword = statement.keyword();
-        let is_in = |list: &str| list.split(' ').any(|known| known == keyword);
-        let first = if is_in(LISTS) { 1 } else { 2 };
+        let is_list = LISTS.split(' ').any(|known| known == keyword);
+        let is_setting = SETTINGS.split(' ').any(|known| known == keyword);
+        let is_command = matches!(keyword, "script" | "misc_path");
+
+        let first = if is_list { 1 } else { 2 };
         let Some(rest) = statement.words.get(first..).filter(|rest| !rest.is_empty()) else {
             return;
         };
+
         let what = match keyword {
             "weight" if matches!(rest, [word] if word.ends_with("reverse")) => return,
             "user" | "script_user" if rest[0].trim_start_matches(':') != statement.words[1] => {
                 "onemac runs a command with the primary group of its user. Make sure that this is \
                  sufficient"
             }
-            "script" | "misc_path" => {
+            _ if is_command => {
                 "keepalived ignores unquoted arguments. Put the whole command in quotes"
             }
-            _ if is_in(LISTS) => "keepalived expects the entries of a list in braces, one per line",
-            _ if is_in(SETTINGS) => {
+            _ if is_list => "keepalived expects the entries of a list in braces, one per line",
+            _ if is_setting => {
                 "keepalived reads only one setting per line. Move it to a line of its own"
             }
             _ => return,
         };
+
         let what = format!("`{}` is ignored: {what}", rest.join(" "));
-        if is_in(SETTINGS) || is_in("script misc_path") {
+        if is_setting || is_command {
             self.report_ignored(statement, what);
         } else {
             self.report_unsupported(statement, what);
         }
     }
 
-    fn global(&mut self, block: &Statement, all: &[Statement]) {
+    fn global(&mut self, block: &Statement, file: &Statement) {
         self.review(&["global_defs"], block);
+
         for statement in &block.block {
             match statement.keyword() {
                 "vrrp_strict" => self.is_strict = !is_off(statement),
@@ -385,7 +421,7 @@ impl Reader<'_> {
                 "vrrp_iptables" => self.has_firewall_rules = statement.value().is_some(),
                 "vrrp_version" => self.version = statement.value().map(str::to_owned),
                 "vrrp_down_timer_adverts" => {
-                    self.down_timer_adverts = statement.value().map(str::to_owned)
+                    self.down_timer_adverts = statement.value().map(str::to_owned);
                 }
                 "default_interface" => self.interface = statement.value().map(str::to_owned),
                 "script_user" => self.script_user = statement.value().map(str::to_owned),
@@ -394,49 +430,51 @@ impl Reader<'_> {
                     self.script_user = Some(command::SCRIPT_USER.into());
                 }
                 "lvs_sync_daemon" => {
-                    let read = self.synchronise(statement, all);
-                    self.read(statement, read);
+                    if let Err(what) = self.sync_daemon(statement, file) {
+                        self.report_unsupported(statement, what);
+                    }
                 }
-                "lvs_timeouts" => {
-                    let seconds = ["tcp", "tcpfin", "udp"].map(|name| {
-                        let value = word_after(statement, name)
-                            .map(|text| number(Some(text), name))
-                            .transpose();
-                        self.read(statement, value).flatten()
-                    });
-                    let Source { general, lost, .. } = &mut self.source;
-                    general.set_timeouts(statement.line, seconds, lost);
-                }
+                "lvs_timeouts" => self.lvs_timeouts(statement),
                 _ => {}
             }
         }
     }
 
+    fn lvs_timeouts(&mut self, statement: &Statement) {
+        let seconds = ["tcp", "tcpfin", "udp"].map(|name| {
+            let text = word_after(statement, name)?;
+            self.read(statement, number(Some(text), name))
+        });
+
+        let Source { general, lost, .. } = &mut self.source;
+        general.set_timeouts(statement.line, seconds, lost);
+    }
+
     /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The ID defaults to that of
     /// the VRRP instance.
-    fn synchronise(&mut self, statement: &Statement, all: &[Statement]) -> Result<(), String> {
+    fn sync_daemon(&mut self, statement: &Statement, file: &Statement) -> Result<(), String> {
         const OPTIONS: [&str; 4] = ["maxlen", "port", "ttl", "group"];
+
         let interface = statement
             .value()
             .ok_or("`lvs_sync_daemon` needs an interface")?;
-        for option in OPTIONS
-            .into_iter()
-            .filter(|option| word_after(statement, option).is_some())
-        {
-            let what = format_args!(
-                "the `{option}` option of `lvs_sync_daemon` is not supported; the kernel's \
-                 default is used"
-            );
-            self.report_unsupported(statement, what);
+
+        for option in OPTIONS {
+            if word_after(statement, option).is_some() {
+                let what = format_args!(
+                    "the `{option}` option of `lvs_sync_daemon` is not supported; the kernel's \
+                     default is used"
+                );
+                self.report_unsupported(statement, what);
+            }
         }
-        let instance = word_after(statement, "inst").or(statement.word(2));
-        let is_it =
-            |other: &&Statement| other.keyword() == "vrrp_instance" && other.value() == instance;
-        let of_instance = all
-            .iter()
-            .find(is_it)
-            .and_then(|instance| instance.get("virtual_router_id")?.value());
-        let id = word_after(statement, "id").or(of_instance);
+
+        let instance_name = word_after(statement, "inst").or(statement.word(2));
+        let instance = file
+            .all("vrrp_instance")
+            .find(|block| block.value() == instance_name);
+        let router_id = instance.and_then(|block| block.value_of("virtual_router_id"));
+        let id = word_after(statement, "id").or(router_id);
         self.source
             .general
             .enable_sync(statement.line, interface, id)
@@ -445,12 +483,12 @@ impl Reader<'_> {
 
 /// Returns the word that follows `name` in a statement.
 fn word_after<'a>(statement: &'a Statement, name: &str) -> Option<&'a str> {
-    let at = statement
+    let index = statement
         .words
         .iter()
         .skip(1)
         .position(|word| word == name)?;
-    statement.word(at + 2)
+    statement.word(index + 2)
 }
 
 /// Parses an integer that must fit in `T`.
@@ -463,6 +501,10 @@ fn number<T: TryFrom<u64>>(text: Option<&str>, keyword: &str) -> Result<T, Strin
     number.ok_or_else(|| {
         format!("`{keyword}`: `{text}` is not a whole number in the allowed range and is skipped")
     })
+}
+
+fn round_to_millis(seconds: f64) -> Duration {
+    Duration::from_millis((seconds * 1000.0).round() as u64)
 }
 
 /// Whether a boolean setting is off. As in keepalived, a setting without a value is on.

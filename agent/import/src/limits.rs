@@ -49,17 +49,16 @@ impl Usage {
 
     /// Accounts for a line of the result.
     pub(crate) fn add_line(&mut self, number: usize, length: usize) -> Result<(), ImportErrors> {
-        (self.lines, self.line_bytes) = (self.lines + 1, self.line_bytes + length);
-        ensure(
-            self.lines <= MAX_LINES && self.line_bytes <= MAX_INPUT_BYTES,
-            number,
-            || {
-                format!(
-                    "the input expands to more than {MAX_LINES} lines or {} MiB",
-                    MAX_INPUT_BYTES >> 20
-                )
-            },
-        )
+        self.lines += 1;
+        self.line_bytes += length;
+
+        let is_within = self.lines <= MAX_LINES && self.line_bytes <= MAX_INPUT_BYTES;
+        ensure(is_within, number, || {
+            format!(
+                "the input expands to more than {MAX_LINES} lines or {} MiB",
+                MAX_INPUT_BYTES >> 20
+            )
+        })
     }
 
     /// Accounts for virtual or real servers, and returns whether they are within the limit.
@@ -85,6 +84,7 @@ pub(crate) fn ensure(
     if is_within {
         return Ok(());
     }
+
     let what = format!(
         "{}, which is the limit. Check that this is the right file, or import it in parts",
         reason()

@@ -18,6 +18,30 @@ pub(crate) enum Target {
     Mark { mark: u32, ipv6: bool },
 }
 
+impl Target {
+    /// Returns the address, unless this is a firewall mark.
+    pub(crate) fn address(self) -> Option<IpAddr> {
+        match self {
+            Target::Address { address, .. } => Some(address),
+            Target::Mark { .. } => None,
+        }
+    }
+}
+
+/// The total weight of healthy servers below which the sorry server takes over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WeightQuorum {
+    pub(crate) weight: u32,
+    pub(crate) hysteresis: u32,
+}
+
+impl WeightQuorum {
+    pub(crate) const ANY_SERVER: Self = Self {
+        weight: 1,
+        hysteresis: 0,
+    };
+}
+
 /// An LVS virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VirtualService {
@@ -31,8 +55,7 @@ pub(crate) struct VirtualService {
     pub(crate) flags: Vec<Flag>,
     pub(crate) persistence: Option<Duration>,
     pub(crate) netmask: Option<Netmask>,
-    /// The required total weight and its hysteresis.
-    pub(crate) quorum: (u32, u32),
+    pub(crate) quorum: WeightQuorum,
     pub(crate) sorry: Option<(IpAddr, Option<u16>)>,
     /// Whether a server that fails its check keeps its connections.
     pub(crate) inhibit_on_failure: bool,
@@ -56,7 +79,7 @@ impl VirtualService {
             flags: Vec::new(),
             persistence: None,
             netmask: None,
-            quorum: (1, 0),
+            quorum: WeightQuorum::ANY_SERVER,
             sorry: None,
             inhibit_on_failure: true,
             check: None,
@@ -84,13 +107,12 @@ pub(crate) struct RealServer {
 
 impl RealServer {
     pub(crate) fn new(line: usize, address: IpAddr, port: Option<u16>, method: Method) -> Self {
-        let tunnel = Tunnel::Ipip;
         RealServer {
             line,
             address,
             port,
             method,
-            tunnel,
+            tunnel: Tunnel::Ipip,
             weight: 1,
             u_threshold: 0,
             l_threshold: 0,
@@ -155,14 +177,17 @@ fn words<W: Keyword>() -> String {
 pub(crate) fn netmask(text: &str) -> Result<Option<Netmask>, String> {
     if let Ok(mask) = text.parse::<Ipv4Addr>() {
         let ones = mask.to_bits().leading_ones();
-        if ones == 0 || ones + mask.to_bits().trailing_zeros() != 32 && ones != 32 {
+        let is_contiguous = ones + mask.to_bits().trailing_zeros() == 32;
+        if ones == 0 || !is_contiguous {
             return Err(format!(
                 "`{text}` is not a valid netmask, such as 255.255.255.0"
             ));
         }
+
         let length = u8::try_from(ones).unwrap_or(32);
         return Ok((length != 32).then_some(Netmask::V4(length)));
     }
+
     match text.parse::<u8>() {
         Ok(128) => Ok(None),
         Ok(length @ 1..128) => Ok(Some(Netmask::V6(length))),

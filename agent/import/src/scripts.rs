@@ -108,43 +108,55 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
         Some(Err(why)) => (String::new(), Some(why)),
         None => (String::new(), None),
     };
+
     let mut text = format!("{}\n{script}", command.join(" "));
     if let Some(find) = find {
         text += &further_scripts(&text, find);
     }
+
     // A script that asks the agent may keep its old test, so that it also works under keepalived.
     let is_adapted = text.contains("onemac status") || text.contains("ONEMAC_ROLE");
-    let text = text
-        .lines()
-        .map(without_message)
-        .collect::<Vec<_>>()
-        .join("\n")
-        .replace("=\"", "=")
-        .replace("='", "=");
-    let lines = || {
-        text.lines()
-            .map(str::trim)
-            .filter(|line| !line.starts_with('#'))
-    };
-    let commands = || {
-        lines()
-            .flat_map(simple_commands)
-            .filter(|words| !is_message(words))
-    };
-    let names = names_of_keepalived(commands().flatten());
-    let code = lines().collect::<Vec<_>>().join("\n");
+    let code = code_only(&text);
+    let commands = code
+        .split('\n')
+        .flat_map(simple_commands)
+        .filter(|words| !is_message(words));
+    let names = names_of_keepalived(commands.clone().flatten());
+    let needs_drop_in = commands
+        .clone()
+        .find_map(|words| restricted_program(&words))
+        .or_else(|| code.lines().find_map(restricted_file));
+    let controls_keepalived = commands
+        .clone()
+        .any(|words| controls_keepalived(&words, &names));
+    let tests_keepalived = !is_adapted
+        && commands
+            .clone()
+            .any(|words| tests_keepalived(&words, &names));
+
     Analysis {
         cannot_run,
-        controls_keepalived: commands().any(|words| controls_keepalived(&words, &names)),
-        tests_keepalived: !is_adapted && commands().any(|words| tests_keepalived(&words, &names)),
+        controls_keepalived,
+        tests_keepalived,
         searches_addresses: !is_adapted && addresses::searches(&code),
         calls_provider: addresses::calls_provider(&code),
-        servers: Servers::find(commands()),
-        needs_drop_in: commands()
-            .find_map(|words| restricted_program(&words))
-            .or_else(|| lines().find_map(restricted_file)),
+        servers: Servers::find(commands),
+        needs_drop_in,
         code,
     }
+}
+
+/// Removes comments, indentation, printed messages and the opening quotes of assigned values.
+fn code_only(text: &str) -> String {
+    let lines: Vec<String> = text.lines().map(without_message).collect();
+    let text = lines.join("\n").replace("=\"", "=").replace("='", "=");
+
+    let code: Vec<&str> = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with('#'))
+        .collect();
+    code.join("\n")
 }
 
 /// Returns the command that `env` runs, or the whole command if `env` has options.
@@ -156,9 +168,10 @@ pub fn without_env(command: &[String]) -> &[String] {
     let program = rest
         .iter()
         .position(|word| word.starts_with('-') || !word.contains('='));
-    program
-        .filter(|index| !rest[*index].starts_with('-'))
-        .map_or(command, |index| &rest[index..])
+    match program {
+        Some(index) if !rest[index].starts_with('-') => &rest[index..],
+        _ => command,
+    }
 }
 
 /// Returns the text of the script that a command runs, which is empty for a binary.
@@ -169,33 +182,43 @@ fn read_script(
     let Some((program, arguments)) = command.split_first() else {
         return Ok(String::new());
     };
-    let require = |path: &str| find(path).ok_or_else(|| CannotRun::Missing(path.to_owned()));
-    let file = require(program)?;
+    let file = require(program, &find)?;
     if !file.is_executable {
         return Err(CannotRun::NotExecutable(program.clone()));
     }
+
     if INTERPRETERS.contains(&base_name(program)) {
-        let script = arguments
-            .iter()
-            .find(|word| !word.starts_with(|c: char| c == '-' || c.is_ascii_digit()));
-        let script = script.and_then(|text| text.split([' ', ';', '|', '&', '>']).next());
-        let script = script.filter(|path| path.starts_with('/') && !path.contains(['$', '*']));
-        return Ok(script
-            .map(require)
-            .transpose()?
-            .and_then(|file| file.text)
-            .unwrap_or_default());
+        let Some(path) = script_argument(arguments) else {
+            return Ok(String::new());
+        };
+        return Ok(require(path, &find)?.text.unwrap_or_default());
     }
+
     let text = file.text.unwrap_or_default();
     let interpreter = text
         .strip_prefix("#!")
         .and_then(|rest| rest.lines().next()?.split_whitespace().next());
-    interpreter.map(require).transpose()?;
+    if let Some(interpreter) = interpreter {
+        require(interpreter, &find)?;
+    }
     Ok(text)
 }
 
+fn require(path: &str, find: impl Fn(&str) -> Option<File>) -> Result<File, CannotRun> {
+    find(path).ok_or_else(|| CannotRun::Missing(path.to_owned()))
+}
+
+/// Returns the script among an interpreter's arguments, if it is a literal, absolute path.
+fn script_argument(arguments: &[String]) -> Option<&str> {
+    let operand = arguments
+        .iter()
+        .find(|word| !word.starts_with(|c: char| c == '-' || c.is_ascii_digit()))?;
+    let path = operand.split([' ', ';', '|', '&', '>']).next()?;
+    (path.starts_with('/') && !path.contains(['$', '*'])).then_some(path)
+}
+
 /// Splits a line at shell operators, and each part into words without quotes.
-fn simple_commands(line: &str) -> impl Iterator<Item = Vec<&str>> {
+fn simple_commands(line: &str) -> impl Iterator<Item = Vec<&str>> + Clone {
     let line = line.split(" # ").next().unwrap_or_default();
     line.split([';', '|', '&', '`']).map(|part| {
         part.split(|c: char| c.is_whitespace() || "'\"(),[]".contains(c))
@@ -220,30 +243,32 @@ fn base_name(path: &str) -> &str {
 
 /// Returns the text of the scripts that these lines source or call by their absolute paths.
 fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> String {
-    let (mut scripts, mut seen) = (String::new(), HashSet::new());
-    for words in text
+    let commands = text
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'))
-        .flat_map(simple_commands)
-    {
-        for (before, path) in [""]
-            .iter()
-            .chain(&words)
-            .zip(&words)
-            .filter(|(_, word)| word.starts_with('/'))
-        {
+        .flat_map(simple_commands);
+
+    let mut scripts = String::new();
+    let mut seen = HashSet::new();
+    for words in commands {
+        let preceding_words = [""].iter().chain(&words);
+        for (before, path) in preceding_words.zip(&words) {
+            if !path.starts_with('/') {
+                continue;
+            }
+
             let is_sourced = [".", "source"].contains(before);
-            let is_in =
-                |directories: &[&str]| directories.iter().any(|it| Path::new(path).starts_with(it));
             // Reading a file of the kernel may block.
-            let is_skipped = is_in(&["/dev", "/proc", "/sys"]) || is_in(&SYSTEM) && !is_sourced;
+            let is_skipped = is_under(path, &["/dev", "/proc", "/sys"])
+                || (is_under(path, &SYSTEM) && !is_sourced);
             if is_skipped || seen.len() == MAX_FURTHER_FILES || !seen.insert(*path) {
                 continue;
             }
+
             let is_run = is_sourced || INTERPRETERS.contains(&base_name(before));
-            if let Some(text) = find(path)
-                .filter(|file| is_run || file.is_executable)
-                .and_then(|file| file.text)
+            if let Some(file) = find(path)
+                && (is_run || file.is_executable)
+                && let Some(text) = file.text
             {
                 scripts.extend(["\n", &text]);
             }
@@ -252,15 +277,24 @@ fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> String {
     scripts
 }
 
+fn is_under(path: &str, directories: &[&str]) -> bool {
+    directories
+        .iter()
+        .any(|directory| Path::new(path).starts_with(directory))
+}
+
 /// Removes the quoted text that a line prints, which may look like commands.
 fn without_message(line: &str) -> String {
     let message = ["echo \"", "logger \""]
         .iter()
         .find_map(|start| line.split_once(start));
-    match message.and_then(|(before, rest)| Some((before, rest.split_once('"')?))) {
-        Some((before, (text, after))) if !text.contains("$(") => format!("{before}echo{after}"),
-        _ => line.into(),
+    if let Some((before, rest)) = message
+        && let Some((text, after)) = rest.split_once('"')
+        && !text.contains("$(")
+    {
+        return format!("{before}echo{after}");
     }
+    line.into()
 }
 
 /// Returns the words that stand for keepalived: its own names, and the variables that are assigned
@@ -272,6 +306,7 @@ fn names_of_keepalived<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> 
         .filter(|(_, value)| NAMES.contains(&base_name(value)))
         .take(MAX_VARIABLES);
     let variables = variables.flat_map(|(name, _)| [format!("${name}"), format!("${{{name}}}")]);
+
     NAMES
         .map(String::from)
         .into_iter()
@@ -279,70 +314,70 @@ fn names_of_keepalived<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> 
         .collect()
 }
 
-fn controls_keepalived(words: &[&str], keepalived: &[String]) -> bool {
-    let has = |names: &[&str]| words.iter().any(|word| names.contains(&base_name(word)));
-    // Signal 0 only tests whether the process exists.
-    let kills = has(&["kill", "killall", "pkill"]) && !has(&["-0"]);
+/// Whether any word, without its directory, is one of `names`.
+fn mentions(words: &[&str], names: &[impl AsRef<str>]) -> bool {
     words
         .iter()
-        .any(|word| keepalived.iter().any(|name| name == base_name(word)))
-        && (kills || has(&["stop", "start", "restart"]))
+        .any(|word| names.iter().any(|name| name.as_ref() == base_name(word)))
+}
+
+fn controls_keepalived(words: &[&str], keepalived: &[String]) -> bool {
+    // Signal 0 only tests whether the process exists.
+    let kills = mentions(words, &["kill", "killall", "pkill"]) && !mentions(words, &["-0"]);
+    mentions(words, keepalived) && (kills || mentions(words, &["stop", "start", "restart"]))
 }
 
 fn tests_keepalived(words: &[&str], keepalived: &[String]) -> bool {
     const TESTS: [&str; 7] = ["pidof", "pgrep", "ps", "grep", "status", "is-active", "-0"];
     // `grep -v keepalived` only keeps a script in /etc/keepalived from finding itself.
-    !words.contains(&"-v")
-        && words.iter().any(|word| TESTS.contains(&base_name(word)))
-        && words
-            .iter()
-            .any(|word| keepalived.iter().any(|name| name == base_name(word)))
+    !words.contains(&"-v") && mentions(words, &TESTS) && mentions(words, keepalived)
 }
 
 fn restricted_program(words: &[&str]) -> Option<String> {
-    let has_flag_p = || {
-        words
-            .iter()
-            .any(|word| word.starts_with('-') && !word.starts_with("--") && word.contains('p'))
-    };
-    let mut programs = words.iter().enumerate().filter(|(index, _)| {
-        let leads = |word: &&str| {
-            ["if", "then", "else", "do", "!", "{", "exec", "-c"].contains(word)
-                || word.ends_with('$')
-        };
-        *index == 0 || leads(&words[index - 1])
-    });
-    programs.find_map(|(index, word)| match base_name(word) {
-        name if RESTRICTED.contains(&name) => Some(format!("runs `{name}`")),
-        name @ ("ss" | "netstat") if has_flag_p() => Some(format!("runs `{name} -p`")),
-        "pidof"
-            if words
-                .get(index + 1)
-                .is_some_and(|path| path.starts_with('/')) =>
-        {
-            Some("runs `pidof` with a path".into())
+    let has_flag_p = words
+        .iter()
+        .any(|word| word.starts_with('-') && !word.starts_with("--") && word.contains('p'));
+
+    for (index, word) in words.iter().enumerate() {
+        if index > 0 && !precedes_program(words[index - 1]) {
+            continue;
         }
-        _ => None,
-    })
+
+        let has_path = words
+            .get(index + 1)
+            .is_some_and(|next| next.starts_with('/'));
+        match base_name(word) {
+            name if RESTRICTED.contains(&name) => return Some(format!("runs `{name}`")),
+            name @ ("ss" | "netstat") if has_flag_p => return Some(format!("runs `{name} -p`")),
+            "pidof" if has_path => return Some("runs `pidof` with a path".into()),
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Whether the word after this one is the name of a program. `$` is what remains of `$(`.
+fn precedes_program(word: &str) -> bool {
+    ["if", "then", "else", "do", "!", "{", "exec", "-c"].contains(&word) || word.ends_with('$')
 }
 
 fn restricted_file(line: &str) -> Option<String> {
-    let mut paths = line.split(|c: char| c.is_whitespace() || "'\"=<>".contains(c));
-    if let Some(hidden) = paths.find_map(|path| {
-        HIDDEN
-            .into_iter()
-            .find(|it| Path::new(path).starts_with(it))
-    }) {
-        return Some(format!("uses {hidden}"));
+    for path in line.split(|c: char| c.is_whitespace() || "'\"=<>".contains(c)) {
+        if let Some(hidden) = HIDDEN.iter().find(|hidden| is_under(path, &[hidden])) {
+            return Some(format!("uses {hidden}"));
+        }
     }
+
     let mut targets = line.split('>').skip(1).chain(line.split("tee ").skip(1));
-    let is_file = |target: &str| {
-        let target = target
-            .trim_start_matches("-a ")
-            .trim_start_matches([' ', '"']);
-        target.starts_with(['/', '$']) && !WRITABLE.iter().any(|prefix| target.starts_with(prefix))
-    };
-    targets.any(is_file).then(|| "writes to a file".into())
+    targets.any(is_read_only).then(|| "writes to a file".into())
+}
+
+/// Whether the target of a redirection or of `tee` may be read-only in the sandbox.
+fn is_read_only(target: &str) -> bool {
+    let target = target
+        .trim_start_matches("-a ")
+        .trim_start_matches([' ', '"']);
+    target.starts_with(['/', '$']) && !WRITABLE.iter().any(|prefix| target.starts_with(prefix))
 }
 
 #[cfg(test)]

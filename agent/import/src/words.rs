@@ -3,33 +3,45 @@
 /// Splits a single command into words. Words are separated by whitespace and may be quoted, and `\`
 /// is the escape character.
 pub(crate) fn words(text: &str) -> Result<Vec<String>, String> {
-    Ok(split(text, false)?.into_iter().next().unwrap_or_default())
+    let commands = split(text, Syntax::SingleCommand)?;
+    Ok(commands.into_iter().next().unwrap_or_default())
 }
 
 /// Splits a line of a script into commands and their words, dropping comments and redirections.
 pub(crate) fn commands(line: &str) -> Result<Vec<Vec<String>>, String> {
-    let mut commands = split(line, true)?;
+    let mut commands = split(line, Syntax::Script)?;
     for command in &mut commands {
-        let is_redirection = |word: &String| {
-            word.trim_start_matches(|c: char| c.is_ascii_digit())
-                .starts_with(['>', '<'])
-        };
-        let end = command
-            .iter()
-            .position(is_redirection)
-            .unwrap_or(command.len());
-        command.truncate(end);
+        if let Some(end) = command.iter().position(|word| is_redirection(word)) {
+            command.truncate(end);
+        }
     }
+
     commands.retain(|command| !command.is_empty());
     Ok(commands)
 }
 
-fn split(text: &str, is_script: bool) -> Result<Vec<Vec<String>>, String> {
-    let mut commands = vec![Vec::new()];
+fn is_redirection(word: &str) -> bool {
+    word.trim_start_matches(|c: char| c.is_ascii_digit())
+        .starts_with(['>', '<'])
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Syntax {
+    SingleCommand,
+    /// Also has comments, and operators between commands.
+    Script,
+}
+
+fn split(text: &str, syntax: Syntax) -> Result<Vec<Vec<String>>, String> {
+    let is_script = syntax == Syntax::Script;
+    let mut commands = Vec::new();
+    let mut command = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
+
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
+        let in_redirection = word.as_ref().is_some_and(|word| word.ends_with(['>', '<']));
         match (quote, c) {
             (Some(end), c) if c == end => quote = None,
             (Some('"') | None, '\\') => {
@@ -42,31 +54,20 @@ fn split(text: &str, is_script: bool) -> Result<Vec<Vec<String>>, String> {
                 word.get_or_insert_default();
             }
             (None, '#') if is_script && word.is_none() => break,
-            (None, ';' | '|' | '&')
-                if is_script && !word.as_ref().is_some_and(|word| word.ends_with(['>', '<'])) =>
-            {
-                commands
-                    .last_mut()
-                    .into_iter()
-                    .for_each(|last| last.extend(word.take()));
-                commands.push(Vec::new());
+            (None, ';' | '|' | '&') if is_script && !in_redirection => {
+                command.extend(word.take());
+                commands.push(std::mem::take(&mut command));
             }
-            (None, c) if c.is_whitespace() => {
-                commands
-                    .last_mut()
-                    .into_iter()
-                    .for_each(|last| last.extend(word.take()));
-            }
+            (None, c) if c.is_whitespace() => command.extend(word.take()),
             (None, c) => word.get_or_insert_default().push(c),
         }
     }
     if quote.is_some() {
         return Err("the closing quotation mark is missing".into());
     }
-    commands
-        .last_mut()
-        .into_iter()
-        .for_each(|last| last.extend(word.take()));
+
+    command.extend(word);
+    commands.push(command);
     Ok(commands)
 }
 

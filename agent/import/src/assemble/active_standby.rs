@@ -15,29 +15,30 @@ use crate::notes::Note;
 /// Restricts the VIP groups to the addresses in `vips`, removes duplicate addresses, and merges the
 /// members of each sync group.
 pub(super) fn merge_groups(
-    holdings: Vec<VipGroup>,
+    vip_groups: Vec<VipGroup>,
     vips: &[IpAddr],
     lost: &mut Vec<Note>,
 ) -> Vec<VipGroup> {
     let mut joined: Vec<VipGroup> = Vec::new();
     let mut known = HashSet::new();
-    for mut holding in holdings {
-        holding.addresses.retain(|address| vips.contains(address));
-        for address in holding
+    for mut vip_group in vip_groups {
+        vip_group.addresses.retain(|address| vips.contains(address));
+        let duplicates = vip_group
             .addresses
-            .extract_if(.., |address| !known.insert(*address))
-        {
+            .extract_if(.., |address| !known.insert(*address));
+        for address in duplicates {
             let what =
                 format_args!("the VIP {address} is listed twice; only the first entry is used");
-            lost.push(Note::new(holding.line, what));
+            lost.push(Note::new(vip_group.line, what));
         }
-        match joined
+
+        let same_sync_group = joined
             .iter_mut()
-            .find(|first| first.group.is_some() && first.group == holding.group)
-        {
-            Some(first) => first.addresses.extend(holding.addresses),
-            None if holding.addresses.is_empty() && holding.further.is_empty() => {}
-            None => joined.push(holding),
+            .find(|first| first.group.is_some() && first.group == vip_group.group);
+        match same_sync_group {
+            Some(first) => first.addresses.extend(vip_group.addresses),
+            None if vip_group.addresses.is_empty() && vip_group.further.is_empty() => {}
+            None => joined.push(vip_group),
         }
     }
     joined
@@ -45,36 +46,36 @@ pub(super) fn merge_groups(
 
 /// Without preemption, the files do not show which node is the master, but a new cluster starts on
 /// its first host.
-pub(super) fn note_first_host(holding: &VipGroup, hosts: &[Host]) -> Option<Note> {
-    let first = &hosts.get(*holding.order.first()?)?.name;
+pub(super) fn note_first_host(vip_group: &VipGroup, hosts: &[Host]) -> Option<Note> {
+    if vip_group.preempt {
+        return None;
+    }
+
+    let first = &hosts.get(*vip_group.order.first()?)?.name;
     let what = format!(
         "the cutover makes {first} active, but without preemption another node may be the current \
          master. If so, list that one first in the service's `hosts`. `onemac doctor` checks this"
     );
-    (!holding.preempt).then(|| Note::new(holding.line, what))
+    Some(Note::new(vip_group.line, what))
 }
 
 /// Turns a virtual server whose real server is always the VRRP master into an active/standby
 /// service.
 pub(super) fn serve_on_master(
-    holding: &mut VipGroup,
+    vip_group: &mut VipGroup,
     hosts: &[Host],
-    (line, service): &mut Built,
+    Built { line, service }: &mut Built,
     lost: &mut Vec<Note>,
 ) {
-    let Service {
-        mode,
-        hosts,
-        preempt,
-        preempt_delay,
-        role_hooks,
-        track,
-        ..
-    } = held(holding, hosts);
+    let template = single_mode_service(vip_group, hosts);
+    service.mode = template.mode;
+    service.hosts = template.hosts;
+    service.preempt = template.preempt;
+
     // The hooks must run only once, however many services use the VIPs.
-    service.role_hooks.extend(role_hooks);
-    holding.hooks.clear();
-    (service.mode, service.hosts, service.preempt) = (mode, hosts, preempt);
+    service.role_hooks.extend(template.role_hooks);
+    vip_group.hooks.clear();
+
     if service
         .backends
         .as_ref()
@@ -86,142 +87,148 @@ pub(super) fn serve_on_master(
                     remove the service's check";
         lost.push(Note::new(*line, what));
     }
-    // Forwarding to the host itself only matters if it changes the port or has a fallback.
-    let is_plain = |backends: &mut Backends| {
-        backends.sorry.is_none() && backends.servers.iter().all(|server| server.port.is_none())
-    };
-    if let Some(backends) = service.backends.take_if(is_plain) {
-        (service.check, service.track) = (Vec::from_iter(backends.check), track);
+
+    if let Some(backends) = service
+        .backends
+        .take_if(|backends| !needs_forwarding(backends))
+    {
+        service.check = Vec::from_iter(backends.check);
+        service.track = template.track;
     }
     service.cut_connections =
-        service.backends.is_none() && (!service.check.is_empty() || holding.is_tracked());
+        service.backends.is_none() && (!service.check.is_empty() || vip_group.is_tracked());
+
     if service.backends.is_none() && service.check.is_empty() {
-        (service.check, service.all_failed) = (holding.checks.clone(), holding.all_failed);
-        service.preempt_delay = preempt_delay;
-    } else if preempt_delay.is_some() {
+        service.check = vip_group.checks.clone();
+        service.all_failed = vip_group.all_failed;
+        service.preempt_delay = template.preempt_delay;
+    } else if template.preempt_delay.is_some() {
         let what = format_args!(
             "`preempt_delay` cannot be combined with the real server settings of the service {}, \
              so the preferred host takes over again at once. Set `preempt: false` to fail back by \
              hand",
             service.name
         );
-        lost.push(Note::new(holding.line, what));
+        lost.push(Note::new(vip_group.line, what));
     }
+}
+
+/// Forwarding to the host itself only matters if it changes the port or has a fallback.
+fn needs_forwarding(backends: &Backends) -> bool {
+    backends.sorry.is_some() || backends.servers.iter().any(|server| server.port.is_some())
 }
 
 /// Applies a VIP group's checks to the virtual servers on its VIPs, where they determine whether a
 /// host may act as director.
 pub(super) fn check_directors(
-    holding: &VipGroup,
+    vip_group: &VipGroup,
     vips: &[IpAddr],
     built: &mut [Built],
     lost: &mut Vec<Note>,
 ) {
-    for (_, service) in built
-        .iter_mut()
-        .filter(|(_, service)| holding.covers(service, vips))
-    {
-        let has_checks = holding
-            .checks
-            .iter()
-            .all(|check| service.check.contains(check));
-        let agrees = service.all_failed == holding.all_failed;
-        if agrees {
-            service
-                .track_interfaces
-                .extend(holding.links.iter().cloned());
-            service.track_interfaces.sort();
-            service.track_interfaces.dedup();
+    for Built { service, .. } in built {
+        if !vip_group.covers(service, vips) {
+            continue;
         }
-        let why = if has_checks && (agrees || holding.links.is_empty()) {
-            continue;
-        } else if !has_checks
-            && service
-                .backends
-                .as_ref()
-                .is_some_and(|backends| backends.check.is_none())
-        {
-            "a `check` only applies to the directors if the service also has a `backends.check`. \
-             Add both"
-        } else if !agrees {
-            "the directors and the real servers would need different `all_failed` settings. Choose \
-             one, and add a `check` or `track_interfaces` to the service"
-        } else {
-            service.check.extend(holding.checks.iter().cloned());
-            continue;
-        };
-        let what = format_args!(
-            "`track_script` or `track_interface` does not apply to the service {}: {why}",
-            service.name
-        );
-        lost.push(Note::new(holding.line, what));
+
+        if let Err(why) = add_tracking(vip_group, service) {
+            let what = format_args!(
+                "`track_script` or `track_interface` does not apply to the service {}: {why}",
+                service.name
+            );
+            lost.push(Note::new(vip_group.line, what));
+        }
     }
 }
 
+/// Adds a group's links and checks to a service. Returns the reason if some cannot be added.
+fn add_tracking(vip_group: &VipGroup, service: &mut Service) -> Result<(), &'static str> {
+    let same_all_failed = service.all_failed == vip_group.all_failed;
+    if same_all_failed {
+        service
+            .track_interfaces
+            .extend(vip_group.links.iter().cloned());
+        service.track_interfaces.sort();
+        service.track_interfaces.dedup();
+    }
+
+    let has_checks = vip_group
+        .checks
+        .iter()
+        .all(|check| service.check.contains(check));
+    if has_checks && (same_all_failed || vip_group.links.is_empty()) {
+        return Ok(());
+    }
+
+    let has_unchecked_servers = service
+        .backends
+        .as_ref()
+        .is_some_and(|backends| backends.check.is_none());
+    if !has_checks && has_unchecked_servers {
+        return Err(
+            "a `check` only applies to the directors if the service also has a `backends.check`. \
+             Add both",
+        );
+    }
+    if !same_all_failed {
+        return Err(
+            "the directors and the real servers would need different `all_failed` settings. Choose \
+             one, and add a `check` or `track_interfaces` to the service",
+        );
+    }
+
+    service.check.extend(vip_group.checks.iter().cloned());
+    Ok(())
+}
+
 /// Reports the hooks of a VIP group that has only load-balanced VIPs, and removes them.
-pub(super) fn drop_hooks(holding: &mut VipGroup, lost: &mut Vec<Note>) {
+pub(super) fn drop_hooks(vip_group: &mut VipGroup, lost: &mut Vec<Note>) {
     let what = "this script will not run, because every host is an active director for the \
                 instance's VIPs. To keep it, give a service `mode: single` and add the script to \
                 its `role_hooks`";
-    lost.extend(
-        holding
-            .hooks
-            .drain(..)
-            .map(|(line, _)| Note::new(line, what)),
-    );
+    for (line, _) in vip_group.hooks.drain(..) {
+        lost.push(Note::new(line, what));
+    }
 }
 
 /// Builds the services for VIPs without virtual servers: a single one if all VIP groups follow the
 /// same rules, and otherwise one per group.
 pub(super) fn services(
-    holdings: &[VipGroup],
+    vip_groups: &[VipGroup],
     hosts: &[Host],
     taken: &mut Taken,
     is_router: bool,
     lost: &mut Vec<Note>,
 ) -> Vec<Built> {
-    let Some(first) = holdings.first() else {
+    let Some(first) = vip_groups.first() else {
         return Vec::new();
     };
-    let rules = |of: &VipGroup| {
-        (
-            of.order.clone(),
-            of.preempt,
-            of.delay,
-            of.checks.clone(),
-            of.links.clone(),
-            of.all_failed,
-        )
-    };
     let merged = VipGroup {
-        hooks: holdings.iter().flat_map(|it| it.hooks.clone()).collect(),
-        further: holdings.iter().flat_map(|it| it.further.clone()).collect(),
+        hooks: vip_groups
+            .iter()
+            .flat_map(|group| group.hooks.clone())
+            .collect(),
+        further: vip_groups
+            .iter()
+            .flat_map(|group| group.further.clone())
+            .collect(),
         ..first.clone()
     };
-    let mut named = |holding: &VipGroup, vips: Vec<IpAddr>| {
-        let service = Service {
-            name: taken.name(&holding.name),
-            ports: vec![PortRange {
-                first: 1,
-                last: u16::MAX,
-            }],
-            protocols: vec![Protocol::Tcp, Protocol::Udp],
-            vips,
-            all_failed: holding.all_failed,
-            // keepalived leaves no client on a node whose check has failed, such as a former
-            // database primary.
-            cut_connections: holding.is_tracked(),
-            ..held(holding, hosts)
-        };
-        (holding.line, service)
-    };
+    let differing = vip_groups
+        .iter()
+        .find(|other| !has_same_rules(other, first));
+
     let mut built = Vec::new();
-    let default = if let Some(other) = holdings.iter().find(|other| rules(other) != rules(first)) {
-        built.extend(
-            holdings
-                .iter()
-                .map(|holding| named(holding, holding.addresses.clone())),
-        );
+    let mut default = if let Some(other) = differing {
+        for vip_group in vip_groups {
+            built.push(all_ports_service(
+                vip_group,
+                vip_group.addresses.clone(),
+                hosts,
+                taken,
+            ));
+        }
+
         if is_router {
             let what = format_args!(
                 "instance {}: all VIPs share one MAC address, so forwarded traffic cannot be \
@@ -230,10 +237,7 @@ pub(super) fn services(
                 other.name, first.name
             );
             lost.push(Note::new(other.line, what));
-            Service {
-                follows: Some(built[0].1.name.clone()),
-                ..Service::default()
-            }
+            follower_of(&built[0].service)
         } else {
             // The remaining traffic is neither TCP nor UDP.
             Service {
@@ -243,37 +247,72 @@ pub(super) fn services(
         }
     } else if first.is_tracked() {
         // The service `default` can neither be silent nor cut connections.
-        built.push(named(
-            &merged,
-            holdings
-                .iter()
-                .flat_map(|holding| holding.addresses.clone())
-                .collect(),
-        ));
-        Service {
-            follows: Some(built[0].1.name.clone()),
-            ..Service::default()
-        }
+        let vips = vip_groups
+            .iter()
+            .flat_map(|vip_group| vip_group.addresses.clone());
+        built.push(all_ports_service(&merged, vips.collect(), hosts, taken));
+        follower_of(&built[0].service)
     } else {
-        held(&merged, hosts)
+        single_mode_service(&merged, hosts)
     };
+
     // A router's NAT rules need conntrack for UDP too.
-    built.push((
-        first.line,
-        if is_router {
-            Service {
-                track: Track::Sessions,
-                ..default
-            }
-        } else {
-            default
-        },
-    ));
+    if is_router {
+        default.track = Track::Sessions;
+    }
+    built.push(Built {
+        line: first.line,
+        service: default,
+    });
     built
 }
 
-fn held(holding: &VipGroup, hosts: &[Host]) -> Service {
-    let order = holding.order.iter().filter_map(|index| hosts.get(*index));
+fn has_same_rules(one: &VipGroup, other: &VipGroup) -> bool {
+    one.order == other.order
+        && one.preempt == other.preempt
+        && one.delay == other.delay
+        && one.checks == other.checks
+        && one.links == other.links
+        && one.all_failed == other.all_failed
+}
+
+fn follower_of(leader: &Service) -> Service {
+    Service {
+        follows: Some(leader.name.clone()),
+        ..Service::default()
+    }
+}
+
+/// Builds a service, named after the group, for all TCP and UDP traffic to `vips`.
+fn all_ports_service(
+    vip_group: &VipGroup,
+    vips: Vec<IpAddr>,
+    hosts: &[Host],
+    taken: &mut Taken,
+) -> Built {
+    let service = Service {
+        name: taken.name(&vip_group.name),
+        ports: vec![PortRange {
+            first: 1,
+            last: u16::MAX,
+        }],
+        protocols: vec![Protocol::Tcp, Protocol::Udp],
+        vips,
+        all_failed: vip_group.all_failed,
+        // keepalived leaves no client on a node whose check has failed, such as a former
+        // database primary.
+        cut_connections: vip_group.is_tracked(),
+        ..single_mode_service(vip_group, hosts)
+    };
+    Built {
+        line: vip_group.line,
+        service,
+    }
+}
+
+/// Builds the service `default` with a group's failover rules.
+fn single_mode_service(vip_group: &VipGroup, hosts: &[Host]) -> Service {
+    let order = vip_group.order.iter().filter_map(|index| hosts.get(*index));
     Service {
         mode: Mode::Single,
         hosts: order
@@ -282,14 +321,20 @@ fn held(holding: &VipGroup, hosts: &[Host]) -> Service {
                 weight: None,
             })
             .collect(),
-        preempt: holding.preempt,
-        preempt_delay: holding.delay.map(|delay| delay.max(Duration::from_secs(1))),
+        preempt: vip_group.preempt,
+        preempt_delay: vip_group
+            .delay
+            .map(|delay| delay.max(Duration::from_secs(1))),
         // keepalived exempts nothing from conntrack, so the host's NAT rules apply to UDP too.
         track: Track::Always,
-        addresses: holding.further.clone(),
-        check: holding.checks.clone(),
-        track_interfaces: holding.links.clone(),
-        role_hooks: holding.hooks.iter().map(|(_, hook)| hook.clone()).collect(),
+        addresses: vip_group.further.clone(),
+        check: vip_group.checks.clone(),
+        track_interfaces: vip_group.links.clone(),
+        role_hooks: vip_group
+            .hooks
+            .iter()
+            .map(|(_, hook)| hook.clone())
+            .collect(),
         ..Service::default()
     }
 }

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 
 use onemac_config::{AllFailed, Backends, MAX_PORTS, Mode, PortRange, Protocol, Service};
 
-use super::merge::{Draft, TrafficMatch};
+use super::merge::{Draft, MarkMatch, PortMatch, TrafficMatch};
 use crate::lvs::{Target, VirtualService};
 use crate::notes::Note;
 use crate::ports;
+
+const MAX_NAME_LEN: usize = 32;
 
 /// Names, ports and marks that are in use.
 pub(super) struct Taken {
@@ -33,7 +35,8 @@ impl Taken {
         placeholder_vips: Vec<IpAddr>,
     ) -> Self {
         let mut ports: HashMap<_, Vec<u16>> = HashMap::new();
-        let (mut used, mut marks) = (HashSet::new(), HashSet::new());
+        let mut used = HashSet::new();
+        let mut marks = HashSet::new();
         for service in services {
             match service.target {
                 Target::Address {
@@ -44,39 +47,43 @@ impl Taken {
                     ports.entry((protocol, address)).or_default().push(port);
                     used.insert(port);
                 }
-                Target::Mark { mark, .. } => drop(marks.insert(mark)),
+                Target::Mark { mark, .. } => {
+                    marks.insert(mark);
+                }
             }
         }
-        let mut taken = Taken {
+
+        // Choose these first, because services that cover all remaining ports must exclude them.
+        let mark_services = drafts
+            .iter()
+            .filter(|draft| matches!(draft.traffic, TrafficMatch::Mark(_)));
+        let free_ports = (1..=u16::MAX).filter(|port| !used.contains(port));
+        let placeholder_ports = free_ports.take(mark_services.count()).collect();
+
+        Taken {
             names: HashSet::new(),
             ports,
             used,
-            placeholder_ports: Vec::new(),
+            placeholder_ports,
             marks,
             marked: HashSet::new(),
             placeholder_vips,
-        };
-        // Choose these first, because services that cover all remaining ports must exclude them.
-        let unknown = drafts
-            .iter()
-            .filter(|draft| matches!(draft.reach, TrafficMatch::Mark { .. }))
-            .count();
-        let free = (1..=u16::MAX).filter(|port| !taken.used.contains(port));
-        taken.placeholder_ports = free.take(unknown).collect();
-        taken
+        }
     }
 
     /// Reserves a unique service name of 1 to 32 characters from `[a-z0-9-]`.
     pub(super) fn name(&mut self, preferred: &str) -> String {
         let preferred = label(preferred);
-        let numbered = (2..).map(|n| {
-            let end = format!("-{n}");
-            format!("{}{end}", &preferred[..preferred.len().min(32 - end.len())])
-        });
-        let free = std::iter::once(preferred.clone())
-            .chain(numbered)
-            .find(|name| !self.names.contains(name));
-        let name = free.unwrap_or(preferred);
+
+        let mut name = preferred.clone();
+        let mut number = 2;
+        while self.names.contains(&name) {
+            let suffix = format!("-{number}");
+            let stem_len = preferred.len().min(MAX_NAME_LEN - suffix.len());
+            name = format!("{}{suffix}", &preferred[..stem_len]);
+            number += 1;
+        }
+
         self.names.insert(name.clone());
         name
     }
@@ -87,6 +94,7 @@ impl Taken {
         Some(mark)
     }
 
+    /// Completes a draft with a name and ports. Returns `None` and adds a note if that fails.
     pub(super) fn service(
         &mut self,
         draft: Draft,
@@ -94,95 +102,89 @@ impl Taken {
         placeholders: &mut Vec<Note>,
         lost: &mut Vec<Note>,
     ) -> Option<Service> {
-        let Draft {
-            line,
-            name,
-            reach,
-            backends,
-        } = draft;
-        // Preserve the original behaviour: if all real servers fail, clients get no reply unless
-        // there is a sorry server.
-        let is_checked = backends.check.is_some()
-            || backends.servers.iter().any(|server| server.check.is_some());
-        let all_failed = match &backends.sorry {
-            None if is_checked => AllFailed::Silent,
-            _ => AllFailed::Serve,
-        };
-        let service = Service {
-            all_failed,
-            ..Service::default()
-        };
-        match reach {
-            TrafficMatch::Mark {
-                mark,
-                port,
-                protocol,
-                ipv6,
-            } => Some(self.fwmark_service(
-                (line, name),
-                (mark, port, ipv6),
-                Service {
-                    protocols: vec![protocol],
-                    backends: Some(backends),
-                    ..service
-                },
-                vips,
-                placeholders,
-            )),
-            TrafficMatch::Port {
-                port,
-                protocols,
-                addresses,
-            } => {
-                let ranges = if port == 0 {
-                    self.rest(protocols[0], addresses[0])
-                } else {
-                    vec![PortRange::single(port)]
-                };
-                if ranges.is_empty() || ranges.len() > MAX_PORTS {
-                    let what = "the service for all ports is skipped: the other services split it \
-                                into too many port ranges";
-                    lost.push(Note::new(line, what));
-                    return None;
-                }
-                let preferred = name.unwrap_or_else(|| match port {
-                    0 => "all-ports".to_owned(),
-                    port => ports::service_name(port, &protocols),
-                });
-                // A client must reach the same server on all ports, which requires a firewall mark.
-                let fwmark = if port == 0 { self.free_mark() } else { None };
-                let served = vips.iter().copied().filter(|vip| addresses.contains(vip));
-                Some(Service {
-                    name: self.name(&preferred),
-                    ports: ranges,
-                    protocols,
-                    vips: if addresses.len() == vips.len() {
-                        Vec::new()
-                    } else {
-                        served.collect()
-                    },
-                    backends: Some(Backends { fwmark, ..backends }),
-                    ..service
-                })
+        match &draft.traffic {
+            TrafficMatch::Mark(traffic) => {
+                Some(self.fwmark_service(&draft, *traffic, vips, placeholders))
             }
+            TrafficMatch::Port(traffic) => self.port_service(&draft, traffic, vips, lost),
         }
+    }
+
+    fn port_service(
+        &mut self,
+        draft: &Draft,
+        traffic: &PortMatch,
+        vips: &[IpAddr],
+        lost: &mut Vec<Note>,
+    ) -> Option<Service> {
+        let PortMatch {
+            port,
+            protocols,
+            addresses,
+        } = traffic;
+        let is_all_ports = *port == 0;
+
+        let ranges = if is_all_ports {
+            self.unused_ranges(protocols[0], addresses[0])
+        } else {
+            vec![PortRange::single(*port)]
+        };
+        if ranges.is_empty() || ranges.len() > MAX_PORTS {
+            let what = "the service for all ports is skipped: the other services split it into \
+                        too many port ranges";
+            lost.push(Note::new(draft.line, what));
+            return None;
+        }
+
+        let name = match &draft.name {
+            Some(name) => self.name(name),
+            None if is_all_ports => self.name("all-ports"),
+            None => self.name(&ports::service_name(*port, protocols)),
+        };
+        // A client must reach the same server on all ports, which requires a firewall mark.
+        let fwmark = if is_all_ports { self.free_mark() } else { None };
+        let served = vips.iter().copied().filter(|vip| addresses.contains(vip));
+
+        Some(Service {
+            name,
+            ports: ranges,
+            protocols: protocols.clone(),
+            vips: if addresses.len() == vips.len() {
+                Vec::new()
+            } else {
+                served.collect()
+            },
+            all_failed: all_failed(&draft.backends),
+            backends: Some(Backends {
+                fwmark,
+                ..draft.backends.clone()
+            }),
+            ..Service::default()
+        })
     }
 
     /// Builds a firewall mark service. The file does not say which packets get the mark, so the
     /// port is guessed from the real servers.
     fn fwmark_service(
         &mut self,
-        (line, name): (usize, Option<String>),
-        (mark, port, ipv6): (u32, Option<u16>, bool),
-        service: Service,
+        draft: &Draft,
+        traffic: MarkMatch,
         vips: &[IpAddr],
         placeholders: &mut Vec<Note>,
     ) -> Service {
-        let name = self.name(&name.unwrap_or_else(|| format!("mark-{mark}")));
-        let known =
-            port.filter(|port| !self.used.contains(port) && self.marked.insert((*port, ipv6)));
-        let port = known.or_else(|| self.placeholder_ports.pop()).unwrap_or(1);
-        let what = match known {
+        let MarkMatch { mark, ipv6, .. } = traffic;
+        let name = match &draft.name {
+            Some(name) => self.name(name),
+            None => self.name(&format!("mark-{mark}")),
+        };
+
+        let inferred_port = traffic
+            .port
+            .filter(|port| self.reserve_marked_port(*port, ipv6));
+        let port = inferred_port
+            .or_else(|| self.placeholder_ports.pop())
+            .unwrap_or(1);
+        let what = match inferred_port {
             Some(port) => format!(
                 "service {name}: port {port} was taken from its real servers. Enter all `ports` \
                  and `protocols` that get the firewall mark {mark}; onemac sets the mark itself"
@@ -192,32 +194,20 @@ impl Taken {
                  the firewall mark {mark}, and remove `mode: off`; onemac sets the mark itself"
             ),
         };
-        placeholders.push(Note::new(line, what));
-        let of_family = |vips: &[IpAddr]| {
-            vips.iter()
-                .copied()
-                .filter(|vip| vip.is_ipv6() == ipv6)
-                .collect()
-        };
-        let stand_ins: Vec<IpAddr> = of_family(&self.placeholder_vips);
-        let own = if stand_ins.is_empty() {
-            of_family(vips)
-        } else {
-            stand_ins
-        };
-        let backends = service.backends.map(|backends| {
-            without_port(
-                Backends {
-                    fwmark: Some(mark),
-                    ..backends
-                },
-                port,
-            )
-        });
+        placeholders.push(Note::new(draft.line, what));
+
+        let mut own = of_family(&self.placeholder_vips, ipv6);
+        if own.is_empty() {
+            own = of_family(vips, ipv6);
+        }
+
+        let mut backends = without_port(draft.backends.clone(), port);
+        backends.fwmark = Some(mark);
+
         Service {
             name,
             ports: vec![PortRange::single(port)],
-            mode: if known.is_some() {
+            mode: if inferred_port.is_some() {
                 Mode::Shared
             } else {
                 Mode::Off
@@ -227,28 +217,34 @@ impl Taken {
             } else {
                 own
             },
-            backends,
-            ..service
+            protocols: vec![traffic.protocol],
+            all_failed: all_failed(&draft.backends),
+            backends: Some(backends),
+            ..Service::default()
         }
     }
 
+    /// Reserves a port for a firewall mark service. Returns whether it was free.
+    fn reserve_marked_port(&mut self, port: u16, ipv6: bool) -> bool {
+        !self.used.contains(&port) && self.marked.insert((port, ipv6))
+    }
+
     /// Returns the port ranges of an address that no service uses.
-    fn rest(&self, protocol: Protocol, address: IpAddr) -> Vec<PortRange> {
-        let mut single = self
+    fn unused_ranges(&self, protocol: Protocol, address: IpAddr) -> Vec<PortRange> {
+        const PAST_LAST_PORT: u32 = 65_536;
+
+        let mut used = self
             .ports
             .get(&(protocol, address))
             .cloned()
             .unwrap_or_default();
-        single.extend(&self.placeholder_ports);
-        single.sort_unstable();
+        used.extend(&self.placeholder_ports);
+        used.retain(|port| *port != 0);
+        used.sort_unstable();
+
         let mut ranges = Vec::new();
         let mut first = 1_u32;
-        for port in single
-            .into_iter()
-            .filter(|port| *port != 0)
-            .map(u32::from)
-            .chain([65_536])
-        {
+        for port in used.into_iter().map(u32::from).chain([PAST_LAST_PORT]) {
             if first < port
                 && let (Ok(first), Ok(last)) = (u16::try_from(first), u16::try_from(port - 1))
             {
@@ -260,6 +256,25 @@ impl Taken {
     }
 }
 
+/// Preserves the original behaviour: if all real servers fail, clients get no reply unless there is
+/// a sorry server.
+fn all_failed(backends: &Backends) -> AllFailed {
+    let is_checked =
+        backends.check.is_some() || backends.servers.iter().any(|server| server.check.is_some());
+    if is_checked && backends.sorry.is_none() {
+        AllFailed::Silent
+    } else {
+        AllFailed::Serve
+    }
+}
+
+fn of_family(vips: &[IpAddr], ipv6: bool) -> Vec<IpAddr> {
+    vips.iter()
+        .copied()
+        .filter(|vip| vip.is_ipv6() == ipv6)
+        .collect()
+}
+
 /// Removes explicit ports from real servers and their checks where they equal the service's port.
 fn without_port(mut backends: Backends, port: u16) -> Backends {
     let own = backends
@@ -269,6 +284,7 @@ fn without_port(mut backends: Backends, port: u16) -> Backends {
     for check in own.chain(&mut backends.check) {
         check.port = check.port.filter(|check_port| *check_port != port);
     }
+
     for server in &mut backends.servers {
         server.port = server.port.filter(|own| *own != port);
     }
@@ -277,14 +293,10 @@ fn without_port(mut backends: Backends, port: u16) -> Backends {
 
 /// Converts a name to 1 to 32 characters from `[a-z0-9-]`, avoiding the reserved name `default`.
 fn label(preferred: &str) -> String {
-    let fit = |c: char| {
-        if c.is_ascii_alphanumeric() {
-            c.to_ascii_lowercase()
-        } else {
-            '-'
-        }
-    };
-    let label: String = preferred.chars().map(fit).take(32).collect();
+    let mut label = preferred.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    label.make_ascii_lowercase();
+    label.truncate(MAX_NAME_LEN);
+
     match label.as_str() {
         "" | "default" => "service".to_owned(),
         _ => label,

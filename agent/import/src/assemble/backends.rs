@@ -5,92 +5,35 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::{
-    Backends, Engine, Flag, Keyword, MAX_SERVERS, Method, Netmask, Quorum, Scheduler, Server,
-    ServerAddress, SorryServer, Tunnel, address_fault,
+    Backends, Engine, Flag, Gateway, Keyword, MAX_SERVERS, Method, Netmask, Quorum, Scheduler,
+    Server, ServerAddress, SorryServer, Tunnel, address_fault,
 };
 
-use crate::lvs::{RealServer, Target, VirtualService};
+use super::ServerGateway;
+use crate::lvs::{RealServer, Target, VirtualService, WeightQuorum};
 use crate::notes::Note;
 
 /// The longest persistence timeout that a config allows.
 const PERSISTENCE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The addresses needed to convert real servers: the VIPs, the hosts' own addresses (if all are
-/// known), and the servers' gateways with their line and interface.
-pub(super) type KnownAddresses<'a> = (&'a [IpAddr], &'a [IpAddr], &'a [(usize, IpAddr, String)]);
+/// The addresses needed to convert real servers.
+pub(super) struct KnownAddresses<'a> {
+    pub(super) vips: &'a [IpAddr],
+    /// The hosts' own addresses. Empty unless all are known.
+    pub(super) hosts: &'a [IpAddr],
+    pub(super) gateways: &'a [ServerGateway],
+}
 
 /// Converts the backends of a service. Returns `None` and adds a note if no server can be imported.
 pub(super) fn backends(
     service: &VirtualService,
-    (vips, hosts, gateways): KnownAddresses<'_>,
+    known: &KnownAddresses<'_>,
     lost: &mut Vec<Note>,
 ) -> Option<Backends> {
-    let way = majority_method(&service.servers);
-    let (method, tunnel) = way;
-    let mut servers: Vec<Server> = Vec::new();
-    let mut known = HashSet::new();
-    let checks = service
-        .checks
-        .iter()
-        .cloned()
-        .chain(std::iter::repeat(None));
-    for (real, check) in service.servers.iter().zip(checks) {
-        let mut add_note = |what: String| {
-            lost.push(Note::new(
-                real.line,
-                format!("real server {}: {what}", real.address),
-            ))
-        };
-        let address = match place(real.address, vips) {
-            Ok(address) => address,
-            Err(fault) => {
-                add_note(format!("skipped, because it is {fault}"));
-                continue;
-            }
-        };
-        if address != ServerAddress::Local && (real.method, real.tunnel) != way {
-            add_note(format!(
-                "skipped, because it uses the method {} while the others use {}. A service has \
-                 only one method, so move it to a separate service",
-                describe_method((real.method, real.tunnel)),
-                describe_method(way)
-            ));
-            continue;
-        }
-        if !same_family(service, real.address, vips) {
-            add_note(
-                "skipped, because its IP version differs from that of the virtual service".into(),
-            );
-            continue;
-        }
-        let server = Server {
-            address,
-            port: port(service, real).filter(|_| method == Method::Nat),
-            weight: u16::try_from(real.weight).unwrap_or_else(|_| {
-                add_note(format!(
-                    "its weight {} is reduced to the maximum of {}",
-                    real.weight,
-                    u16::MAX
-                ));
-                u16::MAX
-            }),
-            u_threshold: real.u_threshold,
-            l_threshold: real.l_threshold.min(real.u_threshold),
-            check,
-        };
-        if real.l_threshold > real.u_threshold {
-            add_note(format!(
-                "its lower threshold {} is reduced to the upper threshold",
-                real.l_threshold
-            ));
-        }
-        if !known.insert((server.address, server.port)) {
-            add_note("listed twice; only the first entry is used".into());
-            continue;
-        }
-        servers.push(server);
-    }
-    let scheduler = resolve_director_servers(&mut servers, hosts, service, method, lost);
+    let (method, tunnel) = majority_method(&service.servers);
+    let mut servers = convert_servers(service, (method, tunnel), known.vips, lost);
+    let scheduler = resolve_director_servers(&mut servers, known.hosts, service, method, lost);
+
     let mut add_note = |what: String| lost.push(Note::new(service.line, what));
     if servers.is_empty() {
         add_note(
@@ -99,38 +42,16 @@ pub(super) fn backends(
         );
         return None;
     }
-    if servers.len() > MAX_SERVERS {
-        add_note(format!(
-            "only the first {MAX_SERVERS} real servers are imported, which is the limit for a \
-             service"
-        ));
-        servers.truncate(MAX_SERVERS);
-    }
-    if servers.iter().all(|server| server.weight == 0) {
-        add_note(
-            "all real servers have weight 0, which onemac does not allow. They get weight 1 and \
-             will receive clients"
-                .into(),
-        );
-        servers.iter_mut().for_each(|server| server.weight = 1);
-    }
+    enforce_server_limits(&mut servers, &mut add_note);
+
     let flags = flags(service, method, &mut add_note);
-    let persistence = service.persistence.map(|persistence| {
-        if persistence > PERSISTENCE_MAX {
-            add_note(format!(
-                "the persistence timeout of {} s is reduced to the maximum of 24 hours",
-                persistence.as_secs()
-            ));
-        }
-        persistence.clamp(Duration::from_secs(1), PERSISTENCE_MAX)
-    });
-    let gateway = servers
-        .iter()
-        .filter(|_| method == Method::Nat)
-        .find_map(|server| match server.address {
-            ServerAddress::Ip(address) => super::gateways::nearest(gateways, address),
-            ServerAddress::Local => None,
-        });
+    let persistence = persistence(service, &mut add_note);
+    let gateway = if method == Method::Nat {
+        gateway(&servers, known.gateways)
+    } else {
+        None
+    };
+
     Some(Backends {
         method,
         tunnel,
@@ -147,12 +68,147 @@ pub(super) fn backends(
         snat: false,
         test_client: None,
         quorum: quorum(service, &servers),
-        sorry: sorry(service, method, vips, &mut add_note),
+        sorry: sorry(service, method, known.vips, &mut add_note),
         slow_start: None,
         inhibit_on_failure: service.inhibit_on_failure,
         servers,
         check: service.check.clone(),
     })
+}
+
+/// Converts the real servers that can be imported, and adds a note for each of the others.
+fn convert_servers(
+    service: &VirtualService,
+    forwarding: (Method, Tunnel),
+    vips: &[IpAddr],
+    lost: &mut Vec<Note>,
+) -> Vec<Server> {
+    let (method, _) = forwarding;
+    let mut servers: Vec<Server> = Vec::new();
+    let mut known = HashSet::new();
+    for (index, real) in service.servers.iter().enumerate() {
+        let address = match usable_address(service, real, forwarding, vips) {
+            Ok(address) => address,
+            Err(why) => {
+                lost.push(server_note(real, &why));
+                continue;
+            }
+        };
+
+        note_reduced_values(real, lost);
+        let server = Server {
+            address,
+            port: nat_port(service, real.port, method),
+            weight: u16::try_from(real.weight).unwrap_or(u16::MAX),
+            u_threshold: real.u_threshold,
+            l_threshold: real.l_threshold.min(real.u_threshold),
+            check: service.checks.get(index).cloned().flatten(),
+        };
+
+        if known.insert((server.address, server.port)) {
+            servers.push(server);
+        } else {
+            lost.push(server_note(
+                real,
+                "listed twice; only the first entry is used",
+            ));
+        }
+    }
+    servers
+}
+
+/// Returns the address of a real server, or the reason why it is skipped.
+fn usable_address(
+    service: &VirtualService,
+    real: &RealServer,
+    forwarding: (Method, Tunnel),
+    vips: &[IpAddr],
+) -> Result<ServerAddress, String> {
+    let address = server_address(real.address, vips)
+        .map_err(|fault| format!("skipped, because it is {fault}"))?;
+
+    if address != ServerAddress::Local && (real.method, real.tunnel) != forwarding {
+        return Err(format!(
+            "skipped, because it uses the method {} while the others use {}. A service has only \
+             one method, so move it to a separate service",
+            describe_method((real.method, real.tunnel)),
+            describe_method(forwarding)
+        ));
+    }
+    if !same_family(service, real.address, vips) {
+        return Err(
+            "skipped, because its IP version differs from that of the virtual service".into(),
+        );
+    }
+    Ok(address)
+}
+
+fn note_reduced_values(real: &RealServer, lost: &mut Vec<Note>) {
+    if real.weight > u32::from(u16::MAX) {
+        let what = format!(
+            "its weight {} is reduced to the maximum of {}",
+            real.weight,
+            u16::MAX
+        );
+        lost.push(server_note(real, &what));
+    }
+
+    if real.l_threshold > real.u_threshold {
+        let what = format!(
+            "its lower threshold {} is reduced to the upper threshold",
+            real.l_threshold
+        );
+        lost.push(server_note(real, &what));
+    }
+}
+
+fn server_note(real: &RealServer, what: &str) -> Note {
+    Note::new(real.line, format!("real server {}: {what}", real.address))
+}
+
+/// Adjusts the number of servers and their weights to what a config allows.
+fn enforce_server_limits(servers: &mut Vec<Server>, add_note: &mut impl FnMut(String)) {
+    if servers.len() > MAX_SERVERS {
+        add_note(format!(
+            "only the first {MAX_SERVERS} real servers are imported, which is the limit for a \
+             service"
+        ));
+        servers.truncate(MAX_SERVERS);
+    }
+
+    if servers.iter().all(|server| server.weight == 0) {
+        add_note(
+            "all real servers have weight 0, which onemac does not allow. They get weight 1 and \
+             will receive clients"
+                .into(),
+        );
+        for server in servers {
+            server.weight = 1;
+        }
+    }
+}
+
+fn persistence(service: &VirtualService, add_note: &mut impl FnMut(String)) -> Option<Duration> {
+    let persistence = service.persistence?;
+    if persistence > PERSISTENCE_MAX {
+        add_note(format!(
+            "the persistence timeout of {} s is reduced to the maximum of 24 hours",
+            persistence.as_secs()
+        ));
+    }
+    Some(persistence.clamp(Duration::from_secs(1), PERSISTENCE_MAX))
+}
+
+/// Returns the gateway of the first remote server that has one.
+fn gateway(servers: &[Server], gateways: &[ServerGateway]) -> Option<Gateway> {
+    servers.iter().find_map(|server| match server.address {
+        ServerAddress::Ip(address) => super::gateways::nearest(gateways, address),
+        ServerAddress::Local => None,
+    })
+}
+
+fn is_director(server: &Server, hosts: &[IpAddr]) -> bool {
+    matches!(server.address, ServerAddress::Ip(ip) if hosts.contains(&ip))
 }
 
 /// Handles directors that are also real servers, and returns the scheduler to use. If every
@@ -165,40 +221,44 @@ fn resolve_director_servers(
     method: Method,
     lost: &mut Vec<Note>,
 ) -> Scheduler {
-    let is_host =
-        |server: &Server| matches!(server.address, ServerAddress::Ip(ip) if hosts.contains(&ip));
-    let of_hosts: Vec<Server> = servers
+    let directors: Vec<Server> = servers
         .iter()
-        .filter(|server| is_host(server))
+        .filter(|server| is_director(server, hosts))
         .cloned()
         .collect();
-    let Some(first) = of_hosts.first() else {
+    let Some(first) = directors.first() else {
         return service.scheduler;
     };
-    let counts = !matches!(
+    let is_load_based = !matches!(
         service.scheduler,
         Scheduler::Rr | Scheduler::Wrr | Scheduler::Sh | Scheduler::Mh
     );
-    if of_hosts.len() == hosts.len() {
-        let weight = of_hosts
+
+    if directors.len() == hosts.len() {
+        let weight = directors
             .iter()
             .fold(0, |sum: u16, server| sum.saturating_add(server.weight));
-        let at = servers.iter().position(is_host).unwrap_or(0);
-        servers[at] = Server {
+        let index = servers
+            .iter()
+            .position(|server| is_director(server, hosts))
+            .unwrap_or(0);
+        servers[index] = Server {
             address: ServerAddress::Local,
             weight,
             ..first.clone()
         };
-        servers.retain(|server| !is_host(server));
+        servers.retain(|server| !is_director(server, hosts));
+
         // The scheduler does not matter if there is only one server.
-        return if servers.len() == 1 && counts {
+        return if servers.len() == 1 && is_load_based {
             Scheduler::Wrr
         } else {
             service.scheduler
         };
     }
-    if method == Method::Tunnel || method == Method::Direct && counts {
-        for server in &of_hosts {
+
+    if method == Method::Tunnel || (method == Method::Direct && is_load_based) {
+        for server in &directors {
             let ServerAddress::Ip(ip) = server.address else {
                 continue;
             };
@@ -209,19 +269,19 @@ fn resolve_director_servers(
             );
             lost.push(Note::new(service.line, what));
         }
-        servers.retain(|server| !is_host(server));
+        servers.retain(|server| !is_director(server, hosts));
     }
     service.scheduler
 }
 
 /// Returns the forwarding method that most servers use, preferring the first one on a tie.
 fn majority_method(servers: &[RealServer]) -> (Method, Tunnel) {
-    let ways = || servers.iter().map(|server| (server.method, server.tunnel));
-    let count = |way: &(Method, Tunnel)| ways().filter(|other| other == way).count();
+    let methods = servers.iter().map(|server| (server.method, server.tunnel));
     // Iterate in reverse, because `max_by_key` returns the last element on a tie.
-    ways()
+    methods
+        .clone()
         .rev()
-        .max_by_key(count)
+        .max_by_key(|method| methods.clone().filter(|other| other == method).count())
         .unwrap_or((Method::Nat, Tunnel::Ipip))
 }
 
@@ -235,7 +295,7 @@ fn describe_method((method, tunnel): (Method, Tunnel)) -> String {
 
 /// Converts a real server's address. LVS serves clients locally if the real server has one of the
 /// director's own addresses.
-fn place(address: IpAddr, vips: &[IpAddr]) -> Result<ServerAddress, &'static str> {
+fn server_address(address: IpAddr, vips: &[IpAddr]) -> Result<ServerAddress, &'static str> {
     if vips.contains(&address) || address.is_loopback() || address.is_unspecified() {
         return Ok(ServerAddress::Local);
     }
@@ -249,9 +309,13 @@ fn same_family(service: &VirtualService, server: IpAddr, vips: &[IpAddr]) -> boo
     }
 }
 
-/// The server's port, if it differs from the service's.
-fn port(service: &VirtualService, server: &RealServer) -> Option<u16> {
-    let own = server.port.filter(|port| *port != 0);
+/// The server's port, if it differs from the service's. Only NAT can change the port.
+fn nat_port(service: &VirtualService, server_port: Option<u16>, method: Method) -> Option<u16> {
+    if method != Method::Nat {
+        return None;
+    }
+
+    let own = server_port.filter(|port| *port != 0);
     match service.target {
         Target::Address { port, .. } => own.filter(|own| *own != port),
         Target::Mark { .. } => own,
@@ -259,33 +323,35 @@ fn port(service: &VirtualService, server: &RealServer) -> Option<u16> {
 }
 
 fn flags(service: &VirtualService, method: Method, add_note: &mut impl FnMut(String)) -> Vec<Flag> {
-    let hashes = matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh);
-    let mut flags = service.flags.clone();
-    flags.retain(|flag| {
-        let of_a_hash = ["sh-", "mh-"]
-            .iter()
-            .any(|start| flag.as_str().starts_with(start));
-        if of_a_hash && !hashes {
+    let is_hashing = matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh);
+
+    let mut flags = Vec::new();
+    for &flag in &service.flags {
+        let needs_hashing = flag.as_str().starts_with("sh-") || flag.as_str().starts_with("mh-");
+        if needs_hashing && !is_hashing {
             add_note(format!(
                 "the flag {flag} has no effect with the scheduler {} and is dropped",
                 service.scheduler
             ));
-        }
-        let forgets_answers = *flag == Flag::Ops && method == Method::Nat;
-        if forgets_answers {
+        } else if flag == Flag::Ops && method == Method::Nat {
             add_note(
                 "the flag ops is dropped: with NAT, replies would not reach the clients".into(),
             );
+        } else {
+            flags.push(flag);
         }
-        (hashes || !of_a_hash) && !forgets_answers
-    });
+    }
+
     flags.sort_unstable();
     flags.dedup();
     flags
 }
 
 fn netmask(service: &VirtualService, add_note: &mut impl FnMut(String)) -> Option<Netmask> {
-    let mask = service.netmask.filter(|_| service.persistence.is_some())?;
+    // The netmask only applies to persistent services.
+    service.persistence?;
+    let mask = service.netmask?;
+
     let ipv6 = match service.target {
         Target::Address { address, .. } => address.is_ipv6(),
         Target::Mark { ipv6, .. } => ipv6,
@@ -303,18 +369,20 @@ fn netmask(service: &VirtualService, add_note: &mut impl FnMut(String)) -> Optio
 
 /// Converts the quorum, expressing it as a number of servers where that is equivalent.
 fn quorum(service: &VirtualService, servers: &[Server]) -> Quorum {
-    let (weight, hysteresis) = service.quorum;
-    let least = u16::try_from(weight)
-        .ok()
-        .filter(|least| usize::from(*least) <= servers.len());
-    match least.filter(|least| *least <= 1 || servers.iter().all(|server| server.weight == 1)) {
-        Some(least) if hysteresis == 0 => Quorum::Servers(least.max(1)),
-        // Cap the hysteresis. A value above the weight would behave no differently when servers
-        // fail.
-        _ => Quorum::Weight {
-            weight,
-            hysteresis: hysteresis.min(weight.saturating_sub(1)),
-        },
+    let WeightQuorum { weight, hysteresis } = service.quorum;
+    let weight_counts_servers = weight <= 1 || servers.iter().all(|server| server.weight == 1);
+    if weight_counts_servers
+        && hysteresis == 0
+        && let Ok(count) = u16::try_from(weight)
+        && usize::from(count) <= servers.len()
+    {
+        return Quorum::Servers(count.max(1));
+    }
+
+    // Cap the hysteresis. A value above the weight would behave no differently when servers fail.
+    Quorum::Weight {
+        weight,
+        hysteresis: hysteresis.min(weight.saturating_sub(1)),
     }
 }
 
@@ -332,11 +400,11 @@ fn sorry(
         ));
         return None;
     }
-    let own = RealServer::new(service.line, address, port, method);
-    match place(address, vips) {
+
+    match server_address(address, vips) {
         Ok(address) => Some(SorryServer {
             address,
-            port: self::port(service, &own).filter(|_| method == Method::Nat),
+            port: nat_port(service, port, method),
         }),
         Err(fault) => {
             add_note(format!(

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use onemac_config::{Gateway, Method, ServerAddress};
 
-use super::Built;
+use super::{Built, ServerGateway};
 use crate::notes::Note;
 use crate::subnet::common_bits;
 
@@ -13,26 +13,26 @@ const SNAT: &str = "`snat: true`, which hides the clients' addresses and needs a
                     nftables supports, such as `mh`";
 
 /// Returns the gateway that is most likely to be in a real server's subnet.
-pub(super) fn nearest(gateways: &[(usize, IpAddr, String)], server: IpAddr) -> Option<Gateway> {
-    let candidates = || {
-        gateways
-            .iter()
-            .filter(|(_, address, _)| address.is_ipv4() == server.is_ipv4())
-    };
+pub(super) fn nearest(gateways: &[ServerGateway], server: IpAddr) -> Option<Gateway> {
+    // Iterate in reverse, because `max_by_key` returns the last element on a tie.
+    let candidates = gateways
+        .iter()
+        .rev()
+        .filter(|gateway| gateway.address.is_ipv4() == server.is_ipv4());
+    let nearest = candidates
+        .clone()
+        .max_by_key(|gateway| common_bits(gateway.address, server))?;
+
     // Within one /24 or /64, being closer means nothing, and the first address is the usual
     // gateway.
     let subnet_bits = if server.is_ipv4() { 24 } else { 64 };
-    let (_, _, nearest) = candidates()
-        .rev()
-        .max_by_key(|(_, address, _)| common_bits(*address, server))?;
-    let on_interface = candidates()
-        .rev()
-        .filter(|(_, _, interface)| interface == nearest);
-    let (_, address, _) = on_interface
-        .max_by_key(|(_, address, _)| common_bits(*address, server).min(subnet_bits))?;
+    let chosen = candidates
+        .filter(|gateway| gateway.interface == nearest.interface)
+        .max_by_key(|gateway| common_bits(gateway.address, server).min(subnet_bits))?;
+
     Some(Gateway {
-        address: *address,
-        interface: nearest.clone(),
+        address: chosen.address,
+        interface: chosen.interface.clone(),
     })
 }
 
@@ -40,19 +40,16 @@ pub(super) fn nearest(gateways: &[(usize, IpAddr, String)], server: IpAddr) -> O
 /// unused.
 pub(super) fn finalize(
     built: &mut [Built],
-    gateways: &[(usize, IpAddr, String)],
+    gateways: &[ServerGateway],
     placeholders: &mut Vec<Note>,
     lost: &mut Vec<Note>,
 ) {
     let mut used: Vec<Gateway> = Vec::new();
-    let is_elsewhere = |used: &[Gateway], interface: &str| {
-        used.first()
-            .is_some_and(|first| first.interface != interface)
-    };
-    for backends in built
-        .iter_mut()
-        .filter_map(|(_, service)| service.backends.as_mut())
-    {
+    for Built { service, .. } in built {
+        let Some(backends) = &mut service.backends else {
+            continue;
+        };
+
         let forwards = backends
             .servers
             .iter()
@@ -64,16 +61,34 @@ pub(super) fn finalize(
                  clients, add `gateway` with their gateway address. Otherwise add {SNAT}"
             )));
         }
+
         backends
             .gateway
             .take_if(|gateway| is_elsewhere(&used, &gateway.interface));
         used.extend(backends.gateway.clone());
     }
-    for (line, address, interface) in gateways
-        .iter()
-        .filter(|it| used.iter().all(|used| used.address != it.1))
+
+    note_unused(gateways, &used, lost);
+}
+
+/// Whether the gateways in use are on another interface than this one.
+fn is_elsewhere(used: &[Gateway], interface: &str) -> bool {
+    used.first()
+        .is_some_and(|first| first.interface != interface)
+}
+
+fn note_unused(gateways: &[ServerGateway], used: &[Gateway], lost: &mut Vec<Note>) {
+    for ServerGateway {
+        line,
+        address,
+        interface,
+    } in gateways
     {
-        let what = if is_elsewhere(&used, interface) {
+        if used.iter().any(|gateway| gateway.address == *address) {
+            continue;
+        }
+
+        let what = if is_elsewhere(used, interface) {
             format!(
                 "a cluster can be the gateway of only one server network, so the real servers on \
                  {interface} cannot reply. Move them to {}, or give their services no `gateway` \

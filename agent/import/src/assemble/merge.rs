@@ -12,112 +12,124 @@ use crate::lvs::{Target, VirtualService};
 pub(super) struct Draft {
     pub(super) line: usize,
     pub(super) name: Option<String>,
-    pub(super) reach: TrafficMatch,
+    pub(super) traffic: TrafficMatch,
     pub(super) backends: Backends,
 }
 
 /// The client traffic that a service matches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum TrafficMatch {
-    Port {
-        port: u16,
-        protocols: Vec<Protocol>,
-        addresses: Vec<IpAddr>,
-    },
-    Mark {
-        mark: u32,
-        port: Option<u16>,
-        protocol: Protocol,
-        ipv6: bool,
-    },
+    Port(PortMatch),
+    Mark(MarkMatch),
+}
+
+/// Traffic to a port, or to all unused ports if `port` is 0.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct PortMatch {
+    pub(super) port: u16,
+    pub(super) protocols: Vec<Protocol>,
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+/// Traffic that has a firewall mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct MarkMatch {
+    pub(super) mark: u32,
+    /// The port that the marked packets probably have.
+    pub(super) port: Option<u16>,
+    pub(super) protocol: Protocol,
+    pub(super) ipv6: bool,
 }
 
 impl Draft {
     pub(super) fn new(service: &VirtualService, backends: Backends) -> Self {
-        let reach = match service.target {
+        let traffic = match service.target {
             Target::Mark { mark, ipv6 } => {
                 // Infer the port from the real servers, or else from their check.
-                let mut ports = service
-                    .servers
-                    .iter()
-                    .map(|server| server.port.filter(|port| *port > 0));
-                let first = ports
-                    .next()
-                    .flatten()
-                    .filter(|first| ports.all(|port| port == Some(*first)));
-                let port = first.or(backends.check.as_ref().and_then(|check| check.port));
-                TrafficMatch::Mark {
+                let check_port = backends.check.as_ref().and_then(|check| check.port);
+                TrafficMatch::Mark(MarkMatch {
                     mark,
-                    port,
+                    port: common_server_port(service).or(check_port),
                     protocol: service.marked,
                     ipv6,
-                }
+                })
             }
             Target::Address {
                 protocol,
                 address,
                 port,
-            } => TrafficMatch::Port {
+            } => TrafficMatch::Port(PortMatch {
                 port,
                 protocols: vec![protocol],
                 addresses: vec![address],
-            },
+            }),
         };
+
         Draft {
             line: service.line,
             name: service.name.clone(),
-            reach,
+            traffic,
             backends,
         }
     }
 }
 
+/// Returns the port of the real servers, if they all specify the same one.
+fn common_server_port(service: &VirtualService) -> Option<u16> {
+    let port = service.servers.first()?.port?;
+    let is_common = service
+        .servers
+        .iter()
+        .all(|server| server.port == Some(port));
+    (port > 0 && is_common).then_some(port)
+}
+
 /// Merges by protocol first and then by address, so that, for example, nameservers on two addresses
 /// become one service.
 pub(super) fn merge(drafts: Vec<Draft>) -> Vec<Draft> {
-    join(join(drafts, true), false)
+    let drafts = join(drafts, Differing::Protocols);
+    join(drafts, Differing::Addresses)
+}
+
+#[derive(Clone, Copy)]
+enum Differing {
+    Protocols,
+    Addresses,
 }
 
 /// Joins drafts that differ only in their protocols, or only in their addresses.
-fn join(drafts: Vec<Draft>, protocols: bool) -> Vec<Draft> {
+fn join(drafts: Vec<Draft>, differing: Differing) -> Vec<Draft> {
     let mut merged: Vec<Draft> = Vec::new();
-    let mut places: HashMap<(Option<String>, Backends, TrafficMatch), usize> = HashMap::new();
+    let mut indices = HashMap::new();
     for draft in drafts {
-        let mut alike = draft.reach.clone();
-        let mut own = (Vec::new(), Vec::new());
-        match &mut alike {
-            // Port 0 means all ports that no other service uses. Those differ between addresses, so
-            // such services are not merged.
-            TrafficMatch::Port {
-                port: 1..,
-                protocols: of,
-                ..
-            } if protocols => own.0 = std::mem::take(of),
-            TrafficMatch::Port {
-                port: 1..,
-                addresses: of,
-                ..
-            } if !protocols => own.1 = std::mem::take(of),
+        // Port 0 means all ports that no other service uses. Those differ between addresses, so
+        // such services are not merged.
+        let traffic = match &draft.traffic {
+            TrafficMatch::Port(traffic) if traffic.port != 0 => traffic,
             _ => {
                 merged.push(draft);
                 continue;
             }
+        };
+
+        let mut common = traffic.clone();
+        match differing {
+            Differing::Protocols => common.protocols.clear(),
+            Differing::Addresses => common.addresses.clear(),
         }
-        let place = *places
-            .entry((draft.name.clone(), draft.backends.clone(), alike))
-            .or_insert(merged.len());
-        match merged.get_mut(place).map(|earlier| &mut earlier.reach) {
-            Some(TrafficMatch::Port {
-                protocols,
-                addresses,
-                ..
-            }) => {
-                protocols.extend(own.0);
-                protocols.sort_unstable();
-                addresses.extend(own.1);
-            }
-            _ => merged.push(draft),
+        let key = (draft.name.clone(), draft.backends.clone(), common);
+        let index = *indices.entry(key).or_insert(merged.len());
+
+        let earlier = merged.get_mut(index).map(|earlier| &mut earlier.traffic);
+        let Some(TrafficMatch::Port(earlier)) = earlier else {
+            merged.push(draft);
+            continue;
+        };
+        match differing {
+            Differing::Protocols => earlier.protocols.extend(&traffic.protocols),
+            Differing::Addresses => earlier.addresses.extend(&traffic.addresses),
         }
+        earlier.protocols.sort_unstable();
     }
     merged
 }

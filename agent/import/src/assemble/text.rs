@@ -38,75 +38,82 @@ pub(super) fn hosts(
         .map(|director| sanitize(director, vips))
         .collect();
     let interface = interface.filter(|name| is_valid_interface(name));
-    if known.len() > 1
-        && interface.is_some()
-        && known.iter().all(|director| director.address.is_some())
-    {
-        if known.iter().any(|director| director.name.is_none()) {
-            placeholders.push(Note::general(
-                "`hosts`: replace the placeholder names with the hostnames, here and in `services`",
-            ));
+    note_missing_host_details(&known, interface, placeholders);
+
+    if !has_unique_names(&known) {
+        for host in &mut known {
+            host.name = None;
         }
-    } else {
+    }
+    known.resize(known.len().max(2), Director::default());
+
+    let mut free_addresses = unused_addresses(&known, vips, services);
+    let default_interface = interface.unwrap_or("eth0");
+    let mut hosts = Vec::new();
+    for (index, director) in known.into_iter().enumerate() {
+        let gossip = director.address.or_else(|| free_addresses.next());
+        hosts.push(Host {
+            name: director
+                .name
+                .unwrap_or_else(|| format!("director{}", index + 1)),
+            is_known: director.address.is_some(),
+            gossip: gossip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+            interface: director
+                .interface
+                .unwrap_or_else(|| default_interface.to_owned()),
+        });
+    }
+    hosts
+}
+
+fn note_missing_host_details(
+    known: &[Director],
+    interface: Option<&str>,
+    placeholders: &mut Vec<Note>,
+) {
+    let lacks_address = known.iter().any(|director| director.address.is_none());
+    if known.len() < 2 || interface.is_none() || lacks_address {
         placeholders.push(Note::general(
             "`hosts`: enter each host's name, its own IP address (`gossip`) and the interface on \
              which clients arrive. `onemac check` fails until every address is filled in",
         ));
+    } else if known.iter().any(|director| director.name.is_none()) {
+        placeholders.push(Note::general(
+            "`hosts`: replace the placeholder names with the hostnames, here and in `services`",
+        ));
     }
+}
+
+fn has_unique_names(hosts: &[Director]) -> bool {
     let mut names = HashSet::new();
-    if !known
+    hosts
         .iter()
         .filter_map(|host| host.name.as_ref())
         .all(|name| names.insert(name.to_ascii_lowercase()))
-    {
-        known.iter_mut().for_each(|host| host.name = None);
-    }
-    known.resize(known.len().max(2), Director::default());
+}
+
+/// Returns addresses that are reserved for documentation (RFC 5737) and not used in the config.
+fn unused_addresses(
+    known: &[Director],
+    vips: &[IpAddr],
+    services: &[VirtualService],
+) -> impl Iterator<Item = IpAddr> + use<> {
     let servers = services
         .iter()
         .flat_map(|service| service.servers.iter().map(|server| server.address));
     let named = known.iter().filter_map(|director| director.address);
     let used: HashSet<IpAddr> = vips.iter().copied().chain(servers).chain(named).collect();
-    // Use addresses that are reserved for documentation (RFC 5737).
-    let mut free = (11..=254)
+
+    (11..=254)
         .map(|last| IpAddr::V4(Ipv4Addr::new(192, 0, 2, last)))
         .chain((1..=254).map(|last| IpAddr::V4(Ipv4Addr::new(198, 51, 100, last))))
-        .filter(|address| !used.contains(address));
-    let mut host = |(index, director): (usize, Director)| Host {
-        name: director
-            .name
-            .unwrap_or_else(|| format!("director{}", index + 1)),
-        is_known: director.address.is_some(),
-        gossip: director
-            .address
-            .or_else(|| free.next())
-            .unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-        interface: director
-            .interface
-            .unwrap_or_else(|| interface.unwrap_or("eth0").to_owned()),
-    };
-    known.into_iter().enumerate().map(&mut host).collect()
+        .filter(move |address| !used.contains(address))
 }
 
 /// Returns a copy of the director without any name or address that the config parser would reject.
 fn sanitize(director: &Director, vips: &[IpAddr]) -> Director {
-    let fits = |c: char| {
-        if c.is_ascii_alphanumeric() || c == '.' {
-            c
-        } else {
-            '-'
-        }
-    };
-    let name = director
-        .name
-        .as_ref()
-        .map(|name| name.chars().map(fits).take(63).collect::<String>());
-    let is_right = |name: &String| {
-        name.split('.')
-            .all(|part| !part.is_empty() && part.trim_matches('-') == part)
-    };
     Director {
-        name: name.filter(is_right),
+        name: director.name.as_deref().and_then(valid_hostname),
         address: director
             .address
             .filter(|address| address_fault(*address).is_none() && !vips.contains(address)),
@@ -115,6 +122,17 @@ fn sanitize(director: &Director, vips: &[IpAddr]) -> Director {
             .clone()
             .filter(|name| is_valid_interface(name)),
     }
+}
+
+/// Replaces the characters that a hostname cannot have. Returns `None` if it is still invalid.
+fn valid_hostname(name: &str) -> Option<String> {
+    let mut name = name.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
+    name.truncate(63);
+
+    let is_valid = name
+        .split('.')
+        .all(|part| !part.is_empty() && part.trim_matches('-') == part);
+    is_valid.then_some(name)
 }
 
 pub(crate) fn is_valid_interface(name: &str) -> bool {
@@ -150,53 +168,62 @@ pub(super) enum Part {
     Service(usize),
 }
 
+/// What to write for a host whose address is unknown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnknownAddress {
+    Placeholder,
+    Example,
+}
+
+fn format_vip(&(vip, prefix): &(IpAddr, Option<u8>)) -> String {
+    let text = prefix.map_or_else(|| vip.to_string(), |length| format!("{vip}/{length}"));
+    if vip.is_ipv6() {
+        format!("\"{text}\"")
+    } else {
+        text
+    }
+}
+
 impl ConfigText {
     /// Returns the config for the operator, with a placeholder for each unknown address.
     pub(super) fn text(&self) -> String {
-        self.render(true)
+        self.render(UnknownAddress::Placeholder)
     }
 
     /// Returns the config with an unused address in place of each placeholder.
     pub(super) fn text_for_validation(&self) -> String {
-        self.render(false)
+        self.render(UnknownAddress::Example)
     }
 
-    fn render(&self, with_placeholders: bool) -> String {
-        let services: Vec<Service> = self
-            .built
-            .iter()
-            .map(|(_, service)| service.clone())
-            .collect();
+    fn render(&self, unknown: UnknownAddress) -> String {
         let mut out = String::from("cluster: imported\nsecret_file: secret.key\n");
-        let vip = |(vip, prefix): &(IpAddr, Option<u8>)| {
-            let text = prefix.map_or_else(|| vip.to_string(), |length| format!("{vip}/{length}"));
-            if vip.is_ipv6() {
-                format!("\"{text}\"")
-            } else {
-                text
-            }
-        };
-        let vips: Vec<String> = self.vips.iter().map(vip).collect();
+        let vips: Vec<String> = self.vips.iter().map(format_vip).collect();
         // Writing to a String does not fail.
         let _ = writeln!(out, "vips: [{}]\nhosts:", vips.join(", "));
-        for Host {
-            name,
-            gossip,
-            is_known,
-            interface,
-        } in &self.hosts
-        {
-            let port = GOSSIP_PORT + self.port_offset;
-            let gossip = match with_placeholders && !is_known {
-                true => format!("{GOSSIP_PLACEHOLDER}{name}:{port}"),
-                false => std::net::SocketAddr::new(*gossip, port).to_string(),
+
+        let port = GOSSIP_PORT + self.port_offset;
+        for host in &self.hosts {
+            let Host {
+                name, interface, ..
+            } = host;
+            let gossip = if !host.is_known && unknown == UnknownAddress::Placeholder {
+                format!("{GOSSIP_PLACEHOLDER}{name}:{port}")
+            } else {
+                std::net::SocketAddr::new(host.gossip, port).to_string()
             };
             let _ = writeln!(
                 out,
                 "  - {{ name: {name}, gossip: \"{gossip}\", interface: \"{interface}\" }}"
             );
         }
+
         out += &self.general.to_yaml();
+
+        let services: Vec<Service> = self
+            .built
+            .iter()
+            .map(|built| built.service.clone())
+            .collect();
         if !services.is_empty() {
             let _ = write!(
                 out,
@@ -210,7 +237,8 @@ impl ConfigText {
     /// Returns the part that a 1-based line of the YAML belongs to.
     pub(super) fn part(&self, yaml: &str, line: usize) -> Option<Part> {
         let mut lines = yaml.lines().take(line);
-        let before = lines
+        // This consumes the global settings, and leaves only the lines of services.
+        let last_global_line = lines
             .by_ref()
             .take_while(|line| *line != "services:")
             .last()
@@ -218,14 +246,16 @@ impl ConfigText {
         let Some(last) = lines.clone().last() else {
             let is_general = ["sync:", "ipvs_timeouts:"]
                 .iter()
-                .any(|key| before.starts_with(key));
+                .any(|key| last_global_line.starts_with(key));
             return is_general.then_some(Part::General);
         };
+
         let index = lines
             .filter(|line| line.starts_with("  - name: "))
             .count()
             .checked_sub(1)?;
-        Some(match last.split_whitespace().collect::<Vec<_>>()[..] {
+        let words: Vec<&str> = last.split_whitespace().collect();
+        Some(match words[..] {
             ["check:", ..] | ["-", "{", "type:", ..] => Part::Check(index),
             ["role_hooks:"] | ["-", "{", "when:", ..] => Part::Hooks(index),
             ["addresses:", ..] | ["-", "{", "address:", _, "interface:", ..] => {
@@ -243,19 +273,22 @@ impl ConfigText {
                 Some((None, "connection synchronisation and IPVS timeouts".into()))
             }
             Part::Check(index) => {
-                let (line, service) = self.built.get_mut(index)?;
-                let of_servers = service
+                let Built { line, service } = self.built.get_mut(index)?;
+                let server_check = service
                     .backends
                     .as_mut()
                     .and_then(|backends| backends.check.take());
-                of_servers.or_else(|| service.check.pop())?;
+                if server_check.is_none() {
+                    service.check.pop()?;
+                }
+
                 Some((
                     Some(*line),
                     format!("the check of the service {}", service.name),
                 ))
             }
             Part::Hooks(index) => {
-                let (line, service) = self.built.get_mut(index)?;
+                let Built { line, service } = self.built.get_mut(index)?;
                 service.role_hooks.clear();
                 Some((
                     Some(*line),
@@ -263,7 +296,7 @@ impl ConfigText {
                 ))
             }
             Part::Addresses(index) => {
-                let (line, service) = self.built.get_mut(index)?;
+                let Built { line, service } = self.built.get_mut(index)?;
                 service.addresses.clear();
                 Some((
                     Some(*line),
@@ -274,8 +307,11 @@ impl ConfigText {
                 ))
             }
             Part::Service(index) => {
-                let (line, service) =
-                    (index < self.built.len()).then(|| self.built.remove(index))?;
+                if index >= self.built.len() {
+                    return None;
+                }
+
+                let Built { line, service } = self.built.remove(index);
                 Some((Some(line), format!("the service {}", service.name)))
             }
         }

@@ -14,39 +14,10 @@ pub(super) fn prune_until_valid(
     lost: &mut Vec<Note>,
 ) -> Result<String, ImportErrors> {
     loop {
-        let yaml = config.text_for_validation();
-        let refused = match parse("the imported config", &yaml) {
-            Ok(parsed) => match parsed.ineffective_keys().into_iter().next() {
-                None => return Ok(config.text()),
-                Some(without_effect) => {
-                    let index = without_effect
-                        .key
-                        .split(['[', ']'])
-                        .nth(1)
-                        .and_then(|index| index.parse().ok());
-                    (index.map(Part::Service), without_effect.to_string())
-                }
-            },
-            Err(problems) => {
-                // Omit the position, because the operator never sees this intermediate config.
-                let first = |problem: &Problem| {
-                    let expected = problem
-                        .expected
-                        .as_ref()
-                        .map(|expected| format!("; expected {expected}"));
-                    (
-                        config.part(&yaml, problem.line),
-                        problem.what.clone() + &expected.unwrap_or_default(),
-                    )
-                };
-                problems
-                    .iter()
-                    .map(first)
-                    .next()
-                    .unwrap_or((None, String::new()))
-            }
+        let Some(Rejection { part, why }) = first_rejection(config) else {
+            return Ok(config.text());
         };
-        let (part, why) = refused;
+
         let Some((line, what)) = part.and_then(|part| config.remove_part(part)) else {
             lost.push(Note::general(why));
             return Err(ImportErrors(std::mem::take(lost)));
@@ -55,5 +26,47 @@ pub(super) fn prune_until_valid(
             line,
             what: format!("{what} had to be dropped: {why}"),
         });
+    }
+}
+
+/// A reason why `onemac check` would not accept the config.
+#[derive(Default)]
+struct Rejection {
+    /// The part that is to blame, if it can be removed.
+    part: Option<Part>,
+    why: String,
+}
+
+fn first_rejection(config: &ConfigText) -> Option<Rejection> {
+    let yaml = config.text_for_validation();
+    let parsed = match parse("the imported config", &yaml) {
+        Ok(parsed) => parsed,
+        Err(problems) => {
+            let first = problems.iter().next().map(|problem| Rejection {
+                part: config.part(&yaml, problem.line),
+                why: describe(problem),
+            });
+            return Some(first.unwrap_or_default());
+        }
+    };
+
+    // The key has the form `services[INDEX].NAME`.
+    let without_effect = parsed.ineffective_keys().into_iter().next()?;
+    let index = without_effect
+        .key
+        .split(['[', ']'])
+        .nth(1)
+        .and_then(|index| index.parse().ok());
+    Some(Rejection {
+        part: index.map(Part::Service),
+        why: without_effect.to_string(),
+    })
+}
+
+/// Omits the position, because the operator never sees this intermediate config.
+fn describe(problem: &Problem) -> String {
+    match &problem.expected {
+        Some(expected) => format!("{}; expected {expected}", problem.what),
+        None => problem.what.clone(),
     }
 }

@@ -1,5 +1,8 @@
 //! Parses ipvsadm command lines.
 
+use std::iter::Peekable;
+use std::slice;
+
 /// The operation that a command line performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
@@ -104,62 +107,34 @@ pub(super) struct Arguments {
 
 impl Arguments {
     pub(super) fn parse(words: &[String]) -> Result<Self, String> {
-        let mut command = None;
-        let (mut options, mut behind) = (Vec::new(), Vec::new());
-        let mut words = words.iter().map(String::as_str).peekable();
-        while let Some(word) = words.next() {
+        let mut parser = Parser {
+            remaining: words.iter().peekable(),
+            command: None,
+            positional: Vec::new(),
+            options: Vec::new(),
+        };
+        while let Some(word) = parser.remaining.next() {
             if let Some(long) = word.strip_prefix("--") {
-                let (name, mut given) = match long.split_once('=') {
-                    Some((name, value)) => (name, Some(value)),
-                    None => (long, None),
-                };
-                if let Some((_, _, found)) = COMMANDS.iter().find(|(_, long, _)| *long == name) {
-                    set(&mut command, *found)?;
-                    while let Some(word) = words.next_if(|word| !word.starts_with('-')) {
-                        behind.push(word.to_owned());
-                    }
-                } else {
-                    options.push(option(
-                        |(_, long, _)| *long == name,
-                        word,
-                        &mut given,
-                        &mut words,
-                    )?);
-                }
-                continue;
-            }
-            let Some(mut cluster) = word.strip_prefix('-').filter(|cluster| !cluster.is_empty())
-            else {
+                parser.long_option(word, long)?;
+            } else if let Some(letters) = word.strip_prefix('-')
+                && !letters.is_empty()
+            {
+                parser.short_options(word, letters)?;
+            } else {
                 return Err(format!(
                     "`{word}` is not an option or the value of an option"
                 ));
-            };
-            // `-at 192.0.2.1:80` is `-a -t 192.0.2.1:80`, and `-w2` is `-w 2`.
-            while let Some(letter) = cluster.chars().next() {
-                let (name, rest) = cluster.split_at(letter.len_utf8());
-                if let Some((_, _, found)) = COMMANDS.iter().find(|(short, _, _)| *short == name) {
-                    set(&mut command, *found)?;
-                    cluster = rest;
-                    continue;
-                }
-                let mut given = Some(rest).filter(|rest| !rest.is_empty());
-                options.push(option(
-                    |(short, _, _)| *short == name,
-                    word,
-                    &mut given,
-                    &mut words,
-                )?);
-                cluster = given.unwrap_or_default();
             }
         }
-        match command {
-            Some(command) => Ok(Arguments {
-                command,
-                words: behind,
-                options,
-            }),
-            None => Err("this line has no command, such as -A or -a".into()),
-        }
+
+        let command = parser
+            .command
+            .ok_or("this line has no command, such as -A or -a")?;
+        Ok(Arguments {
+            command,
+            words: parser.positional,
+            options: parser.options,
+        })
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -167,45 +142,97 @@ impl Arguments {
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&str> {
-        self.options
-            .iter()
-            .find(|(option, _)| *option == name)?
-            .1
-            .as_deref()
+        let (_, value) = self.options.iter().find(|(option, _)| *option == name)?;
+        value.as_deref()
     }
 }
 
-fn set(command: &mut Option<Command>, found: Command) -> Result<(), String> {
-    match command.replace(found) {
-        Some(_) => Err("this line has two commands".into()),
-        None => Ok(()),
+/// A partly parsed command line. In the methods, `word` is the whole argument, for error messages.
+struct Parser<'a> {
+    remaining: Peekable<slice::Iter<'a, String>>,
+    command: Option<Command>,
+    positional: Vec<String>,
+    options: Vec<(&'static str, Option<String>)>,
+}
+
+impl<'a> Parser<'a> {
+    fn long_option(&mut self, word: &str, long: &'a str) -> Result<(), String> {
+        let (name, attached) = match long.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (long, None),
+        };
+
+        if let Some((_, _, found)) = COMMANDS.iter().find(|(_, long, _)| *long == name) {
+            self.set_command(*found)?;
+            while let Some(value) = self.next_unless_option() {
+                self.positional.push(value.to_owned());
+            }
+            return Ok(());
+        }
+
+        let option = OPTIONS.iter().find(|(_, long, _)| *long == name);
+        let &(name, _, takes_value) = option.ok_or_else(|| unknown_option(word))?;
+        self.add_option(word, name, takes_value, attached)
+    }
+
+    /// `-at 192.0.2.1:80` is `-a -t 192.0.2.1:80`, and `-w2` is `-w 2`.
+    fn short_options(&mut self, word: &str, mut letters: &'a str) -> Result<(), String> {
+        while let Some(letter) = letters.chars().next() {
+            let (name, rest) = letters.split_at(letter.len_utf8());
+            letters = rest;
+            if let Some((_, _, found)) = COMMANDS.iter().find(|(short, _, _)| *short == name) {
+                self.set_command(*found)?;
+                continue;
+            }
+
+            let option = OPTIONS.iter().find(|(short, _, _)| *short == name);
+            let &(name, _, takes_value) = option.ok_or_else(|| unknown_option(word))?;
+            let attached = (!rest.is_empty()).then_some(rest);
+            self.add_option(word, name, takes_value, attached)?;
+            if takes_value != Value::No {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn set_command(&mut self, command: Command) -> Result<(), String> {
+        match self.command.replace(command) {
+            Some(_) => Err("this line has two commands".into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Records an option. Its value, if it takes one, is the attached text or else the next word.
+    fn add_option(
+        &mut self,
+        word: &str,
+        name: &'static str,
+        takes_value: Value,
+        attached: Option<&'a str>,
+    ) -> Result<(), String> {
+        let value = match takes_value {
+            Value::No => None,
+            Value::Yes => {
+                let value = attached.or_else(|| self.remaining.next().map(String::as_str));
+                Some(value.ok_or_else(|| format!("the value of `{word}` is missing"))?)
+            }
+            Value::Maybe => attached.or_else(|| self.next_unless_option()),
+        };
+
+        self.options.push((name, value.map(str::to_owned)));
+        Ok(())
+    }
+
+    fn next_unless_option(&mut self) -> Option<&'a str> {
+        self.remaining
+            .next_if(|word| !word.starts_with('-'))
+            .map(String::as_str)
     }
 }
 
-/// Looks up an option and consumes its value, which is the attached text in `given` or else the
-/// next word. Any text left in `given` is not part of the value.
-fn option<'a>(
-    is: impl Fn(&&(&'static str, &'static str, Value)) -> bool,
-    word: &str,
-    given: &mut Option<&'a str>,
-    words: &mut std::iter::Peekable<impl Iterator<Item = &'a str>>,
-) -> Result<(&'static str, Option<String>), String> {
-    let Some((name, _, value)) = OPTIONS.iter().find(is) else {
-        return Err(format!("ipvsadm has no option `{word}`"));
-    };
-    let value = match value {
-        Value::No => None,
-        Value::Yes => Some(
-            given
-                .take()
-                .or_else(|| words.next())
-                .ok_or_else(|| format!("the value of `{word}` is missing"))?,
-        ),
-        Value::Maybe => given
-            .take()
-            .or_else(|| words.next_if(|word| !word.starts_with('-'))),
-    };
-    Ok((name, value.map(str::to_owned)))
+fn unknown_option(word: &str) -> String {
+    format!("ipvsadm has no option `{word}`")
 }
 
 #[cfg(test)]

@@ -12,47 +12,59 @@ pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }
-    let wrong =
-        || format!("`{text}` is not an IP address or a range such as 192.0.2.1-10 or 192.0.2.8/29");
+
     let (first, last) = if let Some((first, end)) = text.split_once('-') {
-        let first: IpAddr = first.parse().map_err(|_| wrong())?;
-        (first, last(first, end).ok_or_else(wrong)?)
+        let first: IpAddr = first.parse().map_err(|_| invalid_range(text))?;
+        let last = range_end(first, end).ok_or_else(|| invalid_range(text))?;
+        (first, last)
     } else {
-        let (first, length) = text.split_once('/').ok_or_else(wrong)?;
-        let first: IpAddr = first.parse().map_err(|_| wrong())?;
-        let length: u32 = length.parse().map_err(|_| wrong())?;
-        let all: u32 = if first.is_ipv4() { 32 } else { 128 };
-        let free = all
-            .checked_sub(length)
-            .filter(|_| length > 0)
-            .ok_or_else(wrong)?;
-        let hosts = 1_u128.checked_shl(free).unwrap_or(0).wrapping_sub(1);
-        if bits(first) & hosts != 0 {
-            return Err(format!(
-                "`{text}`: a range in CIDR notation must start at its network address"
-            ));
-        }
-        (first, address_from_bits(first, bits(first) | hosts))
+        subnet_bounds(text)?
     };
-    let count = bits(last)
-        .checked_sub(bits(first))
-        .filter(|_| first.is_ipv4() == last.is_ipv4());
-    let count = count.ok_or_else(wrong)?;
+    if first.is_ipv4() != last.is_ipv4() || last < first {
+        return Err(invalid_range(text));
+    }
+
+    let count = bits(last) - bits(first);
     if count >= MAX_RANGE_LEN {
         return Err(format!(
             "`{text}` is a range of more than {MAX_RANGE_LEN} addresses"
         ));
     }
+
     Ok((0..=count)
         .map(|n| address_from_bits(first, bits(first) + n))
         .collect())
 }
 
+fn invalid_range(text: &str) -> String {
+    format!("`{text}` is not an IP address or a range such as 192.0.2.1-10 or 192.0.2.8/29")
+}
+
+/// Returns the first and last address of a range in CIDR notation.
+fn subnet_bounds(text: &str) -> Result<(IpAddr, IpAddr), String> {
+    let (first, length) = text.split_once('/').ok_or_else(|| invalid_range(text))?;
+    let first: IpAddr = first.parse().map_err(|_| invalid_range(text))?;
+    let length: u32 = length.parse().map_err(|_| invalid_range(text))?;
+    let max_length = if first.is_ipv4() { 32 } else { 128 };
+    if !(1..=max_length).contains(&length) {
+        return Err(invalid_range(text));
+    }
+
+    let host_mask = (1_u128 << (max_length - length)) - 1;
+    if bits(first) & host_mask != 0 {
+        return Err(format!(
+            "`{text}`: a range in CIDR notation must start at its network address"
+        ));
+    }
+    Ok((first, address_from_bits(first, bits(first) | host_mask)))
+}
+
 /// Parses the end of a range, which is either a full address or only its last component.
-fn last(first: IpAddr, end: &str) -> Option<IpAddr> {
+fn range_end(first: IpAddr, end: &str) -> Option<IpAddr> {
     if let Ok(last) = end.parse() {
         return Some(last);
     }
+
     let last = match first {
         IpAddr::V4(_) => bits(first) & !0xff | u128::from(end.parse::<u8>().ok()?),
         IpAddr::V6(_) => bits(first) & !0xffff | u128::from(u16::from_str_radix(end, 16).ok()?),

@@ -6,7 +6,6 @@
 //! then from the virtual server.
 
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use onemac_config::{
     BytePattern, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType,
@@ -16,20 +15,33 @@ use onemac_config::{
 use super::command::Purpose;
 use super::command::for_any_server;
 use super::syntax::Statement;
-use super::{Reader, number};
+use super::tracking::{COUNT_MAX, Timing};
+use super::{Reader, number, round_to_millis};
 use crate::lvs::RealServer;
 
-/// The check keywords, each with its default number of retries and the delay between them in
-/// seconds, which is capped at `delay_loop`.
-const KINDS: [(&str, u32, f64); 7] = [
-    ("HTTP_GET", 1, 3.0),
-    ("SSL_GET", 1, 3.0),
-    ("TCP_CHECK", 1, 1.0),
-    ("UDP_CHECK", 1, 1.0),
-    ("SMTP_CHECK", 1, 1.0),
-    ("DNS_CHECK", 3, f64::MAX),
-    ("MISC_CHECK", 0, 1.0),
-];
+/// How a failed check is retried.
+#[derive(Clone, Copy)]
+struct Retries {
+    count: u32,
+    /// The delay between them, which is capped at `delay_loop`.
+    delay_seconds: f64,
+}
+
+/// Returns keepalived's defaults, or `None` if the keyword is not a supported check.
+fn default_retries(keyword: &str) -> Option<Retries> {
+    let (count, delay_seconds) = match keyword {
+        "HTTP_GET" | "SSL_GET" => (1, 3.0),
+        "TCP_CHECK" | "UDP_CHECK" | "SMTP_CHECK" => (1, 1.0),
+        "DNS_CHECK" => (3, f64::MAX),
+        "MISC_CHECK" => (0, 1.0),
+        _ => return None,
+    };
+    Some(Retries {
+        count,
+        delay_seconds,
+    })
+}
+
 /// Default interval between checks, in seconds.
 const DELAY_LOOP: f64 = 60.0;
 /// Default timeout of a check, in seconds.
@@ -50,9 +62,7 @@ impl Reader<'_> {
     ) -> Option<Check> {
         let mut found: Option<(&Statement, Check)> = None;
         for check in &real.block {
-            let Some((_, retries, delay)) =
-                KINDS.iter().find(|(kind, ..)| *kind == check.keyword())
-            else {
+            let Some(retries) = default_retries(check.keyword()) else {
                 continue;
             };
             if let Some((first, _)) = &found {
@@ -66,25 +76,29 @@ impl Reader<'_> {
                 self.report_unsupported(check, what);
                 continue;
             }
+
             let blocks = [check, real, service];
             let Some(kind) = self.kind(check, &blocks, server) else {
                 continue;
             };
-            let (interval, timeout, fall) = self.timing(check, &blocks, (*retries, *delay));
-            let port = self
-                .port(check, server)
-                .filter(|_| !matches!(kind, CheckKind::Exec { .. }));
-            found = Some((
-                check,
-                Check {
-                    port,
-                    interval,
-                    timeout,
-                    fall,
-                    rise: 1,
-                    ..Check::new(kind)
-                },
-            ));
+            let Timing {
+                interval,
+                timeout,
+                fall,
+                rise,
+            } = self.timing(check, &blocks, retries);
+            let port = self.port(check, server);
+            let is_command = matches!(kind, CheckKind::Exec { .. });
+
+            let converted = Check {
+                port: if is_command { None } else { port },
+                interval,
+                timeout,
+                fall,
+                rise,
+                ..Check::new(kind)
+            };
+            found = Some((check, converted));
         }
         found.map(|(_, check)| check)
     }
@@ -92,11 +106,11 @@ impl Reader<'_> {
     /// Reads the `SSL` block. Its `ca` has no effect, because keepalived does not verify the
     /// server's certificate.
     pub(super) fn ssl(&mut self, block: &Statement) {
-        let path = |keyword: &str| block.get(keyword)?.value().map(Into::into);
-        self.client_certificate = path("certificate").map(|cert| ClientCertificate {
-            cert,
-            key: path("key"),
+        self.client_certificate = block.value_of("certificate").map(|cert| ClientCertificate {
+            cert: cert.into(),
+            key: block.value_of("key").map(Into::into),
         });
+
         if let Some(password) = block.get("password") {
             self.report_unsupported(
                 password,
@@ -110,27 +124,23 @@ impl Reader<'_> {
     fn port(&mut self, check: &Statement, server: &RealServer) -> Option<u16> {
         // Older files have a `host` block for the address and port of SMTP_CHECK.
         let host = check.all("host").next();
-        for more in check.all("host").skip(1) {
+        for extra in check.all("host").skip(1) {
             self.report_unsupported(
-                more,
+                extra,
                 "this `host` of SMTP_CHECK is skipped: a check connects to only one host",
             );
         }
         if let Some(host) = host {
             self.review(&["connection", "check"], host);
         }
-        let of = |keyword: &str| {
-            host.and_then(|host| host.get(keyword))
-                .or_else(|| check.get(keyword))
-        };
-        let own = server.port.filter(|port| *port > 0);
-        let port = of("connect_port").cloned();
-        if let Some(other) = of("connect_ip")
-            .filter(|ip| ip.value() != Some(&server.address.to_string()))
-            .cloned()
+
+        let blocks: Vec<&Statement> = host.into_iter().chain([check]).collect();
+        let server_port = server.port.filter(|port| *port > 0);
+        let port = inherited(&blocks, "connect_port");
+        if let Some(other) = inherited(&blocks, "connect_ip")
+            && other.value() != Some(&server.address.to_string())
         {
             let port = port
-                .as_ref()
                 .and_then(Statement::value)
                 .map(|port| format!(" port {port}"))
                 .unwrap_or_default();
@@ -140,67 +150,24 @@ impl Reader<'_> {
                 other.value().unwrap_or_default(),
                 server.address
             );
-            self.report_unsupported(&other, what);
-            return own;
+            self.report_unsupported(other, what);
+            return server_port;
         }
-        let Some(port) = port else { return own };
-        self.read(&port, number(port.value(), "connect_port"))
-            .or(own)
+
+        let Some(port) = port else { return server_port };
+        self.read(port, number(port.value(), "connect_port"))
+            .or(server_port)
     }
 
-    fn timing(
-        &mut self,
-        check: &Statement,
-        blocks: &[&Statement],
-        usual: (u32, f64),
-    ) -> (Duration, Duration, u8) {
-        let mut seconds = |statement: Option<&Statement>, default: f64| {
-            let Some(statement) = statement else {
-                return default;
-            };
-            let value = statement
-                .value()
-                .and_then(|text| text.parse::<f64>().ok())
-                .filter(|value| *value >= 0.0);
-            let wrong = || {
-                format!(
-                    "`{}`: expected a number of seconds; {default} s is used instead",
-                    statement.words.join(" ")
-                )
-            };
-            self.read(statement, value.ok_or_else(wrong))
-                .unwrap_or(default)
-        };
-        let delay_loop = seconds(inherited(blocks, "delay_loop"), DELAY_LOOP);
-        let timeout = match check.keyword() {
-            // A command may run until the next one starts.
-            "MISC_CHECK" => seconds(check.get("misc_timeout"), delay_loop),
-            _ => {
-                let host = check
-                    .get("host")
-                    .and_then(|host| host.get("connect_timeout"));
-                seconds(
-                    host.or_else(|| inherited(blocks, "connect_timeout")),
-                    CONNECT_TIMEOUT,
-                )
-            }
-        };
-        let (retries, delay) = usual;
-        let delay = seconds(
+    fn timing(&mut self, check: &Statement, blocks: &[&Statement], defaults: Retries) -> Timing {
+        let delay_loop = self.seconds_or(inherited(blocks, "delay_loop"), DELAY_LOOP);
+        let timeout = self.timeout_seconds(check, blocks, delay_loop);
+        let delay = self.seconds_or(
             inherited(blocks, "delay_before_retry"),
-            delay.min(delay_loop),
+            defaults.delay_seconds.min(delay_loop),
         );
-        // HTTP_GET also accepts an older keyword.
-        let older = check
-            .get("nb_get_retry")
-            .filter(|_| check.keyword().ends_with("_GET"));
-        let retry = older.or_else(|| inherited(blocks, "retry"));
-        let retries = match retry {
-            Some(statement) => self
-                .read(statement, number(statement.value(), "retry"))
-                .unwrap_or(retries),
-            None => retries,
-        };
+        let retries = self.retry_count(check, blocks).unwrap_or(defaults.count);
+
         // A onemac check has a single interval. It is at least the retry delay, so that short
         // faults are ridden out, and at most keepalived's average over a failure, so that a dead
         // server is detected as quickly.
@@ -212,14 +179,51 @@ impl Reader<'_> {
         let average = (delay_loop + f64::from(retries) * shortest) / (f64::from(retries) + 1.0);
         let timeout = timeout.clamp(0.1, INTERVAL_MAX);
         let interval = timeout.min(average).max(shortest).clamp(0.1, INTERVAL_MAX);
-        let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
-        (
-            time(interval),
-            time(timeout),
-            u8::try_from(retries.saturating_add(1))
-                .unwrap_or(100)
-                .min(100),
-        )
+
+        let attempts = u8::try_from(retries.saturating_add(1)).unwrap_or(COUNT_MAX);
+        Timing {
+            interval: round_to_millis(interval),
+            timeout: round_to_millis(timeout),
+            fall: attempts.min(COUNT_MAX),
+            rise: 1,
+        }
+    }
+
+    fn seconds_or(&mut self, statement: Option<&Statement>, default: f64) -> f64 {
+        let Some(statement) = statement else {
+            return default;
+        };
+        match statement.seconds() {
+            Some(seconds) if seconds >= 0.0 => seconds,
+            _ => self.fall_back_to_seconds(statement, default),
+        }
+    }
+
+    fn timeout_seconds(
+        &mut self,
+        check: &Statement,
+        blocks: &[&Statement],
+        delay_loop: f64,
+    ) -> f64 {
+        if check.keyword() == "MISC_CHECK" {
+            // A command may run until the next one starts.
+            return self.seconds_or(check.get("misc_timeout"), delay_loop);
+        }
+
+        let setting = check
+            .get("host")
+            .and_then(|host| host.get("connect_timeout"))
+            .or_else(|| inherited(blocks, "connect_timeout"));
+        self.seconds_or(setting, CONNECT_TIMEOUT)
+    }
+
+    fn retry_count(&mut self, check: &Statement, blocks: &[&Statement]) -> Option<u32> {
+        let statement = match check.get("nb_get_retry") {
+            // HTTP_GET also accepts an older keyword.
+            Some(older) if check.keyword().ends_with("_GET") => older,
+            _ => inherited(blocks, "retry")?,
+        };
+        self.read(statement, number(statement.value(), "retry"))
     }
 
     fn kind(
@@ -229,99 +233,118 @@ impl Reader<'_> {
         server: &RealServer,
     ) -> Option<CheckKind> {
         let keyword = check.keyword();
-        let own = if keyword == "SSL_GET" {
-            "HTTP_GET"
-        } else {
-            keyword
+        let keyword_groups: &[&str] = match keyword {
+            "MISC_CHECK" => &["check", keyword],
+            "SSL_GET" => &["check", "connection", "HTTP_GET"],
+            _ => &["check", "connection", keyword],
         };
-        let connection = if keyword == "MISC_CHECK" {
-            "check"
-        } else {
-            "connection"
+        self.review(keyword_groups, check);
+
+        match keyword {
+            "TCP_CHECK" => Some(CheckKind::Tcp),
+            "HTTP_GET" | "SSL_GET" => self.http(check, blocks),
+            "UDP_CHECK" => Some(CheckKind::Udp {
+                send: self.byte_pattern(check, "payload").unwrap_or_default(),
+                reply: self.byte_pattern(check, "require_reply"),
+            }),
+            "SMTP_CHECK" => Some(CheckKind::Smtp {
+                host: check.value_of("helo_name").map(str::to_owned),
+            }),
+            "DNS_CHECK" => self.dns(check),
+            _ => self.misc_check(check, server),
+        }
+    }
+
+    fn byte_pattern(&mut self, check: &Statement, keyword: &str) -> Option<BytePattern> {
+        let statement = check.get(keyword)?;
+        let text = statement.words[1..].join(" ");
+        let pattern = BytePattern::parse(&text)
+            .ok_or_else(|| format!("`{keyword} {text}`: expected hexadecimal digits"));
+        self.read(statement, pattern)
+    }
+
+    fn dns(&mut self, check: &Statement) -> Option<CheckKind> {
+        let record_type = check.value_of("type").unwrap_or("SOA").to_ascii_uppercase();
+        let Some(record) = RecordType::ALL
+            .iter()
+            .copied()
+            .find(|record| record.as_str() == record_type)
+        else {
+            self.report_unsupported(
+                check,
+                format_args!(
+                    "DNS_CHECK is skipped: the record type {record_type} is not supported"
+                ),
+            );
+            return None;
         };
-        self.review(&["check", connection, own], check);
-        let value = |keyword: &str| {
-            check
-                .get(keyword)
-                .and_then(Statement::value)
-                .map(str::to_owned)
-        };
-        Some(match keyword {
-            "TCP_CHECK" => CheckKind::Tcp,
-            "HTTP_GET" | "SSL_GET" => return self.http(check, blocks),
-            "UDP_CHECK" => {
-                let mut bytes = |keyword: &str| {
-                    let statement = check.get(keyword)?;
-                    let text = statement.words[1..].join(" ");
-                    let wrong = || format!("`{keyword} {text}`: expected hexadecimal digits");
-                    self.read(statement, BytePattern::parse(&text).ok_or_else(wrong))
-                };
-                CheckKind::Udp {
-                    send: bytes("payload").unwrap_or_default(),
-                    reply: bytes("require_reply"),
-                }
-            }
-            "SMTP_CHECK" => CheckKind::Smtp {
-                host: value("helo_name"),
-            },
-            "DNS_CHECK" => {
-                let record_type = value("type")
-                    .unwrap_or_else(|| "SOA".into())
-                    .to_ascii_uppercase();
-                let Some(record) = RecordType::ALL
-                    .iter()
-                    .copied()
-                    .find(|record| record.as_str() == record_type)
-                else {
-                    self.report_unsupported(
-                        check,
-                        format_args!(
-                            "DNS_CHECK is skipped: the record type {record_type} is not supported"
-                        ),
-                    );
-                    return None;
-                };
-                let query = value("name").unwrap_or_else(|| ".".into());
-                CheckKind::Dns {
-                    query,
-                    record,
-                    rcode: vec![Rcode::NoError],
-                    answer: None,
-                }
-            }
-            _ => {
-                let path = check.get("misc_path").unwrap_or(check);
-                let command = self
-                    .command(
-                        path,
-                        path.value().unwrap_or_default(),
-                        "MISC_CHECK",
-                        Purpose::RealServerCheck,
-                    )?
-                    .words;
-                let mut command = for_any_server(command, &server.address.to_string());
-                if let Some(dynamic) = check.get("misc_dynamic") {
-                    let what = "`misc_dynamic`: every exit code except 1 still counts as healthy, \
-                                but it no longer sets the weight. For dynamic weights, use \
-                                `feedback: true`";
-                    self.report_unsupported(dynamic, what);
-                    let wrapper = "\"$@\"; [ $? -ne 1 ]";
-                    command = ["/bin/sh", "-c", wrapper, "sh"]
-                        .map(String::from)
-                        .into_iter()
-                        .chain(command)
-                        .collect();
-                }
-                let user = self.user(check.get("user").and_then(Statement::value));
-                CheckKind::Exec {
-                    command,
-                    user: Some(user),
-                }
-            }
+
+        Some(CheckKind::Dns {
+            query: check.value_of("name").unwrap_or(".").to_owned(),
+            record,
+            rcode: vec![Rcode::NoError],
+            answer: None,
+        })
+    }
+
+    fn misc_check(&mut self, check: &Statement, server: &RealServer) -> Option<CheckKind> {
+        let path = check.get("misc_path").unwrap_or(check);
+        let text = path.value().unwrap_or_default();
+        let parsed = self.command(path, text, "MISC_CHECK", Purpose::RealServerCheck)?;
+        let mut command = for_any_server(parsed.words, &server.address.to_string());
+
+        if let Some(dynamic) = check.get("misc_dynamic") {
+            let what = "`misc_dynamic`: every exit code except 1 still counts as healthy, but it \
+                        no longer sets the weight. For dynamic weights, use `feedback: true`";
+            self.report_unsupported(dynamic, what);
+
+            let wrapper = "\"$@\"; [ $? -ne 1 ]";
+            command = ["/bin/sh", "-c", wrapper, "sh"]
+                .map(String::from)
+                .into_iter()
+                .chain(command)
+                .collect();
+        }
+
+        let user = self.user(check.value_of("user"));
+        Some(CheckKind::Exec {
+            command,
+            user: Some(user),
         })
     }
 
     fn http(&mut self, check: &Statement, blocks: &[&Statement]) -> Option<CheckKind> {
+        let url = self.first_url(check)?;
+        self.review(&["url"], url);
+
+        let path = url.value_of("path").unwrap_or("/").to_owned();
+        let status = self.status_codes(url);
+        let host = self.http_host(check, url, blocks);
+        let body = self.expected_body(url);
+        let digest = self.digest(url);
+
+        // keepalived does not verify certificates.
+        let tls = TlsOptions {
+            name: host.clone(),
+            verify: false,
+            client: self.client_certificate.clone(),
+            ..TlsOptions::default()
+        };
+        let tls = (check.keyword() == "SSL_GET").then_some(tls);
+
+        Some(CheckKind::Http {
+            tls,
+            path,
+            host,
+            status,
+            header: None,
+            body,
+            digest,
+        })
+    }
+
+    /// Returns the first `url` block that has a path, and reports the others.
+    fn first_url<'s>(&mut self, check: &'s Statement) -> Option<&'s Statement> {
         let mut urls = check.all("url").filter(|url| url.get("path").is_some());
         let Some(url) = urls.next() else {
             // keepalived checks nothing in this case.
@@ -334,101 +357,97 @@ impl Reader<'_> {
             );
             return None;
         };
-        for more in urls {
-            let path = more.get("path").and_then(Statement::value).unwrap_or("/");
+
+        for extra in urls {
+            let path = extra.value_of("path").unwrap_or("/");
             self.report_unsupported(
-                more,
+                extra,
                 format_args!("the url {path} is skipped: a check requests only one URL"),
             );
         }
-        self.review(&["url"], url);
+        Some(url)
+    }
+
+    fn status_codes(&mut self, url: &Statement) -> Vec<RangeInclusive<u16>> {
         // Multiple `status_code` lines accumulate.
-        let codes = url
-            .all("status_code")
-            .flat_map(|codes| codes.words[1..].iter().map(move |code| (codes, code)));
-        let mut status: Vec<_> = codes
-            .filter_map(|(codes, code)| self.read(codes, status(code)))
-            .collect();
-        status.dedup();
-        if status.is_empty() {
-            status.push(STATUS);
+        let mut ranges = Vec::new();
+        for statement in url.all("status_code") {
+            for code in &statement.words[1..] {
+                ranges.extend(self.read(statement, status(code)));
+            }
         }
-        let of = |keyword: &str| {
-            inherited(blocks, keyword)
-                .and_then(Statement::value)
-                .map(str::to_owned)
-        };
-        let named = url
-            .get("virtualhost")
-            .and_then(Statement::value)
-            .map(str::to_owned)
-            .or_else(|| of("virtualhost"));
-        let sni = check
-            .get("sni_name")
-            .and_then(Statement::value)
-            .map(str::to_owned);
-        if let (Some(named), Some(sni), Some(statement)) = (&named, &sni, check.get("sni_name"))
-            && named != sni
+
+        ranges.dedup();
+        if ranges.is_empty() {
+            ranges.push(STATUS);
+        }
+        ranges
+    }
+
+    /// Returns the name to use for both the Host header and SNI.
+    fn http_host(
+        &mut self,
+        check: &Statement,
+        url: &Statement,
+        blocks: &[&Statement],
+    ) -> Option<String> {
+        let virtual_host = url
+            .value_of("virtualhost")
+            .or_else(|| inherited(blocks, "virtualhost")?.value());
+
+        if let Some(virtual_host) = virtual_host
+            && let Some(statement) = check.get("sni_name")
+            && let Some(sni) = statement.value()
+            && virtual_host != sni
         {
             self.report_unsupported(
                 statement,
                 format_args!(
                     "`sni_name {sni}`: a check uses one name for both SNI and the Host header, \
-                     here {named}"
+                     here {virtual_host}"
                 ),
             );
         }
-        let host = named.or(sni);
-        let path = url
-            .get("path")
-            .and_then(Statement::value)
-            .unwrap_or("/")
-            .to_owned();
-        let regex = url
-            .get("regex")
-            .filter(|_| url.get("regex_no_match").is_none());
-        let body = regex.and_then(|statement| {
-            let text = statement.value().unwrap_or_default();
-            let is_plain = !text.is_empty() && !text.contains(|c| ".*+?()[]{}|^$\\".contains(c));
-            if !is_plain {
-                self.report_unsupported(
-                    statement,
-                    format_args!(
-                        "`regex {text}`: regular expressions are not supported. Set `body` to a \
-                         literal string instead"
-                    ),
-                );
-            }
-            is_plain.then(|| text.to_owned())
-        });
-        // keepalived does not verify certificates.
-        let tls = TlsOptions {
-            name: host.clone(),
-            verify: false,
-            client: self.client_certificate.clone(),
-            ..TlsOptions::default()
-        };
-        let tls = (check.keyword() == "SSL_GET").then_some(tls);
-        let digest = url.get("digest").and_then(|statement| {
-            let text = statement.value().unwrap_or_default().to_ascii_lowercase();
-            let is_digest = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
-            if !is_digest {
-                self.report_unsupported(
-                    statement,
-                    format_args!("`digest {text}`: an MD5 digest has 32 hexadecimal digits"),
-                );
-            }
-            is_digest.then_some(text)
-        });
-        Some(CheckKind::Http {
-            tls,
-            path,
-            host,
-            status,
-            header: None,
-            body,
-            digest,
-        })
+
+        virtual_host
+            .or(check.value_of("sni_name"))
+            .map(str::to_owned)
+    }
+
+    /// Returns the text of `regex`, if it is a literal string that the body must contain.
+    fn expected_body(&mut self, url: &Statement) -> Option<String> {
+        if url.get("regex_no_match").is_some() {
+            return None;
+        }
+
+        let statement = url.get("regex")?;
+        let text = statement.value().unwrap_or_default();
+        let is_plain = !text.is_empty() && !text.contains(|c| ".*+?()[]{}|^$\\".contains(c));
+        if !is_plain {
+            self.report_unsupported(
+                statement,
+                format_args!(
+                    "`regex {text}`: regular expressions are not supported. Set `body` to a \
+                     literal string instead"
+                ),
+            );
+            return None;
+        }
+        Some(text.to_owned())
+    }
+
+    fn digest(&mut self, url: &Statement) -> Option<String> {
+        let statement = url.get("digest")?;
+        let text = statement.value().unwrap_or_default().to_ascii_lowercase();
+        let is_digest = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        if !is_digest {
+            self.report_unsupported(
+                statement,
+                format_args!("`digest {text}`: an MD5 digest has 32 hexadecimal digits"),
+            );
+            return None;
+        }
+        Some(text)
     }
 }
 
@@ -451,25 +470,30 @@ fn inherited<'a>(blocks: &[&'a Statement], keyword: &str) -> Option<&'a Statemen
 }
 
 /// Returns a single check if all servers of a service share it, or one check per server otherwise.
-/// `own` is the service's port, if known.
+/// The ports of the checks are omitted where they are the default.
 pub(super) fn consolidate(
     checks: Vec<(RealServer, Option<Check>)>,
-    own: Option<u16>,
+    service_port: Option<u16>,
 ) -> (Option<Check>, Vec<Option<Check>>) {
-    let without_usual_port = |(server, check): (RealServer, Option<Check>)| {
-        // A check defaults to the server's port with NAT, and to the service's port otherwise.
-        let port = server
-            .port
-            .filter(|port| *port > 0 && server.method == Method::Nat)
-            .or(own);
-        check.map(|check| Check {
-            port: check.port.filter(|check_port| Some(*check_port) != port),
-            ..check
-        })
-    };
-    let checks: Vec<Option<Check>> = checks.into_iter().map(without_usual_port).collect();
+    let checks: Vec<Option<Check>> = checks
+        .into_iter()
+        .map(|(server, check)| Some(without_default_port(check?, &server, service_port)))
+        .collect();
+
     match checks.first() {
         Some(first) if checks.iter().all(|check| check == first) => (first.clone(), Vec::new()),
         _ => (None, checks),
     }
+}
+
+fn without_default_port(mut check: Check, server: &RealServer, service_port: Option<u16>) -> Check {
+    // A check defaults to the server's port with NAT, and to the service's port otherwise.
+    let default_port = match server.port {
+        Some(port) if port > 0 && server.method == Method::Nat => Some(port),
+        _ => service_port,
+    };
+    if check.port == default_port {
+        check.port = None;
+    }
+    check
 }

@@ -4,7 +4,7 @@
 //! host if keepalived ties it to a VIP on that interface. Otherwise it is the real servers' gateway
 //! on a NAT director, or part of a second cluster.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use onemac_config::{Method, ServiceAddress, address_fault};
@@ -14,59 +14,41 @@ use super::nodes::{self, Node};
 use super::tracking::Kind;
 use super::vrrp::{Instance, Vip};
 use super::{Options, gateway, link, notify, real_servers};
-use crate::assemble::{Source, VipGroup};
-use crate::lvs::Target;
+use crate::assemble::{ServerGateway, Source};
+use crate::lvs::VirtualService;
 use crate::notes::{ImportErrors, Note};
 
-const SEPARATE_AGENTS: &str = "these VIPs move together with VIPs on another interface. Omit --interface to keep that. \
-     Otherwise, both agents get the group's checks, links and notify scripts, so a fault moves \
-     both. Keep the `role_hooks` in only one config, keep `preempt: true` so that both choose the \
-     same host, and run `onemac switchover` and `onemac drain` for both";
+const SEPARATE_AGENTS: &str = "these VIPs move together with VIPs on another interface. Omit \
+                               --interface to keep that. Otherwise, both agents get the group's \
+                               checks, links and notify scripts, so a fault moves both. Keep the \
+                               `role_hooks` in only one config, keep `preempt: true` so that both \
+                               choose the same host, and run `onemac switchover` and `onemac \
+                               drain` for both";
 
 const FURTHER: &str = "`addresses`: these move with the active host. Unlike under keepalived, \
                        packets that arrive on their interfaces cannot reach the `vips`. See \
                        docs/how-to/several-networks.md";
 
 pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Source, ImportErrors> {
-    let mut sources = nodes
-        .iter_mut()
-        .map(|node| std::mem::take(&mut node.source));
-    let mut source = sources.next().unwrap_or_default();
-    let mut other_services = Vec::new();
-    for other in sources {
-        nodes::merge_notes(&mut source.lost, other.lost);
-        nodes::merge_notes(&mut source.to_fill_in, other.to_fill_in);
-        nodes::merge_notes(&mut source.unknown, other.unknown);
-        other_services.push(other.services);
-    }
+    let (mut source, other_services) = merge_sources(&mut nodes);
     let mut routers = nodes::virtual_routers(&nodes, &mut source.lost);
     let instances: Vec<Instance> = routers
         .iter()
         .map(|router| router[0].instance.clone())
         .collect();
+
     let layout = Layout::new(&instances, &source, options);
     source.interface.clone_from(&layout.chosen);
     source.directors = nodes::hosts(&nodes, layout.chosen.as_ref());
-    let addresses: Vec<Vec<IpAddr>> = instances
+    let served_vips: Vec<Vec<IpAddr>> = instances
         .iter()
-        .map(|it| layout.place(it, &mut source))
+        .map(|instance| layout.assign_vips(instance, &mut source))
         .collect();
     real_servers::merge(&mut source, other_services);
     layout.restrict(&instances, &mut source)?;
-    let mut further: Vec<(usize, ServiceAddress)> = Vec::new();
-    for router in &routers {
-        let unit = unit(&router[0].instance);
-        further.extend(
-            layout
-                .further_addresses(router, &mut source.lost)
-                .into_iter()
-                .map(|it| (unit, it)),
-        );
-    }
-    if !further.is_empty() {
-        source.to_fill_in.push(Note::general(FURTHER));
-    }
-    for (router, addresses) in routers.iter_mut().zip(addresses) {
+
+    let mut further = layout.further_addresses_by_unit(&routers, &mut source);
+    for (router, addresses) in routers.iter_mut().zip(served_vips) {
         if addresses.is_empty() {
             // The other members of a sync group have the scripts too, and so does the import for
             // another interface.
@@ -75,29 +57,21 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
             }
             continue;
         }
-        for Candidate { host, instance } in router.iter_mut() {
-            let own = instance
-                .vips
-                .iter()
-                .find(|vip| addresses.contains(&vip.address));
-            let interface = own.and_then(|vip| vip.interface.clone());
-            // onemac always monitors the service interface, so it needs no tracker.
-            instance.trackers.retain(|it| {
-                !matches!(it.kind, Kind::Interface) || Some(&it.name) != interface.as_ref()
-            });
-            source.directors[*host].interface = interface;
-        }
-        let holding =
+
+        set_service_interfaces(router, &addresses, &mut source);
+        let further = further.remove(&failover_unit(&router[0].instance));
+        let group =
             election::vip_group(router, addresses, nodes.len(), options.machine, &mut source);
-        let own = further.extract_if(.., |(of, _)| *of == unit(&router[0].instance));
-        let further = own.map(|(_, address)| address).collect();
-        source
-            .vip_groups
-            .extend(holding.map(|holding| VipGroup { further, ..holding }));
+        if let Some(mut group) = group {
+            group.further = further.unwrap_or_default();
+            source.vip_groups.push(group);
+        }
     }
+
     if layout.is_explicit && layout.spans_interfaces && !layout.has_two_sides {
         source.lost.push(Note::general(SEPARATE_AGENTS));
     }
+
     let instances: Vec<&Instance> = routers.iter().map(|router| &router[0].instance).collect();
     gateway::decide(
         &instances,
@@ -112,8 +86,43 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
     Ok(source)
 }
 
+/// Returns the first node's source with the notes of all nodes, and the virtual servers of each
+/// other node.
+fn merge_sources(nodes: &mut [Node]) -> (Source, Vec<Vec<VirtualService>>) {
+    let mut sources = nodes
+        .iter_mut()
+        .map(|node| std::mem::take(&mut node.source));
+    let mut source = sources.next().unwrap_or_default();
+
+    let mut other_services = Vec::new();
+    for other in sources {
+        nodes::merge_notes(&mut source.lost, other.lost);
+        nodes::merge_notes(&mut source.to_fill_in, other.to_fill_in);
+        nodes::merge_notes(&mut source.unknown, other.unknown);
+        other_services.push(other.services);
+    }
+    (source, other_services)
+}
+
+/// Makes the interface on which each node has these VIPs its service interface.
+fn set_service_interfaces(router: &mut [Candidate], addresses: &[IpAddr], source: &mut Source) {
+    for Candidate { host, instance } in router {
+        let own = instance
+            .vips
+            .iter()
+            .find(|vip| addresses.contains(&vip.address));
+        let interface = own.and_then(|vip| vip.interface.clone());
+
+        // onemac always monitors the service interface, so it needs no tracker.
+        instance.trackers.retain(|tracker| {
+            !matches!(tracker.kind, Kind::Interface) || Some(&tracker.name) != interface.as_ref()
+        });
+        source.directors[*host].interface = interface;
+    }
+}
+
 /// Identifies what fails over as a whole: an instance's sync group, or else the instance.
-fn unit(instance: &Instance) -> usize {
+fn failover_unit(instance: &Instance) -> usize {
     instance.group.unwrap_or(instance.line)
 }
 
@@ -136,45 +145,30 @@ struct Layout {
 
 impl Layout {
     fn new(instances: &[Instance], source: &Source, options: Options<'_>) -> Self {
-        let vips = || instances.iter().flat_map(|instance| &instance.vips);
-        let served: HashSet<IpAddr> = source
-            .services
-            .iter()
-            .filter_map(|it| address(it.target))
-            .collect();
-        let outside = vips().filter(|vip| served.contains(&vip.address));
-        let outside: Vec<String> = outside.filter_map(|vip| vip.interface.clone()).collect();
-        let has_dev = |it: &Instance| {
-            it.vips
-                .windows(2)
-                .any(|pair| pair[0].interface != pair[1].interface)
-        };
-        let grouped = instances
-            .iter()
-            .filter(|it| it.group.is_some() || has_dev(it) || options.router == Some(true));
-        let sides: HashSet<&String> = grouped
-            .flat_map(|it| &it.vips)
-            .filter_map(|vip| vip.interface.as_ref())
-            .collect();
-        let spans_interfaces = source.services.is_empty() && sides.len() > 1;
-        let has_two_sides = spans_interfaces && options.router == Some(true);
-        // A router's clients are on the side with the private addresses.
-        let inside = vips()
-            .find(|vip| has_two_sides && matches!(vip.address, IpAddr::V4(v4) if v4.is_private()));
-        let default = (outside.first().cloned())
-            .or_else(|| inside?.interface.clone())
-            .or_else(|| vips().find_map(|vip| vip.interface.clone()));
-        let uses_nat = source
-            .services
-            .iter()
-            .flat_map(|it| &it.servers)
-            .any(|it| it.method == Method::Nat);
-        let can_tie = options.interface.is_none() && source.services.is_empty();
-        let tied = instances
-            .iter()
-            .filter(|it| can_tie && it.vips.iter().any(|vip| vip.interface == default));
+        let is_router = options.router == Some(true);
+        let spans_interfaces =
+            source.services.is_empty() && has_related_interfaces(instances, is_router);
+        let has_two_sides = spans_interfaces && is_router;
+
+        let outside = virtual_server_interfaces(instances, &source.services);
+        let default = outside
+            .first()
+            .cloned()
+            .or_else(|| client_interface(instances, has_two_sides));
+
+        let mut servers = source.services.iter().flat_map(|service| &service.servers);
+        let uses_nat = servers.any(|server| server.method == Method::Nat);
+
+        let mut tied = HashSet::new();
+        if options.interface.is_none() && source.services.is_empty() {
+            let on_default = instances
+                .iter()
+                .filter(|instance| instance.vips.iter().any(|vip| vip.interface == default));
+            tied.extend(on_default.map(failover_unit));
+        }
+
         Layout {
-            tied: tied.map(unit).collect(),
+            tied,
             chosen: options.interface.map(str::to_owned).or(default.clone()),
             default,
             is_explicit: options.interface.is_some(),
@@ -185,69 +179,107 @@ impl Layout {
     }
 
     /// Records the VIPs of an instance in `source`, and returns those that this cluster serves.
-    fn place(&self, instance: &Instance, source: &mut Source) -> Vec<IpAddr> {
+    fn assign_vips(&self, instance: &Instance, source: &mut Source) -> Vec<IpAddr> {
         let mut served = Vec::new();
-        for Vip {
-            line,
-            address,
-            prefix,
-            interface,
-        } in instance.vips.iter().cloned()
-        {
-            let other = interface
-                .or(self.default.clone())
-                .filter(|it| self.chosen.as_ref().is_some_and(|own| own != it));
-            match other {
-                None => {
-                    source.vips.push((line, address));
-                    source
-                        .prefixes
-                        .extend(prefix.map(|prefix| (address, prefix)));
-                    served.push(address);
-                }
-                Some(other)
-                    if !self.nat_outside.is_empty() && !self.nat_outside.contains(&other) =>
-                {
-                    source.gateways.push((line, address, other));
-                }
-                Some(_) if self.is_explicit || self.tied.contains(&unit(instance)) => {}
-                Some(other) if self.has_two_sides => {
-                    let what = format_args!(
-                        "{address} on {other} is skipped, because it is not in a sync group with \
-                         the gateway address. To move it with the active host, add it to the \
-                         service's `addresses`. Otherwise, replace it with `masquerade` in your \
-                         NAT rules"
-                    );
-                    source.lost.push(Note::new(line, what));
-                }
-                Some(other) => {
-                    let what = format_args!(
-                        "{address} is on the interface {other}, but this config is for {}. Import \
-                         again with `--interface {other}` to create the config for a second \
-                         agent, which fails over independently",
-                        self.chosen.as_deref().unwrap_or_default()
-                    );
-                    source.lost.push(Note::new(line, what));
-                    source.elsewhere.insert(address);
-                }
+        for vip in &instance.vips {
+            if let Some(interface) = vip.interface.as_ref().or(self.default.as_ref())
+                && self
+                    .chosen
+                    .as_ref()
+                    .is_some_and(|chosen| chosen != interface)
+            {
+                self.assign_to_other_interface(instance, vip, interface.clone(), source);
+                continue;
             }
+
+            source.vips.push((vip.line, vip.address));
+            if let Some(prefix) = vip.prefix {
+                source.prefixes.insert(vip.address, prefix);
+            }
+            served.push(vip.address);
         }
         served
+    }
+
+    /// Handles a VIP that is on the interface `other` rather than on the service interface.
+    fn assign_to_other_interface(
+        &self,
+        instance: &Instance,
+        vip: &Vip,
+        other: String,
+        source: &mut Source,
+    ) {
+        let Vip { line, address, .. } = *vip;
+        let faces_real_servers = !self.nat_outside.is_empty() && !self.nat_outside.contains(&other);
+        if faces_real_servers {
+            source.gateways.push(ServerGateway {
+                line,
+                address,
+                interface: other,
+            });
+            return;
+        }
+
+        // The operator has excluded this VIP, or it becomes one of a service's `addresses`.
+        if self.is_explicit || self.tied.contains(&failover_unit(instance)) {
+            return;
+        }
+
+        if self.has_two_sides {
+            let what = format_args!(
+                "{address} on {other} is skipped, because it is not in a sync group with the \
+                 gateway address. To move it with the active host, add it to the service's \
+                 `addresses`. Otherwise, replace it with `masquerade` in your NAT rules"
+            );
+            source.lost.push(Note::new(line, what));
+        } else {
+            let what = format_args!(
+                "{address} is on the interface {other}, but this config is for {}. Import again \
+                 with `--interface {other}` to create the config for a second agent, which fails \
+                 over independently",
+                self.chosen.as_deref().unwrap_or_default()
+            );
+            source.lost.push(Note::new(line, what));
+            source.elsewhere.insert(address);
+        }
+    }
+
+    fn further_addresses_by_unit(
+        &self,
+        routers: &[Vec<Candidate>],
+        source: &mut Source,
+    ) -> HashMap<usize, Vec<ServiceAddress>> {
+        let mut further: HashMap<usize, Vec<ServiceAddress>> = HashMap::new();
+        for router in routers {
+            let failover_unit = failover_unit(&router[0].instance);
+            for address in self.further_addresses(router, &mut source.lost) {
+                further.entry(failover_unit).or_default().push(address);
+            }
+        }
+
+        if !further.is_empty() {
+            source.to_fill_in.push(Note::general(FURTHER));
+        }
+        further
     }
 
     /// Returns the VIPs of a virtual router that are on other interfaces, and move with the active
     /// host.
     fn further_addresses(&self, router: &[Candidate], lost: &mut Vec<Note>) -> Vec<ServiceAddress> {
-        let (first, mut further) = (&router[0].instance, Vec::new());
-        for Vip {
-            line,
-            address,
-            prefix,
-            interface,
-        } in first.vips.iter().cloned()
-        {
-            let is_further = self.tied.contains(&unit(first)) && interface != self.chosen;
-            let Some(interface) = interface.filter(|_| is_further) else {
+        let first = &router[0].instance;
+        if !self.tied.contains(&failover_unit(first)) {
+            return Vec::new();
+        }
+
+        let mut further = Vec::new();
+        for vip in first.vips.iter().filter(|vip| vip.interface != self.chosen) {
+            let Vip {
+                line,
+                address,
+                prefix,
+                ..
+            } = *vip;
+            let Some(interface) = vip.interface.clone() else {
                 continue;
             };
             if let Some(fault) = address_fault(address) {
@@ -257,17 +289,19 @@ impl Layout {
                 ));
                 continue;
             }
+
             let mut copies = router[1..]
                 .iter()
-                .flat_map(|it| &it.instance.vips)
-                .filter(|it| it.address == address);
-            if let Some(other) = copies.find(|it| it.interface.as_ref() != Some(&interface)) {
+                .flat_map(|candidate| &candidate.instance.vips)
+                .filter(|vip| vip.address == address);
+            if let Some(other) = copies.find(|vip| vip.interface.as_ref() != Some(&interface)) {
                 let what = format_args!(
                     "another node has {address} on {interface}, and `addresses` needs the same \
                      interface name on all hosts. Rename this node's interface"
                 );
                 lost.push(Note::new(other.line, what));
             }
+
             let prefix_length = prefix.unwrap_or(if address.is_ipv4() { 32 } else { 128 });
             further.push(ServiceAddress {
                 address,
@@ -283,19 +317,25 @@ impl Layout {
         if !self.is_explicit {
             return Ok(());
         }
-        let vips = || instances.iter().flat_map(|instance| &instance.vips);
-        let here: HashSet<IpAddr> = source.vips.iter().map(|(_, address)| *address).collect();
+
+        let served_vips: HashSet<IpAddr> =
+            source.vips.iter().map(|(_, address)| *address).collect();
         if self.chosen == self.default {
-            let elsewhere: HashSet<IpAddr> = vips()
+            let elsewhere: HashSet<IpAddr> = all_vips(instances)
                 .map(|vip| vip.address)
-                .filter(|it| !here.contains(it))
+                .filter(|vip| !served_vips.contains(vip))
                 .collect();
-            source.services.retain(|it| {
-                address(it.target).is_none_or(|address| !elsewhere.contains(&address))
+            source.services.retain(|service| {
+                service
+                    .target
+                    .address()
+                    .is_none_or(|address| !elsewhere.contains(&address))
             });
             return Ok(());
         }
-        let Some(place) = vips().position(|vip| vip.interface == self.chosen) else {
+
+        let Some(vip_index) = all_vips(instances).position(|vip| vip.interface == self.chosen)
+        else {
             let chosen = self.chosen.as_deref().unwrap_or_default();
             let what = format_args!(
                 "no virtual_ipaddress is on {chosen}. Choose another interface, or omit \
@@ -303,11 +343,16 @@ impl Layout {
             );
             return Err(ImportErrors::one(Note::general(what)));
         };
+
         // Agents on the same host may share a gossip address, so each needs its own port.
-        source.port_offset = 1 + place.min(1000) as u16;
-        source
-            .services
-            .retain(|it| address(it.target).is_some_and(|address| here.contains(&address)));
+        source.port_offset = 1 + vip_index.min(1000) as u16;
+        source.services.retain(|service| {
+            service
+                .target
+                .address()
+                .is_some_and(|address| served_vips.contains(&address))
+        });
+
         source.to_fill_in.push(Note::general(
             "this config is for an additional agent. Save it as /etc/onemac/NAME.yaml and run \
              `systemctl enable --now onemac@NAME`",
@@ -316,9 +361,43 @@ impl Layout {
     }
 }
 
-fn address(target: Target) -> Option<IpAddr> {
-    match target {
-        Target::Address { address, .. } => Some(address),
-        Target::Mark { .. } => None,
+fn all_vips(instances: &[Instance]) -> impl Iterator<Item = &Vip> {
+    instances.iter().flat_map(|instance| &instance.vips)
+}
+
+/// Returns the interface of each VIP that has a virtual server.
+fn virtual_server_interfaces(instances: &[Instance], services: &[VirtualService]) -> Vec<String> {
+    let served: HashSet<IpAddr> = services
+        .iter()
+        .filter_map(|service| service.target.address())
+        .collect();
+    all_vips(instances)
+        .filter(|vip| served.contains(&vip.address))
+        .filter_map(|vip| vip.interface.clone())
+        .collect()
+}
+
+/// Whether VIPs on several interfaces belong together: in an instance, a sync group or a router.
+fn has_related_interfaces(instances: &[Instance], is_router: bool) -> bool {
+    let mut interfaces = HashSet::new();
+    for Instance { vips, group, .. } in instances {
+        let has_several = vips
+            .windows(2)
+            .any(|pair| pair[0].interface != pair[1].interface);
+        if is_router || group.is_some() || has_several {
+            interfaces.extend(vips.iter().filter_map(|vip| vip.interface.as_ref()));
+        }
+    }
+    interfaces.len() > 1
+}
+
+/// Guesses the interface on which clients arrive if no virtual server shows it.
+fn client_interface(instances: &[Instance], has_two_sides: bool) -> Option<String> {
+    // A router's clients are on the side with the private addresses.
+    let private =
+        all_vips(instances).find(|vip| matches!(vip.address, IpAddr::V4(v4) if v4.is_private()));
+    match private {
+        Some(vip) if has_two_sides && vip.interface.is_some() => vip.interface.clone(),
+        _ => all_vips(instances).find_map(|vip| vip.interface.clone()),
     }
 }

@@ -32,6 +32,16 @@ pub(super) enum Purpose {
     Notification,
 }
 
+impl Purpose {
+    /// What notes call the command's counterpart in the config.
+    fn setting(self) -> &'static str {
+        match self {
+            Purpose::Tracker | Purpose::RealServerCheck => "the check",
+            Purpose::Notification => "the hook",
+        }
+    }
+}
+
 /// A converted command.
 pub(super) struct Command {
     pub(super) words: Vec<String>,
@@ -47,10 +57,13 @@ pub(super) struct NodeFiles<'a> {
 
 impl NodeFiles<'_> {
     fn get(self, path: &str) -> Option<File> {
-        let copied = self.copy.zip(path.strip_prefix("/etc/keepalived/"));
-        copied
-            .and_then(|(copy, name)| (self.find)(&format!("{copy}/{name}")))
-            .or_else(|| (self.find)(path))
+        if let Some(copy) = self.copy
+            && let Some(name) = path.strip_prefix("/etc/keepalived/")
+            && let Some(file) = (self.find)(&format!("{copy}/{name}"))
+        {
+            return Some(file);
+        }
+        (self.find)(path)
     }
 }
 
@@ -64,25 +77,17 @@ impl Reader<'_> {
 
     /// Returns the user to run a command as: its own, or else keepalived's default.
     pub(super) fn user(&mut self, own: Option<&str>) -> String {
-        let users = self.files.and_then(|files| files.get("/etc/passwd")?.text);
-        let exists = |user: &str| {
-            Some(
-                users
-                    .as_ref()?
-                    .lines()
-                    .any(|line| line.split(':').next() == Some(user)),
-            )
-        };
-        let default = if exists(SCRIPT_USER) == Some(true) {
-            SCRIPT_USER
-        } else {
-            "root"
-        };
+        let passwd = self.files.and_then(|files| files.get("/etc/passwd")?.text);
+        let has_script_user = passwd
+            .as_ref()
+            .is_some_and(|passwd| lists_user(passwd, SCRIPT_USER));
+        let default = if has_script_user { SCRIPT_USER } else { "root" };
         let user = own
             .or(self.script_user.as_deref())
             .unwrap_or(default)
             .to_owned();
-        if exists(&user) == Some(false) {
+
+        if passwd.is_some_and(|passwd| !lists_user(&passwd, &user)) {
             self.source.unknown.push(Note::general(format_args!(
                 "scripts run as the user {user}, who is not in this machine's /etc/passwd. If the \
                  nodes lack that user too, keepalived ignores those scripts, but under onemac \
@@ -101,10 +106,8 @@ impl Reader<'_> {
         owner: &str,
         purpose: Purpose,
     ) -> Option<Command> {
-        let mut words = self.read(
-            statement,
-            command(text).map_err(|what| format!("{owner}: {what}")),
-        )?;
+        let parsed = split_command(text).map_err(|what| format!("{owner}: {what}"));
+        let mut words = self.read(statement, parsed)?;
         if needs_shell(text) {
             let what = format!(
                 "`{text}` uses shell syntax. keepalived 2 runs commands without a shell, but the \
@@ -114,43 +117,42 @@ impl Reader<'_> {
             self.report_unsupported(statement, what);
             words = vec![SHELL.into(), "-c".into(), text.into()];
         }
+
         let analysis = self.analyse(&words);
         // Several hooks often run one script, and pass the state as its last argument.
-        let is_state = |word: &String| {
-            ["master", "backup", "fault"].contains(&word.to_ascii_lowercase().as_str())
-        };
-        if self.examined.insert(
-            words
-                .iter()
-                .filter(|word| !is_state(word))
-                .cloned()
-                .collect(),
-        ) {
-            self.report_script(statement, &analysis, owner, purpose);
+        let without_state = words.iter().filter(|word| !is_vrrp_state(word)).cloned();
+        if self.examined.insert(without_state.collect()) {
+            self.report_cannot_run(statement, &analysis, owner, purpose);
+            self.report_keepalived_use(statement, &analysis, owner, purpose);
+            if analysis.searches_addresses {
+                self.report_address_search(statement, owner, purpose);
+            }
             self.report_sandbox(statement, &analysis, owner);
         }
-        let is_ignored = matches!(analysis.cannot_run, Some(CannotRun::NotExecutable(_)));
-        (!is_ignored).then(|| Command {
+
+        if matches!(analysis.cannot_run, Some(CannotRun::NotExecutable(_))) {
+            return None;
+        }
+        Some(Command {
             words,
             analysis: Rc::new(analysis),
         })
     }
 
-    fn report_script(
+    fn report_cannot_run(
         &mut self,
         statement: &Statement,
         analysis: &Analysis,
         owner: &str,
         purpose: Purpose,
     ) {
-        let (effect, setting) = match purpose {
-            Purpose::Tracker => (
-                "the check fails on every host, which can leave clients unserved",
-                "the check",
-            ),
-            Purpose::RealServerCheck => ("every real server counts as down", "the check"),
-            Purpose::Notification => ("the hook fails and raises a warning", "the hook"),
+        let setting = purpose.setting();
+        let effect = match purpose {
+            Purpose::Tracker => "the check fails on every host, which can leave clients unserved",
+            Purpose::RealServerCheck => "every real server counts as down",
+            Purpose::Notification => "the hook fails and raises a warning",
         };
+
         match &analysis.cannot_run {
             Some(CannotRun::Missing(file)) => self.source.unknown.push(Note::new(
                 statement.line,
@@ -170,6 +172,15 @@ impl Reader<'_> {
             )),
             None => {}
         }
+    }
+
+    fn report_keepalived_use(
+        &mut self,
+        statement: &Statement,
+        analysis: &Analysis,
+        owner: &str,
+        purpose: Purpose,
+    ) {
         if analysis.controls_keepalived {
             let what = match purpose {
                 Purpose::Tracker => {
@@ -189,38 +200,38 @@ impl Reader<'_> {
                 format_args!("{owner} stops or restarts keepalived. {what}"),
             );
         } else if analysis.tests_keepalived {
+            let setting = purpose.setting();
             let what = format_args!(
                 "{owner} tests whether keepalived is running, which it will not be after the \
                  cutover. Remove that test, or {setting}"
             );
             self.report_unsupported(statement, what);
         }
-        if analysis.searches_addresses {
-            let instead = match purpose {
-                Purpose::Tracker => {
-                    ", or move that part to a second check with `active_only: true`"
-                }
-                Purpose::Notification => ", or test whether $ONEMAC_ROLE is `active`",
-                Purpose::RealServerCheck => "",
-            };
-            let what = format_args!(
-                "{owner} searches the host's addresses, but under onemac every host has the VIP, \
-                 on the interface onemac0. To find out whether the host is active, run \
-                 `{IS_ACTIVE}` instead{instead}"
-            );
-            self.report_unsupported(statement, what);
-        }
+    }
+
+    fn report_address_search(&mut self, statement: &Statement, owner: &str, purpose: Purpose) {
+        let instead = match purpose {
+            Purpose::Tracker => ", or move that part to a second check with `active_only: true`",
+            Purpose::Notification => ", or test whether $ONEMAC_ROLE is `active`",
+            Purpose::RealServerCheck => "",
+        };
+        let what = format_args!(
+            "{owner} searches the host's addresses, but under onemac every host has the VIP, on \
+             the interface onemac0. To find out whether the host is active, run `{IS_ACTIVE}` \
+             instead{instead}"
+        );
+        self.report_unsupported(statement, what);
     }
 
     fn report_sandbox(&mut self, statement: &Statement, analysis: &Analysis, owner: &str) {
         let is_installed = self
             .files
             .is_some_and(|files| files.get(INSTALLED_DROP_IN).is_some());
-        if let Some(reason) = analysis
-            .needs_drop_in
-            .as_ref()
-            .filter(|_| !is_installed && !self.needs_drop_in)
-        {
+        if is_installed || self.needs_drop_in {
+            return;
+        }
+
+        if let Some(reason) = &analysis.needs_drop_in {
             self.needs_drop_in = true;
             let what = format_args!(
                 "{owner} {reason}, which the sandbox of onemac's systemd unit prevents. Lift the \
@@ -231,32 +242,48 @@ impl Reader<'_> {
     }
 }
 
+fn lists_user(passwd: &str, user: &str) -> bool {
+    passwd
+        .lines()
+        .any(|line| line.split(':').next() == Some(user))
+}
+
+fn is_vrrp_state(word: &str) -> bool {
+    ["master", "backup", "fault"].contains(&word.to_ascii_lowercase().as_str())
+}
+
 /// Whether a command has pipes, lists, redirections or substitutions outside quotes.
 fn needs_shell(text: &str) -> bool {
+    mask_quoted(text).split_whitespace().any(|word| {
+        word.contains(['|', '`', '<', '>'])
+            || word.contains("&&")
+            || word.contains("$(")
+            || word.ends_with(';')
+            || word == "[["
+    })
+}
+
+/// Replaces quotation marks, and each character between them, with `_`.
+fn mask_quoted(text: &str) -> String {
+    let mut masked = String::new();
     let mut quote = None;
-    let unquoted = |c: char| {
+    for c in text.chars() {
         match quote {
             Some(end) if c == end => quote = None,
             None if c == '"' || c == '\'' => quote = Some(c),
-            None => return c,
+            None => {
+                masked.push(c);
+                continue;
+            }
             Some(_) => {}
         }
-        '_'
-    };
-    text.chars()
-        .map(unquoted)
-        .collect::<String>()
-        .split_whitespace()
-        .any(|word| {
-            word.contains(['|', '`', '<', '>'])
-                || word.contains("&&")
-                || word.contains("$(")
-                || word.ends_with(';')
-                || word == "[["
-        })
+        masked.push('_');
+    }
+    masked
 }
 
-fn command(text: &str) -> Result<Vec<String>, String> {
+/// Splits a command into words, of which the first is an absolute path.
+fn split_command(text: &str) -> Result<Vec<String>, String> {
     let mut words = words(text).map_err(|what| format!("`{text}`: {what}"))?;
     match words.first() {
         None => return Err("the command is empty".into()),
@@ -285,8 +312,10 @@ pub(super) fn shell_join(words: &[String]) -> String {
 }
 
 pub(super) fn quoted(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.:=,@%+".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
+    let is_plain = text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/-_.:=,@%+".contains(c));
+    if !text.is_empty() && is_plain {
         return text.to_owned();
     }
     format!("'{}'", text.replace('\'', "'\\''"))
@@ -295,32 +324,42 @@ pub(super) fn quoted(text: &str) -> String {
 /// Rewrites a command that names a specific server so that it works for any server. A service has a
 /// single check, which gets the server's address from an environment variable.
 pub(super) fn for_any_server(command: Vec<String>, address: &str) -> Vec<String> {
-    let (mut script, mut named) = ("exec".to_owned(), false);
+    let mut script = "exec".to_owned();
+    let mut names_server = false;
     for word in &command {
-        // Match whole addresses only: 10.0.0.12 does not contain 10.0.0.1.
-        let is_part = |c: char| c.is_ascii_hexdigit() || c == '.';
-        let whole = word.match_indices(address).find(|(at, _)| {
-            !word[..*at].ends_with(is_part) && !word[at + address.len()..].starts_with(is_part)
-        });
-        script += &match whole {
-            Some((at, _)) => {
-                named = true;
-                let (before, after) = (&word[..at], &word[at + address.len()..]);
-                let [before, after] = [before, after].map(|text| {
-                    if text.is_empty() {
-                        "".into()
-                    } else {
-                        quoted(text)
-                    }
-                });
-                format!(" {before}\"$SERVER_ADDRESS\"{after}")
-            }
-            None => format!(" {}", quoted(word)),
+        script.push(' ');
+        let Some((before, after)) = split_at_address(word, address) else {
+            script += &quoted(word);
+            continue;
         };
+
+        names_server = true;
+        if !before.is_empty() {
+            script += &quoted(before);
+        }
+        script += "\"$SERVER_ADDRESS\"";
+        if !after.is_empty() {
+            script += &quoted(after);
+        }
     }
-    if named {
+
+    if names_server {
         vec!["/bin/sh".into(), "-c".into(), script]
     } else {
         command
     }
+}
+
+/// Returns the text before and after the first occurrence of `address`.
+fn split_at_address<'a>(word: &'a str, address: &str) -> Option<(&'a str, &'a str)> {
+    // Match whole addresses only: 10.0.0.12 does not contain 10.0.0.1.
+    word.match_indices(address)
+        .map(|(start, _)| (&word[..start], &word[start + address.len()..]))
+        .find(|(before, after)| {
+            !before.ends_with(is_address_char) && !after.starts_with(is_address_char)
+        })
+}
+
+fn is_address_char(c: char) -> bool {
+    c.is_ascii_hexdigit() || c == '.'
 }

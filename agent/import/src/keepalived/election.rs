@@ -25,43 +25,28 @@ pub(super) struct Candidate {
     pub(super) instance: Instance,
 }
 
-/// Determines the rules by which `addresses` fail over between hosts. `nodes` is the number of
-/// hosts whose configuration was read.
+/// Determines the rules by which `addresses` fail over between hosts. `node_count` is the number
+/// of hosts whose configuration was read.
 pub(super) fn vip_group(
     candidates: &[Candidate],
     addresses: Vec<IpAddr>,
-    nodes: usize,
+    node_count: usize,
     machine: Machine<'_>,
     source: &mut Source,
 ) -> Option<VipGroup> {
     let first = &candidates.first()?.instance;
-    let mut ranked: Vec<&Candidate> = candidates.iter().collect();
-    // With equal priorities, the node that starts as master keeps the role. Otherwise, the higher
-    // address wins.
-    ranked.sort_by_key(|Candidate { host, instance }| {
-        let address = source.directors.get(*host).and_then(|host| host.address);
-        Reverse((
-            healthy_priority(instance),
-            instance.starts_as_master,
-            address,
-        ))
-    });
+    let ranked = rank(candidates, &source.directors);
     let preferred = &ranked.first()?.instance;
-    let mut order: Vec<usize> = ranked.iter().map(|candidate| candidate.host).collect();
-    let unread = nodes..source.directors.len().max(2);
     let mut unknown = Vec::new();
-    if nodes == 1 {
-        let is_first = first.looks_preferred;
-        order.splice(if is_first { 1..1 } else { 0..0 }, unread);
-        unknown.extend(needs_other_files(first, is_first, order.len()));
-    } else if !unread.is_empty() {
-        order.extend(unread);
-        let what = "`unicast_peer` lists more nodes than there are files, so the priorities of \
-                    some nodes are unknown. They were placed last in the service's `hosts`. Pass \
-                    the files of all nodes";
-        unknown.push(Note::new(first.line, what));
-    }
-    let mut preempt = if nodes == 1 {
+    let mut order = host_order(
+        first,
+        &ranked,
+        node_count,
+        source.directors.len(),
+        &mut unknown,
+    );
+
+    let mut preempt = if node_count == 1 {
         first.preempt
     } else {
         preempts(&ranked, source)
@@ -69,43 +54,40 @@ pub(super) fn vip_group(
     let trackers = &mut trackers(&ranked, source).to_vec();
     hooked_servers::mark(trackers, &preferred.scripts, source);
     // A script that always fails on a backup keeps that node's priority below the master's.
-    preempt &= !trackers
-        .iter()
-        .any(|it| it.active_only && no_failover(it, &ranked, nodes).is_none());
+    let is_blocked_by_script = trackers.iter().any(|tracker| {
+        tracker.active_only && why_no_failover(tracker, &ranked, node_count).is_none()
+    });
+    if is_blocked_by_script {
+        preempt = false;
+    }
+    let delay = if preempt {
+        preferred.preempt_delay
+    } else {
+        None
+    };
+
     let is_master = addresses.iter().any(|vip| machine.addresses.contains(vip));
     if !preempt && is_master {
-        order.sort_by_key(|host| {
-            !source
-                .directors
-                .get(*host)
-                .is_some_and(|host| is_this(host, machine))
-        });
+        move_machine_first(&mut order, &source.directors, machine);
     }
-    for tracker in trackers.iter().filter(|tracker| {
-        tracker.weight > 0 && !tracker.active_only && !tracker.analysis.controls_keepalived
-    }) {
-        let Some(reason) = no_failover(tracker, &ranked, nodes) else {
-            continue;
-        };
-        let what = format_args!(
-            "keepalived does not fail over when {} fails, because {reason}. onemac will fail \
-             over. If you do not want that, remove it from the service's `check` or \
-             `track_interfaces`. A script that stops keepalived must `exit 1` instead",
-            tracker.title()
-        );
-        source.lost.push(Note::new(tracker.line, what));
-    }
-    let delay = preferred.preempt_delay.filter(|_| preempt);
+
+    report_new_failovers(trackers, &ranked, node_count, source);
     report_added_weights(trackers, source);
-    let master_down = master_down(&ranked, nodes);
+
+    let master_down = master_down(&ranked, node_count);
     source
         .general
         .tolerate_pause(master_down, first.line, &mut source.lost);
+
     // `track_interfaces` reacts at once, whereas a weighted link may be down briefly. A director
     // cannot always have a check.
-    let is_link =
-        |it: &&Tracker| it.is_plain_link() && (it.weight == 0 || !source.services.is_empty());
-    let (links, tested): (Vec<&Tracker>, Vec<&Tracker>) = trackers.iter().partition(is_link);
+    let is_director = !source.services.is_empty();
+    let (links, tested): (Vec<&Tracker>, Vec<&Tracker>) = trackers
+        .iter()
+        .partition(|tracker| tracker.is_plain_link() && (tracker.weight == 0 || is_director));
+    let links: BTreeSet<String> = links.iter().map(|link| link.name.clone()).collect();
+    let checks = tested.iter().map(|tracker| tracker.check(master_down));
+
     Some(VipGroup {
         line: first.line,
         name: first.name.clone(),
@@ -115,37 +97,107 @@ pub(super) fn vip_group(
         order,
         preempt,
         delay,
-        checks: tested
-            .iter()
-            .map(|tracker| tracker.check(master_down))
-            .collect(),
-        links: links
-            .into_iter()
-            .map(|link| link.name.clone())
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .collect(),
+        checks: checks.collect(),
+        links: links.into_iter().collect(),
         hooks: notify::hooks(&ranked, trackers, source),
         all_failed: all_failed(trackers, delay.is_some(), source),
         unknown,
     })
 }
 
+/// Sorts the nodes as VRRP does while all are healthy, with the master first.
+fn rank<'a>(candidates: &'a [Candidate], hosts: &[Director]) -> Vec<&'a Candidate> {
+    let mut ranked: Vec<&Candidate> = candidates.iter().collect();
+    // With equal priorities, the node that starts as master keeps the role. Otherwise, the higher
+    // address wins.
+    ranked.sort_by_key(|Candidate { host, instance }| {
+        let address = hosts.get(*host).and_then(|host| host.address);
+        Reverse((
+            healthy_priority(instance),
+            instance.starts_as_master,
+            address,
+        ))
+    });
+    ranked
+}
+
+/// Returns the indices of all hosts, most preferred first. The rank of the hosts whose files were
+/// not read is a guess, which is noted in `unknown`.
+fn host_order(
+    first: &Instance,
+    ranked: &[&Candidate],
+    node_count: usize,
+    host_count: usize,
+    unknown: &mut Vec<Note>,
+) -> Vec<usize> {
+    let mut order: Vec<usize> = ranked.iter().map(|candidate| candidate.host).collect();
+    let unread = node_count..host_count.max(2);
+
+    if node_count == 1 {
+        let is_first = first.looks_preferred;
+        let position = if is_first { 1 } else { 0 };
+        order.splice(position..position, unread);
+        unknown.extend(needs_other_files(first, is_first, order.len()));
+    } else if !unread.is_empty() {
+        order.extend(unread);
+        let what = "`unicast_peer` lists more nodes than there are files, so the priorities of \
+                    some nodes are unknown. They were placed last in the service's `hosts`. Pass \
+                    the files of all nodes";
+        unknown.push(Note::new(first.line, what));
+    }
+    order
+}
+
+fn move_machine_first(order: &mut [usize], hosts: &[Director], machine: Machine<'_>) {
+    order.sort_by_key(|index| {
+        let is_machine = hosts
+            .get(*index)
+            .is_some_and(|host| is_this_machine(host, machine));
+        Reverse(is_machine)
+    });
+}
+
+/// Reports the weighted trackers that cause a failover under onemac, but not under keepalived.
+fn report_new_failovers(
+    trackers: &[Tracker],
+    ranked: &[&Candidate],
+    node_count: usize,
+    source: &mut Source,
+) {
+    for tracker in trackers {
+        if tracker.weight == 0 || tracker.active_only || tracker.analysis.controls_keepalived {
+            continue;
+        }
+        let Some(reason) = why_no_failover(tracker, ranked, node_count) else {
+            continue;
+        };
+
+        let what = format_args!(
+            "keepalived does not fail over when {} fails, because {reason}. onemac will fail \
+             over. If you do not want that, remove it from the service's `check` or \
+             `track_interfaces`. A script that stops keepalived must `exit 1` instead",
+            tracker.title()
+        );
+        source.lost.push(Note::new(tracker.line, what));
+    }
+}
+
 /// Returns the longest time for which a backup waits before it takes over.
-fn master_down(ranked: &[&Candidate], nodes: usize) -> Duration {
-    let of = |Candidate { instance, .. }: &&Candidate| {
+fn master_down(ranked: &[&Candidate], node_count: usize) -> Duration {
+    let mut longest = Duration::ZERO;
+    for Candidate { instance, .. } in ranked {
         // A single file may be the master's, so the backup's priority has to be guessed.
-        let priority = if nodes == 1 {
+        let priority = if node_count == 1 {
             instance.priority.min(DEFAULT_PRIORITY)
         } else {
             instance.priority
         };
-        instance.adverts.master_down(priority)
-    };
-    ranked.iter().map(of).max().unwrap_or_default()
+        longest = longest.max(instance.adverts.master_down(priority));
+    }
+    longest
 }
 
-fn is_this(host: &Director, machine: Machine<'_>) -> bool {
+fn is_this_machine(host: &Director, machine: Machine<'_>) -> bool {
     match host.address {
         Some(address) => machine.addresses.contains(&address),
         None => host
@@ -164,6 +216,7 @@ fn report_added_weights(trackers: &[Tracker], source: &mut Source) {
     let [_, second, ..] = weighted[..] else {
         return;
     };
+
     let titles: Vec<String> = weighted.iter().map(|tracker| tracker.title()).collect();
     let what = format!(
         "the weights of {} no longer add up: a host is healthy only if all of them pass. While \
@@ -180,10 +233,8 @@ fn total_priority(instance: &Instance) -> i32 {
         .trackers
         .iter()
         .filter(|tracker| tracker.is_bonus && tracker.has_effective_weight());
-    i32::from(instance.priority)
-        + bonuses
-            .map(|tracker| i32::from(tracker.weight))
-            .sum::<i32>()
+    let bonus: i32 = bonuses.map(|tracker| i32::from(tracker.weight)).sum();
+    i32::from(instance.priority) + bonus
 }
 
 fn healthy_priority(instance: &Instance) -> i32 {
@@ -210,6 +261,7 @@ fn needs_other_files(instance: &Instance, is_first: bool, hosts: usize) -> Optio
             if is_first { "first" } else { "last" }
         ),
     };
+
     let what = format_args!(
         "instance {}: {question} depends on the other nodes' priorities. Pass the files of all \
          nodes: `onemac import keepalived FILE PEER_FILE...`",
@@ -221,16 +273,15 @@ fn needs_other_files(instance: &Instance, is_first: bool, hosts: usize) -> Optio
 /// Whether a recovered node takes over from one with a lower priority. onemac has a single such
 /// setting for all hosts of a service.
 fn preempts(ranked: &[&Candidate], source: &mut Source) -> bool {
-    let mut answers = pairs(ranked).map(|(higher, lower)| {
-        (
-            higher,
-            higher.preempt && healthy_priority(higher) > healthy_priority(lower),
-        )
+    let mut preemptions = pairs(ranked).map(|(higher, lower)| {
+        let takes_over = higher.preempt && healthy_priority(higher) > healthy_priority(lower);
+        (higher, takes_over)
     });
-    let Some((_, preempt)) = answers.next() else {
+    let Some((_, preempt)) = preemptions.next() else {
         return false;
     };
-    if let Some((instance, _)) = answers.find(|(_, other)| *other != preempt) {
+
+    if let Some((instance, _)) = preemptions.find(|(_, other)| *other != preempt) {
         let what = format_args!(
             "instance {}: only some nodes preempt the others (see `nopreempt` and equal \
              priorities), but `preempt: {preempt}` applies to all hosts of a service. Check that \
@@ -254,60 +305,71 @@ fn pairs<'a>(ranked: &'a [&Candidate]) -> impl Iterator<Item = (&'a Instance, &'
 /// Returns the trackers of the most preferred node that has any. All hosts run the same check, so
 /// any differences get a note.
 fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] {
-    let instances = || ranked.iter().map(|candidate| &candidate.instance);
-    let Some(chosen) = instances().find(|instance| !instance.trackers.is_empty()) else {
+    let instances = ranked.iter().map(|candidate| &candidate.instance);
+    let Some(chosen) = instances
+        .clone()
+        .find(|instance| !instance.trackers.is_empty())
+    else {
         return &[];
     };
-    let effects = |instance: &Instance| -> BTreeSet<(Vec<String>, bool)> {
-        instance
-            .trackers
-            .iter()
-            .map(|tracker| (tracker.command.clone(), tracker.weight == 0))
-            .collect()
-    };
-    for other in instances().filter(|other| effects(other) != effects(chosen)) {
-        let only_in = |of: &Instance, not: &Instance| {
-            let own = of
-                .trackers
-                .iter()
-                .find(|it| !effects(not).contains(&(it.command.clone(), it.weight == 0)));
-            own.map_or("nothing".into(), |it| {
-                format!("{} (`{}`)", it.title(), shell_join(&it.command))
-            })
-        };
+
+    for other in instances.filter(|other| effects(other) != effects(chosen)) {
         let what = format_args!(
             "instance {}: the nodes track different scripts or interfaces: this one tracks {} \
              where another tracks {}. All hosts run the same `check`, which was taken from the \
              other node. Make sure that it can succeed on every host. {PER_HOST_ADVICE}",
             other.name,
-            only_in(other, chosen),
-            only_in(chosen, other)
+            describe_extra_tracker(other, chosen),
+            describe_extra_tracker(chosen, other)
         );
         source.lost.push(Note::new(other.line, what));
     }
     &chosen.trackers
 }
 
+/// Returns what must be the same on all nodes: the command, and whether a failure means FAULT.
+fn effect(tracker: &Tracker) -> (&[String], bool) {
+    (&tracker.command, tracker.weight == 0)
+}
+
+fn effects(instance: &Instance) -> BTreeSet<(&[String], bool)> {
+    instance.trackers.iter().map(effect).collect()
+}
+
+/// Describes the first tracker of `instance` that `other` lacks.
+fn describe_extra_tracker(instance: &Instance, other: &Instance) -> String {
+    let other_effects = effects(other);
+    let extra = instance
+        .trackers
+        .iter()
+        .find(|tracker| !other_effects.contains(&effect(tracker)));
+    match extra {
+        Some(tracker) => format!("{} (`{}`)", tracker.title(), shell_join(&tracker.command)),
+        None => "nothing".into(),
+    }
+}
+
 /// The reason why a failure of this weighted tracker does not move the VIPs under keepalived, if
 /// there is one.
-fn no_failover(tracker: &Tracker, ranked: &[&Candidate], nodes: usize) -> Option<String> {
+fn why_no_failover(tracker: &Tracker, ranked: &[&Candidate], node_count: usize) -> Option<String> {
     const NO_PREEMPT: &str =
         "it has a `weight`, and with `nopreempt` a lower priority moves nothing";
+
     if let Some(reason) = tracker.ignored {
         return Some(reason.into());
     }
-    if nodes == 1 && ranked.iter().any(|candidate| !candidate.instance.preempt) {
+    if node_count == 1 && ranked.iter().any(|candidate| !candidate.instance.preempt) {
         return Some(NO_PREEMPT.into());
     }
+
     pairs(ranked).find_map(|(higher, lower)| {
         let own = higher
             .trackers
             .iter()
             .find(|own| own.command == tracker.command && own.weight > 0)?;
-        let (failed, rival) = (
-            (total_priority(higher) - i32::from(own.weight)).clamp(1, 254),
-            healthy_priority(lower),
-        );
+
+        let failed = (total_priority(higher) - i32::from(own.weight)).clamp(1, 254);
+        let rival = healthy_priority(lower);
         if failed >= rival {
             return Some(format!(
                 "its `weight` only lowers the priority to {failed}, and the next node has {rival}"
@@ -323,6 +385,7 @@ fn all_failed(trackers: &[Tracker], has_delay: bool, source: &mut Source) -> All
     let Some(unweighted) = trackers.iter().find(|tracker| tracker.weight == 0) else {
         return AllFailed::Serve;
     };
+
     let obstacle = if has_delay {
         "remove `preempt_delay`"
     } else if trackers.iter().any(|tracker| tracker.weight > 0) {
@@ -330,6 +393,7 @@ fn all_failed(trackers: &[Tracker], has_delay: bool, source: &mut Source) -> All
     } else {
         return AllFailed::Silent;
     };
+
     let what = format_args!(
         "if {} fails on every node, keepalived withdraws the VIPs, but one onemac host keeps \
          serving. To stop serving in that case, {obstacle} and set `all_failed: silent`",

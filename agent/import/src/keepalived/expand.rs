@@ -34,17 +34,18 @@ type Variables = HashMap<String, Vec<String>>;
 /// Returns the hosts named in the file's conditions, in order of appearance.
 pub(super) fn hosts(text: &str) -> Vec<String> {
     let mut seen = HashSet::new();
-    let names = text.lines().filter_map(|line| {
-        Some(
-            condition(&uncommented(line))?
-                .0
-                .trim_start_matches('^')
-                .to_owned(),
-        )
-    });
-    names
-        .filter(|name| !name.is_empty() && seen.insert(name.clone()))
-        .collect()
+    let mut hosts = Vec::new();
+    for line in text.lines().map(uncommented) {
+        let Some((name, _)) = condition(&line) else {
+            continue;
+        };
+
+        let name = name.trim_start_matches('^');
+        if !name.is_empty() && seen.insert(name.to_owned()) {
+            hosts.push(name.to_owned());
+        }
+    }
+    hosts
 }
 
 /// Expands a file as it would be on `host`, adding `offset` to the line numbers. Invalid lines are
@@ -64,8 +65,10 @@ pub(super) fn expand(
         .lines()
         .enumerate()
         .map(|(index, line)| (offset + index + 1, uncommented(line)));
+
     while let Some((number, text)) = source.next() {
         usage.add_work(number, text.len())?;
+
         // This is a stack, so the next line to process is the last element.
         let mut waiting = vec![Line { number, text }];
         while let Some(line) = waiting.pop() {
@@ -77,41 +80,22 @@ pub(super) fn expand(
                 notes.push(Note::new(number, what));
                 break;
             }
-            let lines: Lines<'_> = if let Some((name, rest)) = condition(&line.text) {
-                let applies = name
-                    .strip_prefix('^')
-                    .map_or(host == Some(name), |name| host != Some(name));
-                Box::new(applies.then(|| rest.to_owned()).into_iter())
-            } else if let Some((name, first)) = parse_assignment(&line.text) {
-                defined.insert(
-                    name.to_owned(),
-                    value(first, source.by_ref().map(|(_, next)| next)),
-                );
+
+            if let Some((name, first)) = parse_assignment(&line.text) {
+                let following = source.by_ref().map(|(_, next)| next);
+                defined.insert(name.to_owned(), value(first, following));
                 continue;
-            } else if line.text.starts_with("~SEQ") || line.text.starts_with("~LST") {
-                repeated(&line.text).unwrap_or_else(|| {
-                    let what = format_args!(
-                        "`{}`: cannot parse this repetition. Write out its lines instead",
-                        line.text
-                    );
-                    notes.push(Note::new(number, what));
-                    Box::new(std::iter::empty())
-                })
-            } else if let Some(lines) = replaced(&line.text, &defined) {
-                lines
-            } else {
-                if let Some(name) = PREDEFINED.iter().find(|name| line.text.contains(**name)) {
-                    let name = name.trim_start_matches("${").trim_end_matches('}');
-                    let what =
-                        "its value is only known on the running node. Replace it with that value";
-                    notes.push(Note::new(number, format_args!("`${name}`: {what}")));
-                }
+            }
+
+            let Some(lines) = expand_once(&line, host, &defined, notes) else {
+                note_predefined(&line, notes);
                 if !line.text.is_empty() {
                     usage.add_line(number, line.text.len())?;
                     out.push(line.clone());
                 }
                 continue;
             };
+
             let start = waiting.len();
             for text in lines {
                 usage.add_work(number, text.len())?;
@@ -123,13 +107,56 @@ pub(super) fn expand(
     Ok(out)
 }
 
+/// Resolves a line's condition, repetition or first variable. Returns `None` if it has none.
+fn expand_once<'a>(
+    line: &'a Line,
+    host: Option<&str>,
+    defined: &'a Variables,
+    notes: &mut Vec<Note>,
+) -> Option<Lines<'a>> {
+    if let Some((name, rest)) = condition(&line.text) {
+        let applies = match name.strip_prefix('^') {
+            Some(excluded) => host != Some(excluded),
+            None => host == Some(name),
+        };
+        let kept = applies.then(|| rest.to_owned());
+        return Some(Box::new(kept.into_iter()));
+    }
+
+    if line.text.starts_with("~SEQ") || line.text.starts_with("~LST") {
+        if let Some(lines) = expand_repetition(&line.text) {
+            return Some(lines);
+        }
+
+        let what = format_args!(
+            "`{}`: cannot parse this repetition. Write out its lines instead",
+            line.text
+        );
+        notes.push(Note::new(line.number, what));
+        return Some(Box::new(std::iter::empty()));
+    }
+
+    substitute_variable(&line.text, defined)
+}
+
+fn note_predefined(line: &Line, notes: &mut Vec<Note>) {
+    if let Some(name) = PREDEFINED.iter().find(|name| line.text.contains(**name)) {
+        let name = name.trim_start_matches("${").trim_end_matches('}');
+        let what = "its value is only known on the running node. Replace it with that value";
+        notes.push(Note::new(line.number, format_args!("`${name}`: {what}")));
+    }
+}
+
 /// Returns the lines of a variable's value, which continues on the next line after a `\`.
 fn value(first: &str, mut following: impl Iterator<Item = String>) -> Vec<String> {
     let mut lines = vec![first.to_owned()];
-    while let Some(begun) = lines.last().and_then(|last| last.strip_suffix('\\')) {
-        let begun = begun.trim_end().to_owned();
+    while let Some(continued) = lines.last().and_then(|last| last.strip_suffix('\\')) {
+        let continued = continued.trim_end().to_owned();
         lines.pop();
-        lines.extend(Some(begun).filter(|begun| !begun.is_empty()));
+        if !continued.is_empty() {
+            lines.push(continued);
+        }
+
         let Some(next) = following.next() else { break };
         lines.push(next);
     }
@@ -139,7 +166,9 @@ fn value(first: &str, mut following: impl Iterator<Item = String>) -> Vec<String
 /// Strips surrounding whitespace and any comment, which starts with `#` or `!` outside double
 /// quotes.
 fn uncommented(line: &str) -> String {
-    let (mut out, mut is_quoted) = (String::new(), false);
+    let mut out = String::new();
+    let mut is_quoted = false;
+
     let mut chars = line.trim().chars().peekable();
     while let Some(c) = chars.next() {
         match c {
@@ -170,7 +199,7 @@ fn condition(line: &str) -> Option<(&str, &str)> {
 fn parse_assignment(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.strip_prefix('$')?.split_once('=')?;
     let name = name.trim_end();
-    (is_name(name)).then_some((name, value.trim_start()))
+    is_name(name).then_some((name, value.trim_start()))
 }
 
 fn is_name(text: &str) -> bool {
@@ -180,55 +209,80 @@ fn is_name(text: &str) -> bool {
 
 /// Substitutes the first defined variable in a line and returns the resulting lines, or `None` if
 /// there is no such variable.
-fn replaced<'a>(line: &'a str, defined: &'a Variables) -> Option<Lines<'a>> {
+fn substitute_variable<'a>(line: &'a str, defined: &'a Variables) -> Option<Lines<'a>> {
     line.match_indices('$').find_map(|(at, _)| {
-        let (before, rest) = (&line[..at], &line[at + 1..]);
-        let inner = rest.strip_prefix('{');
-        let text = inner.unwrap_or(rest);
-        let (name, after) = text.split_at(
-            text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-                .unwrap_or(text.len()),
-        );
-        let after = match inner {
-            Some(_) => after.strip_prefix('}')?,
-            None => {
-                Some(after).filter(|after| after.chars().next().is_none_or(char::is_whitespace))?
-            }
-        };
+        let (name, after) = split_variable(&line[at + 1..])?;
         let values = defined.get(name)?;
-        let last = values.len().saturating_sub(1);
-        let text = move |index: usize| {
-            let before = if index == 0 { before } else { "" };
-            let value = values.get(index).map_or("", String::as_str);
-            format!("{before}{value}{}", if index == last { after } else { "" })
-        };
-        Some(Box::new((0..=last).map(text)) as Lines<'a>)
+        Some(surround(&line[..at], values, after))
     })
+}
+
+/// Splits the text after a `$` into the name of a variable and the rest. The name must be in
+/// braces, or be followed by whitespace or the end of the line.
+fn split_variable(text: &str) -> Option<(&str, &str)> {
+    let in_braces = text.strip_prefix('{');
+    let text = in_braces.unwrap_or(text);
+    let name_len = text
+        .find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+        .unwrap_or(text.len());
+    let (name, after) = text.split_at(name_len);
+
+    if in_braces.is_some() {
+        return Some((name, after.strip_prefix('}')?));
+    }
+    let ends_word = after.chars().next().is_none_or(char::is_whitespace);
+    ends_word.then_some((name, after))
+}
+
+/// Returns the lines of a value, with `before` added to the first and `after` to the last.
+fn surround<'a>(before: &'a str, values: &'a [String], after: &'a str) -> Lines<'a> {
+    let last = values.len().saturating_sub(1);
+    Box::new((0..=last).map(move |index| {
+        let before = if index == 0 { before } else { "" };
+        let value = values.get(index).map_or("", String::as_str);
+        let after = if index == last { after } else { "" };
+        format!("{before}{value}{after}")
+    }))
 }
 
 /// Expands a repetition. For each value, it emits a variable assignment followed by the rest of the
 /// line.
-fn repeated(line: &str) -> Option<Lines<'_>> {
+fn expand_repetition(line: &str) -> Option<Lines<'_>> {
     let (kind, rest) = line.split_once('(')?;
-    let (inner, rest) = rest.split_once(')')?;
+    let (arguments, rest) = rest.split_once(')')?;
     let rest = rest.trim_start();
-    if kind.trim_end() == "~LST" {
-        let mut groups = groups(inner).into_iter();
-        let names = groups.next()?;
-        return Some(Box::new(groups.flat_map(move |values| {
-            let values = values.into_iter().chain(std::iter::repeat(""));
-            let assignments = names
-                .clone()
-                .into_iter()
-                .zip(values)
-                .map(|(name, value)| format!("${name}={value}"));
-            assignments.chain([rest.to_owned()])
-        })));
+
+    match kind.trim_end() {
+        "~LST" => repeat_for_list(arguments, rest),
+        "~SEQx" => repeat_for_sequence(arguments, rest, |value| format!("{value:x}")),
+        _ => repeat_for_sequence(arguments, rest, |value| value.to_string()),
     }
-    let is_hex = kind.trim_end() == "~SEQx";
-    let mut parts = inner.split(',').map(str::trim);
+}
+
+fn repeat_for_list<'a>(arguments: &'a str, rest: &'a str) -> Option<Lines<'a>> {
+    let mut groups = groups(arguments).into_iter();
+    let names = groups.next()?;
+
+    Some(Box::new(groups.flat_map(move |values| {
+        let values = values.into_iter().chain(std::iter::repeat(""));
+        let assignments = names
+            .clone()
+            .into_iter()
+            .zip(values)
+            .map(|(name, value)| format!("${name}={value}"));
+        assignments.chain([rest.to_owned()])
+    })))
+}
+
+fn repeat_for_sequence<'a>(
+    arguments: &'a str,
+    rest: &'a str,
+    format_value: fn(i64) -> String,
+) -> Option<Lines<'a>> {
+    let mut parts = arguments.split(',').map(str::trim);
     let name = parts.next().filter(|name| is_name(name))?;
     let numbers = parts.map(number).collect::<Option<Vec<i64>>>()?;
+
     let (first, step, last) = match numbers[..] {
         [last] => (last.signum(), last.signum(), last),
         [first, last] => (first, if first <= last { 1 } else { -1 }, last),
@@ -238,16 +292,10 @@ fn repeated(line: &str) -> Option<Lines<'_>> {
     if step == 0 || (last - first).signum() == -step.signum() {
         return None;
     }
+
     Some(Box::new((0..=(last - first) / step).flat_map(move |n| {
-        let value = first + n * step;
-        [
-            if is_hex {
-                format!("${name}={value:x}")
-            } else {
-                format!("${name}={value}")
-            },
-            rest.to_owned(),
-        ]
+        let value = format_value(first + n * step);
+        [format!("${name}={value}"), rest.to_owned()]
     })))
 }
 
@@ -266,16 +314,15 @@ fn groups(text: &str) -> Vec<Vec<&str>> {
     let mut groups = Vec::new();
     let mut rest = text.trim();
     while !rest.is_empty() {
-        let (group, after) = match rest
-            .strip_prefix('{')
-            .and_then(|inner| inner.split_once('}'))
-        {
+        let in_braces = rest.strip_prefix('{').and_then(|text| text.split_once('}'));
+        let (group, after) = match in_braces {
             Some((group, after)) => (group.split(',').map(str::trim).collect(), after),
             None => {
                 let (value, after) = rest.split_once(',').unwrap_or((rest, ""));
                 (vec![value.trim()], after)
             }
         };
+
         groups.push(group);
         rest = after.trim_start_matches(|c: char| c == ',' || c.is_whitespace());
     }

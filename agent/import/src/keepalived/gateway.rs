@@ -34,25 +34,21 @@ pub(super) fn decide(
                 .unwrap_or("the service interface")
         )));
     }
-    if answer.is_some() || source.vips.is_empty() {
+
+    if answer.is_some() || source.vips.is_empty() || !source.services.is_empty() {
         return;
     }
-    let served = |vip: &&Vip| {
-        source
-            .vips
-            .iter()
-            .any(|(_, address)| *address == vip.address)
-    };
-    let mut instances = instances
+
+    let mut served = instances
         .iter()
-        .filter(|instance| instance.vips.iter().any(|vip| served(&vip)));
-    let sign = instances.find_map(
-        |instance| match instance.group.filter(|_| spans_interfaces) {
-            Some(line) => Some((line, "a sync group has VIPs on several interfaces".into())),
-            None => Some((instance.line, sign_of_router(instance)?)),
-        },
-    );
-    if let Some((line, sign)) = sign.filter(|_| source.services.is_empty()) {
+        .filter(|instance| has_served_vip(instance, source));
+    let sign = served.find_map(|instance| match instance.group {
+        Some(line) if spans_interfaces => {
+            Some((line, "a sync group has VIPs on several interfaces".into()))
+        }
+        _ => Some((instance.line, sign_of_router(instance)?)),
+    });
+    if let Some((line, sign)) = sign {
         source.unknown.push(Note::new(
             line,
             format_args!(
@@ -64,13 +60,22 @@ pub(super) fn decide(
     }
 }
 
+fn has_served_vip(instance: &Instance, source: &Source) -> bool {
+    instance.vips.iter().any(|vip| {
+        source
+            .vips
+            .iter()
+            .any(|(_, address)| *address == vip.address)
+    })
+}
+
 fn sign_of_router(instance: &Instance) -> Option<String> {
-    let name = instance.name.to_ascii_lowercase();
-    if let Some(link) = instance
+    let tracked_link = instance
         .trackers
         .iter()
-        .find(|tracker| matches!(tracker.kind, Kind::Interface))
-    {
+        .find(|tracker| matches!(tracker.kind, Kind::Interface));
+
+    if let Some(link) = tracked_link {
         Some(format!(
             "the instance tracks a second interface, {}",
             link.name
@@ -83,6 +88,7 @@ fn sign_of_router(instance: &Instance) -> Option<String> {
     } else if instance.has_routing_settings {
         Some("the instance has virtual routes or runs conntrackd".into())
     } else {
+        let name = instance.name.to_ascii_lowercase();
         let is_named = name
             .split(|c: char| !c.is_ascii_alphabetic())
             .any(|word| NAMES.contains(&word));

@@ -12,35 +12,21 @@ use crate::notes::Note;
 
 /// Sets `active_only` where the scripts leave no doubt, and otherwise asks the operator.
 pub(super) fn mark(trackers: &mut [Tracker], scripts: &[Script], source: &mut Source) {
-    let of = |role| {
-        scripts
-            .iter()
-            .filter(move |it| it.role == role)
-            .map(|it| &it.analysis.servers)
-    };
-    let is_stopped = |name: &String| of(Role::Standby).any(|it| it.stopped.contains(name));
-    let may_run_on_backup = |name: &String| {
-        !is_stopped(name)
-            || of(Role::Standby).any(|it| it.started.contains(name) || it.restarted.contains(name))
-    };
-    let started: Vec<&String> = of(Role::Active)
-        .flat_map(|it| {
-            it.started
-                .iter()
-                .chain(it.restarted.iter().filter(|name| is_stopped(name)))
-        })
-        .collect();
-    for tracker in trackers
-        .iter_mut()
-        .filter(|it| it.weight > 0 && !matches!(it.kind, Kind::Interface))
-    {
-        let texts = || tracker.command.iter().chain([&tracker.analysis.code]);
-        let tested = started
-            .iter()
-            .find(|name| texts().any(|text| text.contains(name.as_str())));
+    let started = started_on_master(scripts);
+    let stopped_on_backup = started
+        .iter()
+        .find(|name| is_stopped_on_backup(scripts, name));
+
+    for tracker in trackers {
+        if tracker.weight == 0 || matches!(tracker.kind, Kind::Interface) {
+            continue;
+        }
+
+        let tested = started.iter().find(|name| mentions(tracker, name));
         let title = tracker.title();
-        if let Some(server) =
-            tested.filter(|name| !may_run_on_backup(name) && source.services.is_empty())
+        if let Some(server) = tested
+            && !may_run_on_backup(scripts, server)
+            && source.services.is_empty()
         {
             tracker.active_only = true;
             let what = format_args!(
@@ -49,8 +35,7 @@ pub(super) fn mark(trackers: &mut [Tracker], scripts: &[Script], source: &mut So
                  keepalived left the VIPs on the preferred node"
             );
             source.lost.push(Note::new(tracker.line, what));
-        } else if let Some(server) = tested.or_else(|| started.iter().find(|name| is_stopped(name)))
-        {
+        } else if let Some(server) = tested.or(stopped_on_backup) {
             let what = format_args!(
                 "a notify script starts {server}. If {title} fails on the backup for that reason, \
                  add `active_only: true` to its check. Otherwise the standby would count as \
@@ -59,4 +44,38 @@ pub(super) fn mark(trackers: &mut [Tracker], scripts: &[Script], source: &mut So
             source.unknown.push(Note::new(tracker.line, what));
         }
     }
+}
+
+fn scripts_for(scripts: &[Script], role: Role) -> impl Iterator<Item = &Script> {
+    scripts.iter().filter(move |script| script.role == role)
+}
+
+/// Returns the servers that a new master starts. A restart counts if a backup stops the server.
+fn started_on_master(scripts: &[Script]) -> Vec<&String> {
+    let mut started = Vec::new();
+    for script in scripts_for(scripts, Role::Active) {
+        let servers = &script.analysis.servers;
+        started.extend(&servers.started);
+
+        let restarted = servers.restarted.iter();
+        started.extend(restarted.filter(|name| is_stopped_on_backup(scripts, name)));
+    }
+    started
+}
+
+fn is_stopped_on_backup(scripts: &[Script], server: &str) -> bool {
+    scripts_for(scripts, Role::Standby)
+        .any(|script| script.analysis.servers.stopped.contains(server))
+}
+
+fn may_run_on_backup(scripts: &[Script], server: &str) -> bool {
+    let is_started = scripts_for(scripts, Role::Standby)
+        .map(|script| &script.analysis.servers)
+        .any(|servers| servers.started.contains(server) || servers.restarted.contains(server));
+    is_started || !is_stopped_on_backup(scripts, server)
+}
+
+fn mentions(tracker: &Tracker, server: &str) -> bool {
+    tracker.command.iter().any(|word| word.contains(server))
+        || tracker.analysis.code.contains(server)
 }

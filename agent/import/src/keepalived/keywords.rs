@@ -496,7 +496,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
 pub(super) fn find(blocks: &[&str], keyword: &str) -> Option<Handling> {
     let mut rows = TABLE.iter().filter(|(block, ..)| blocks.contains(block));
     rows.find(|(.., keywords)| keywords.split(' ').any(|known| known == keyword))
-        .map(|(_, use_, _)| *use_)
+        .map(|(_, handling, _)| *handling)
 }
 
 #[cfg(test)]

@@ -16,38 +16,49 @@ use crate::subnet::common_bits;
 /// Sets the link mode in `source`. `requested` is the operator's choice from `--link`.
 pub(super) fn decide(instances: &[&Instance], requested: Option<Link>, source: &mut Source) {
     source.general.link = requested;
-    if let Some(script) = instances
-        .iter()
-        .flat_map(|it| &it.scripts)
-        .find(|it| it.analysis.calls_provider)
-    {
-        let link = *source.general.link.get_or_insert(Link::Relay);
-        let what = "this script seems to move the address through a provider's API. Such a \
-                    network needs `link: relay`, `gossip` addresses on the VIP's interface, and \
-                    all services active on the same host. Compare the config with \
-                    docs/how-to/routed-clouds.md";
-        let fits = link == Link::Relay
-            && source.services.is_empty()
-            && source.vip_groups.len() == 1
-            && instances.iter().all(|it| it.interface == source.interface);
-        let notes = if fits {
-            &mut source.to_fill_in
-        } else {
-            &mut source.lost
-        };
-        notes.push(Note::new(script.line, what));
+    require_relay_for_provider(instances, source);
+    if source.general.link.is_none() {
+        choose_default(instances, source);
     }
-    if source.general.link.is_some() {
+}
+
+/// If a script calls a provider's API, makes relay mode the default and explains what it needs.
+fn require_relay_for_provider(instances: &[&Instance], source: &mut Source) {
+    let mut scripts = instances.iter().flat_map(|instance| &instance.scripts);
+    let Some(script) = scripts.find(|script| script.analysis.calls_provider) else {
         return;
-    }
+    };
+
+    let link = *source.general.link.get_or_insert(Link::Relay);
+    let meets_requirements = link == Link::Relay
+        && source.services.is_empty()
+        && source.vip_groups.len() == 1
+        && instances
+            .iter()
+            .all(|instance| instance.interface == source.interface);
+    let notes = if meets_requirements {
+        &mut source.to_fill_in
+    } else {
+        &mut source.lost
+    };
+
+    let what = "this script seems to move the address through a provider's API. Such a network \
+                needs `link: relay`, `gossip` addresses on the VIP's interface, and all services \
+                active on the same host. Compare the config with docs/how-to/routed-clouds.md";
+    notes.push(Note::new(script.line, what));
+}
+
+/// Chooses relay mode, unless there is a reason to flood.
+fn choose_default(instances: &[&Instance], source: &mut Source) {
     let on_interface = instances
         .iter()
-        .filter(|it| it.interface == source.interface);
-    let own: Vec<IpAddr> = on_interface
-        .flat_map(|it| it.source.iter().chain(&it.peers))
+        .filter(|instance| instance.interface == source.interface);
+    let host_addresses: Vec<IpAddr> = on_interface
+        .flat_map(|instance| instance.source.iter().chain(&instance.peers))
         .copied()
         .filter(IpAddr::is_ipv4)
         .collect();
+
     let vips = source
         .vips
         .iter()
@@ -56,7 +67,8 @@ pub(super) fn decide(instances: &[&Instance], requested: Option<Link>, source: &
     let subnets: Vec<(IpAddr, u8)> = vips
         .filter_map(|vip| Some((vip, *source.prefixes.get(&vip)?)))
         .collect();
-    if let Some(reason) = reason_to_flood(instances, &own, &subnets, source) {
+
+    if let Some(reason) = reason_to_flood(instances, &host_addresses, &subnets, source) {
         source.to_fill_in.push(Note::general(format_args!(
             "`link`: unlike keepalived, this config needs a switch that floods unknown unicast, \
              which VMware, Hyper-V and clouds do not. Relay mode was not chosen because {reason}. \
@@ -64,8 +76,11 @@ pub(super) fn decide(instances: &[&Instance], requested: Option<Link>, source: &
         )));
         return;
     }
+
     source.general.link = Some(Link::Relay);
-    if let Some((vip, length)) = subnets.first().filter(|_| own.is_empty()) {
+    if host_addresses.is_empty()
+        && let Some((vip, length)) = subnets.first()
+    {
         source.to_fill_in.push(Note::general(format_args!(
             "`link: relay` needs each host to have an address of its own in the subnet of \
              {vip}/{length}. If they have none, import again with `--link unicast`"
@@ -73,18 +88,18 @@ pub(super) fn decide(instances: &[&Instance], requested: Option<Link>, source: &
     }
 }
 
-/// `own` has the nodes' known IPv4 addresses on the service interface, and `subnets` the IPv4 VIPs
-/// with a prefix length.
+/// `host_addresses` has the nodes' known IPv4 addresses on the service interface, and `subnets` the
+/// IPv4 VIPs with a prefix length.
 fn reason_to_flood(
     instances: &[&Instance],
-    own: &[IpAddr],
+    host_addresses: &[IpAddr],
     subnets: &[(IpAddr, u8)],
     source: &Source,
 ) -> Option<String> {
     if !source.services.is_empty() {
         return Some("there are virtual servers".into());
     }
-    if instances.iter().any(|it| it.has_virtual_mac) {
+    if instances.iter().any(|instance| instance.has_virtual_mac) {
         return Some(
             "`use_vmac` asks for a constant MAC address (its interface is replaced by onemac0, \
              with another MAC address)"
@@ -94,8 +109,9 @@ fn reason_to_flood(
     if source.general.router {
         return Some("the VIPs are a gateway".into());
     }
+
     // If the files name no host, assume that the hosts are in the subnet of the first VIP.
-    let host = own
+    let host = host_addresses
         .first()
         .copied()
         .or(subnets.first().map(|(vip, _)| *vip))?;

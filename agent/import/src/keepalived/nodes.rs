@@ -28,36 +28,40 @@ pub(super) fn read(
     find_file: Option<FindFile>,
 ) -> Result<Vec<Node>, ImportErrors> {
     let mut nodes: Vec<Node> = Vec::new();
-    let (mut offset, mut usage) = (0, Usage::default());
+    let mut offset = 0;
+    let mut usage = Usage::default();
     for (index, file) in files.iter().enumerate() {
-        let is_repeated = files[..index]
-            .iter()
-            .any(|earlier| earlier.text == file.text);
         let hosts = expand::hosts(file.text);
         let own_files = find_file.map(|find| NodeFiles {
             find,
             copy: file.directory,
         });
-        let mut read =
-            |host: Option<&str>| read_node((file.text, offset), host, own_files, &mut usage);
+
         if hosts.is_empty() {
+            let mut node = read_node(file.text, offset, None, own_files, &mut usage)?;
             let is_unique = files.iter().filter(|other| other.name == file.name).count() == 1;
-            let name = file.name.filter(|_| is_unique && files.len() > 1);
-            nodes.push(Node {
-                name: name.map(str::to_owned),
-                ..read(None)?
-            });
+            if is_unique && files.len() > 1 {
+                node.name = file.name.map(str::to_owned);
+            }
+            nodes.push(node);
         }
+
         for host in hosts.iter().take(MAX_NODES) {
             if !nodes.iter().any(|node| node.name.as_ref() == Some(host)) {
-                nodes.push(read(Some(host))?);
+                let node = read_node(file.text, offset, Some(host), own_files, &mut usage)?;
+                nodes.push(node);
             }
         }
+
         // A shared file may name one node only, and describe its peer with `@^HOST` or with
         // unconditional lines.
+        let is_repeated = files[..index]
+            .iter()
+            .any(|earlier| earlier.text == file.text);
         if hosts.len() == 1 && nodes.len() == 1 && (files.len() == 1 || is_repeated) {
-            nodes.push(read(None)?);
+            nodes.push(read_node(file.text, offset, None, own_files, &mut usage)?);
         }
+
         offset += file.text.lines().count();
     }
     Ok(nodes)
@@ -72,59 +76,67 @@ pub(super) fn merge_notes(all: &mut Vec<Note>, more: Vec<Note>) {
 /// Groups the nodes' instances into virtual routers. Names may differ between nodes, so instances
 /// are matched by their VIPs.
 pub(super) fn virtual_routers(nodes: &[Node], lost: &mut Vec<Note>) -> Vec<Vec<Candidate>> {
-    let addresses = |instance: &Instance| {
-        instance
-            .vips
-            .iter()
-            .map(|vip| vip.address)
-            .collect::<BTreeSet<_>>()
-    };
     let mut routers: Vec<Vec<Candidate>> = Vec::new();
     for (host, node) in nodes.iter().enumerate() {
-        for instance in node
-            .instances
-            .iter()
-            .filter(|instance| !instance.vips.is_empty())
-        {
-            let own = addresses(instance);
-            let mut others = routers
-                .iter_mut()
-                .filter(|router| router.iter().all(|it| it.host != host));
+        for instance in &node.instances {
+            let own = vip_addresses(instance);
+            if own.is_empty() {
+                continue;
+            }
+
             let candidate = Candidate {
                 host,
                 instance: instance.clone(),
             };
-            let Some(router) =
-                others.find(|router| !own.is_disjoint(&addresses(&router[0].instance)))
-            else {
-                routers.push(vec![candidate]);
-                continue;
-            };
-            let first = &mut router[0].instance;
-            let known = addresses(first);
-            for address in own.symmetric_difference(&known) {
-                let what = format_args!(
-                    "instance {}: only some nodes have the VIP {address}, but with onemac every \
-                     host can serve it. Remove it from `vips` if it is a leftover",
-                    instance.name
-                );
-                lost.push(Note::new(instance.line, what));
+            let matching = routers
+                .iter_mut()
+                .filter(|router| router.iter().all(|member| member.host != host))
+                .find(|router| !own.is_disjoint(&vip_addresses(&router[0].instance)));
+            match matching {
+                Some(router) => {
+                    merge_vips(&mut router[0].instance, instance, lost);
+                    router.push(candidate);
+                }
+                None => routers.push(vec![candidate]),
             }
-            first.vips.extend(
-                instance
-                    .vips
-                    .iter()
-                    .filter(|vip| !known.contains(&vip.address))
-                    .cloned(),
-            );
-            router.push(candidate);
         }
     }
-    for Candidate { instance, .. } in routers
+
+    if nodes.len() > 1 {
+        report_unmatched(&routers, lost);
+    }
+    routers
+}
+
+fn vip_addresses(instance: &Instance) -> BTreeSet<IpAddr> {
+    instance.vips.iter().map(|vip| vip.address).collect()
+}
+
+/// Adds another node's VIPs to the `first` instance, and reports those that only one of them has.
+fn merge_vips(first: &mut Instance, instance: &Instance, lost: &mut Vec<Note>) {
+    let known = vip_addresses(first);
+    for address in vip_addresses(instance).symmetric_difference(&known) {
+        let what = format_args!(
+            "instance {}: only some nodes have the VIP {address}, but with onemac every host can \
+             serve it. Remove it from `vips` if it is a leftover",
+            instance.name
+        );
+        lost.push(Note::new(instance.line, what));
+    }
+
+    let missing = instance
+        .vips
         .iter()
-        .filter(|it| nodes.len() > 1 && it.len() == 1)
-        .flatten()
-    {
+        .filter(|vip| !known.contains(&vip.address));
+    first.vips.extend(missing.cloned());
+}
+
+fn report_unmatched(routers: &[Vec<Candidate>], lost: &mut Vec<Note>) {
+    for router in routers {
+        let [Candidate { instance, .. }] = &router[..] else {
+            continue;
+        };
+
         let what = format_args!(
             "instance {}: no other node has its VIPs, so they cannot fail over. Check that the \
              files belong to the same cluster, and add the other hosts to the service's `hosts`",
@@ -132,78 +144,96 @@ pub(super) fn virtual_routers(nodes: &[Node], lost: &mut Vec<Note>) -> Vec<Vec<C
         );
         lost.push(Note::new(instance.line, what));
     }
-    routers
 }
 
 /// Returns the hosts: first the nodes in order, then any unicast peers whose files were not
 /// provided.
 pub(super) fn hosts(nodes: &[Node], interface: Option<&String>) -> Vec<Director> {
-    let lists: Vec<(Option<IpAddr>, Vec<IpAddr>)> = nodes
+    let lists: Vec<NodeAddresses> = nodes
         .iter()
         .map(|node| addresses(node, interface))
         .collect();
     let mut seen = HashSet::new();
     let listed: Vec<IpAddr> = lists
         .iter()
-        .flat_map(|(_, peers)| peers)
+        .flat_map(|addresses| &addresses.peers)
         .copied()
         .filter(|peer| seen.insert(*peer))
         .collect();
+
     let mut hosts = Vec::new();
-    for (node, (own, peers)) in nodes.iter().zip(&lists) {
-        // Without `unicast_src_ip`, a node's address is the only one that the other nodes list as a
-        // peer but it does not.
-        let others: Vec<IpAddr> = listed
-            .iter()
-            .copied()
-            .filter(|it| !peers.contains(it))
-            .collect();
-        let inferred = if let [only] = others[..] {
-            Some(only)
-        } else {
-            None
-        };
+    for (node, addresses) in nodes.iter().zip(&lists) {
         hosts.push(Director {
             name: node.name.clone(),
-            address: own.or(inferred),
+            address: addresses
+                .own
+                .or_else(|| infer_address(&addresses.peers, &listed)),
             interface: None,
         });
     }
+
     if nodes.len() == 1 || hosts.iter().all(|host| host.address.is_some()) {
-        let unread = listed
-            .into_iter()
-            .filter(|peer| hosts.iter().all(|host| host.address != Some(*peer)));
-        let unread: Vec<Director> = unread
-            .map(|peer| Director {
-                address: Some(peer),
-                ..Director::default()
-            })
-            .collect();
-        hosts.extend(unread);
+        for peer in listed {
+            if hosts.iter().all(|host| host.address != Some(peer)) {
+                hosts.push(Director {
+                    address: Some(peer),
+                    ..Director::default()
+                });
+            }
+        }
     }
     hosts
 }
 
+/// Without `unicast_src_ip`, a node's address is the only one that the other nodes list as a peer
+/// but it does not.
+fn infer_address(own_peers: &[IpAddr], all_peers: &[IpAddr]) -> Option<IpAddr> {
+    let mut unlisted = all_peers.iter().filter(|peer| !own_peers.contains(peer));
+    let first = *unlisted.next()?;
+    unlisted.next().is_none().then_some(first)
+}
+
+#[derive(Default)]
+struct NodeAddresses {
+    own: Option<IpAddr>,
+    peers: Vec<IpAddr>,
+}
+
+/// The network that carries an instance's advertisements. The one to prefer sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Network<'a> {
+    is_other_interface: bool,
+    is_ipv6: bool,
+    interface: Option<&'a String>,
+}
+
+fn network<'a>(instance: &'a Instance, service_interface: Option<&String>) -> Option<Network<'a>> {
+    let address = instance.source.or(instance.peers.first().copied())?;
+    let interface = instance.interface.as_ref();
+    Some(Network {
+        is_other_interface: interface.is_some() && interface != service_interface,
+        is_ipv6: address.is_ipv6(),
+        interface,
+    })
+}
+
 /// Returns a node's own address and its peers, all in one family and on one interface. Prefers the
 /// service interface, and then IPv4.
-fn addresses(node: &Node, interface: Option<&String>) -> (Option<IpAddr>, Vec<IpAddr>) {
-    let network = |instance: &Instance| {
-        let address = instance.source.or(instance.peers.first().copied())?;
-        let is_elsewhere = instance.interface.is_some() && instance.interface.as_ref() != interface;
-        Some((is_elsewhere, address.is_ipv6(), instance.interface.clone()))
+fn addresses(node: &Node, interface: Option<&String>) -> NodeAddresses {
+    let networks = node
+        .instances
+        .iter()
+        .filter_map(|instance| network(instance, interface));
+    let Some(best) = networks.min() else {
+        return NodeAddresses::default();
     };
-    let Some(best) = node.instances.iter().filter_map(network).min() else {
-        return (None, Vec::new());
-    };
-    let instances = || {
-        node.instances
-            .iter()
-            .filter(|instance| network(instance).as_ref() == Some(&best))
-    };
-    (
-        instances().find_map(|it| it.source),
-        instances()
-            .flat_map(|it| it.peers.iter().copied())
-            .collect(),
-    )
+
+    let mut addresses = NodeAddresses::default();
+    for instance in &node.instances {
+        if network(instance, interface).as_ref() == Some(&best) {
+            addresses.own = addresses.own.or(instance.source);
+            addresses.peers.extend(&instance.peers);
+        }
+    }
+    addresses
 }

@@ -9,6 +9,7 @@ use super::command::{Command, PER_HOST_ADVICE, Purpose, shell_join};
 use super::election::Candidate;
 use super::syntax::Statement;
 use super::tracking::Tracker;
+use super::vrrp::Instance;
 use crate::assemble::Source;
 use crate::notes::Note;
 use crate::scripts::Analysis;
@@ -49,28 +50,23 @@ impl Reader<'_> {
         for (role, keyword, _) in STATES {
             scripts.extend(self.notify_script(block, keyword, role));
         }
+
         let Some(general) = self.notify_script(block, "notify", Role::Active) else {
             return scripts;
         };
         let (kind, priority) = match block.keyword() {
             "vrrp_sync_group" => ("GROUP", "0"),
-            _ => (
-                "INSTANCE",
-                block
-                    .get("priority")
-                    .and_then(Statement::value)
-                    .unwrap_or("100"),
-            ),
+            _ => ("INSTANCE", block.value_of("priority").unwrap_or("100")),
         };
+
         for (role, _, state) in STATES {
             let mut script = Script {
                 role,
                 is_general: true,
                 ..general.clone()
             };
-            script.command.extend(
-                [kind, block.value().unwrap_or_default(), state, priority].map(String::from),
-            );
+            let arguments = [kind, block.value().unwrap_or_default(), state, priority];
+            script.command.extend(arguments.map(String::from));
             scripts.push(script);
         }
         scripts
@@ -89,15 +85,11 @@ impl Reader<'_> {
             );
             self.add_placeholder_once(Note::new(ignored.line, what));
         }
-        let Command {
-            words: command,
-            analysis,
-        } = self.command(
-            statement,
-            statement.value().unwrap_or_default(),
-            keyword,
-            Purpose::Notification,
-        )?;
+
+        let text = statement.value().unwrap_or_default();
+        let Command { words, analysis } =
+            self.command(statement, text, keyword, Purpose::Notification)?;
+
         let user = self.user(statement.word(2));
         if let Some(group) = statement.word(3).filter(|group| *group != user) {
             let what = "onemac runs a command with the primary group of its user. Make sure that \
@@ -107,11 +99,12 @@ impl Reader<'_> {
                 format_args!("the group `{group}` is ignored: {what}"),
             );
         }
+
         Some(Script {
             line: statement.line,
             role,
             analysis,
-            command,
+            command: words,
             user,
             is_general: false,
         })
@@ -132,58 +125,77 @@ pub(super) fn hooks(
     else {
         return Vec::new();
     };
-    if let Some(other) = instances.find(|other| {
-        !other
-            .scripts
-            .iter()
-            .map(effect)
-            .eq(chosen.scripts.iter().map(effect))
-    }) {
-        let only_in = |of: &[Script], not: &[Script]| {
-            let own = of
-                .iter()
-                .filter(|script| !not.iter().any(|it| effect(it) == effect(script)));
-            let own: Vec<String> = own
-                .map(|script| format!("`{}` as {}", shell_join(&script.command), script.user))
-                .collect();
-            if own.is_empty() {
-                "nothing".into()
-            } else {
-                own.join(" and ")
-            }
-        };
-        let what = format_args!(
-            "instance {}: the nodes have different notify scripts: this one runs {} where another \
-             runs {}. All hosts run the same `role_hooks`, which were taken from the other node. \
-             {PER_HOST_ADVICE}",
-            other.name,
-            only_in(&other.scripts, &chosen.scripts),
-            only_in(&chosen.scripts, &other.scripts)
-        );
-        source.lost.push(Note::new(other.line, what));
+
+    if let Some(other) = instances.find(|other| !has_same_scripts(other, chosen)) {
+        report_different_scripts(other, chosen, source);
     }
     source.add_placeholder_once(Note::general(HOOKS));
-    let reads_priority = |script: &Script| {
-        ["$4", "${4", "argv[4]"]
-            .iter()
-            .any(|it| script.analysis.code.contains(it))
-    };
-    if chosen
-        .scripts
-        .iter()
-        .any(|script| script.is_general && reads_priority(script))
-    {
+    if chosen.scripts.iter().any(reads_priority) {
         source.add_placeholder_once(Note::general(PRIORITY));
     }
-    // A weighted tracker makes a node a backup, whereas any failed check gives a host the role
-    // `fault`.
-    let weighted = trackers.iter().find(|tracker| tracker.weight > 0);
-    let is_ambiguous = trackers.iter().any(|tracker| tracker.weight == 0)
-        || chosen
-            .scripts
+
+    let fault_is_backup = treats_fault_as_backup(chosen, trackers, source);
+    chosen
+        .scripts
+        .iter()
+        .filter_map(|script| Some((script.line, role_hook(script, fault_is_backup)?)))
+        .collect()
+}
+
+fn has_same_scripts(one: &Instance, other: &Instance) -> bool {
+    let effects = one.scripts.iter().map(effect);
+    effects.eq(other.scripts.iter().map(effect))
+}
+
+fn report_different_scripts(other: &Instance, chosen: &Instance, source: &mut Source) {
+    let what = format_args!(
+        "instance {}: the nodes have different notify scripts: this one runs {} where another \
+         runs {}. All hosts run the same `role_hooks`, which were taken from the other node. \
+         {PER_HOST_ADVICE}",
+        other.name,
+        describe_extra_scripts(&other.scripts, &chosen.scripts),
+        describe_extra_scripts(&chosen.scripts, &other.scripts)
+    );
+    source.lost.push(Note::new(other.line, what));
+}
+
+/// Describes the `scripts` that are not among the `others`.
+fn describe_extra_scripts(scripts: &[Script], others: &[Script]) -> String {
+    let extra: Vec<String> = scripts
+        .iter()
+        .filter(|script| !others.iter().any(|other| effect(other) == effect(script)))
+        .map(|script| format!("`{}` as {}", shell_join(&script.command), script.user))
+        .collect();
+
+    if extra.is_empty() {
+        "nothing".into()
+    } else {
+        extra.join(" and ")
+    }
+}
+
+fn reads_priority(script: &Script) -> bool {
+    script.is_general
+        && ["$4", "${4", "argv[4]"]
             .iter()
-            .any(|script| script.role == Role::Fault && !script.is_general);
-    if let Some(tracker) = weighted.filter(|_| is_ambiguous) {
+            .any(|argument| script.analysis.code.contains(argument))
+}
+
+/// Whether the role `fault` should run the scripts for BACKUP. Adds a note if that is unclear.
+///
+/// A weighted tracker makes a node a backup, whereas any failed check gives a host the role
+/// `fault`.
+fn treats_fault_as_backup(chosen: &Instance, trackers: &[Tracker], source: &mut Source) -> bool {
+    let Some(tracker) = trackers.iter().find(|tracker| tracker.weight > 0) else {
+        return false;
+    };
+
+    let has_fault_script = chosen
+        .scripts
+        .iter()
+        .any(|script| script.role == Role::Fault && !script.is_general);
+    let is_ambiguous = has_fault_script || trackers.iter().any(|tracker| tracker.weight == 0);
+    if is_ambiguous {
         let what = format!(
             "when {} fails, keepalived runs the scripts for BACKUP, but onemac runs the \
              `role_hooks` for `fault`. Adjust their `when` if that matters",
@@ -191,37 +203,42 @@ pub(super) fn hooks(
         );
         source.lost.push(Note::new(tracker.line, what));
     }
-    let fault_is_backup = weighted.is_some() && !is_ambiguous;
-    let hook = |script: &Script| {
-        let when = match script.role {
-            Role::Fault if fault_is_backup => return None,
-            Role::Standby if fault_is_backup => vec![Role::Standby, Role::Fault],
-            role => vec![role],
-        };
-        let (command, user) = (script.command.clone(), Some(script.user.clone()));
-        // A backup whose weighted tracker fails or recovers stays a backup, and runs no script.
-        let repeat = when.len() == 1;
-        Some((
-            script.line,
-            RoleHook {
-                when,
-                command,
-                user,
-                timeout: RoleHook::TIMEOUT,
-                repeat,
-            },
-        ))
-    };
-    chosen.scripts.iter().filter_map(hook).collect()
+    !is_ambiguous
 }
 
-/// Returns what must be the same on all nodes.
-fn effect(script: &Script) -> (Role, &[String], &str) {
-    (
-        script.role,
-        &script.command[..script.command.len() - usize::from(script.is_general)],
-        &script.user,
-    )
+fn role_hook(script: &Script, fault_is_backup: bool) -> Option<RoleHook> {
+    let when = match script.role {
+        Role::Fault if fault_is_backup => return None,
+        Role::Standby if fault_is_backup => vec![Role::Standby, Role::Fault],
+        role => vec![role],
+    };
+    // A backup whose weighted tracker fails or recovers stays a backup, and runs no script.
+    let repeat = when.len() == 1;
+
+    Some(RoleHook {
+        when,
+        command: script.command.clone(),
+        user: Some(script.user.clone()),
+        timeout: RoleHook::TIMEOUT,
+        repeat,
+    })
+}
+
+/// What must be the same on all nodes.
+#[derive(PartialEq)]
+struct Effect<'a> {
+    role: Role,
+    command: &'a [String],
+    user: &'a str,
+}
+
+fn effect(script: &Script) -> Effect<'_> {
+    let len_without_priority = script.command.len() - usize::from(script.is_general);
+    Effect {
+        role: script.role,
+        command: &script.command[..len_without_priority],
+        user: &script.user,
+    }
 }
 
 /// Reports an instance that only runs scripts. Such scripts usually move an address by other means.
@@ -230,9 +247,9 @@ pub(super) fn report_without_vips(scripts: &[Script], source: &mut Source) {
                 service needs a VIP. If they move an address, add it as a `virtual_ipaddress` to \
                 your copies of the files, and import again. For an address that a provider's API \
                 moves, see docs/how-to/routed-clouds.md";
-    source
-        .lost
-        .extend(scripts.first().map(|script| Note::new(script.line, what)));
+    if let Some(script) = scripts.first() {
+        source.lost.push(Note::new(script.line, what));
+    }
 }
 
 /// Reports scripts that cannot be imported because this cluster serves none of their instance's
@@ -240,7 +257,7 @@ pub(super) fn report_without_vips(scripts: &[Script], source: &mut Source) {
 pub(super) fn report_unused(scripts: &[Script], source: &mut Source) {
     let what = "this script will not run, because the imported config has no VIP of its instance. \
                 Add it to the `role_hooks` of a service";
-    source
-        .lost
-        .extend(scripts.iter().map(|script| Note::new(script.line, what)));
+    for script in scripts {
+        source.lost.push(Note::new(script.line, what));
+    }
 }

@@ -1,6 +1,8 @@
 //! Parses the syntax of keepalived.conf. A statement is a line of words, optionally followed by a
 //! block in braces.
 
+use std::str::Chars;
+
 use super::expand::Line;
 use crate::limits::{self, MAX_BLOCK_DEPTH};
 use crate::notes::{ImportErrors, Note};
@@ -16,6 +18,14 @@ pub(super) struct Statement {
 }
 
 impl Statement {
+    fn without_block(line: usize, words: Vec<String>) -> Self {
+        Statement {
+            line,
+            words,
+            block: Vec::new(),
+        }
+    }
+
     pub(super) fn keyword(&self) -> &str {
         self.word(0).unwrap_or_default()
     }
@@ -27,6 +37,20 @@ impl Statement {
 
     pub(super) fn word(&self, index: usize) -> Option<&str> {
         self.words.get(index).map(String::as_str)
+    }
+
+    /// The value, if it is a number, which may have a fraction.
+    pub(super) fn seconds(&self) -> Option<f64> {
+        self.value()?.parse().ok()
+    }
+
+    pub(super) fn has_word(&self, wanted: &str) -> bool {
+        self.words.iter().any(|word| word == wanted)
+    }
+
+    /// Returns the value of a setting in the block.
+    pub(super) fn value_of(&self, keyword: &str) -> Option<&str> {
+        self.get(keyword)?.value()
     }
 
     /// Returns all statements in the block that have this keyword.
@@ -73,51 +97,10 @@ pub(super) fn parse(
 ) -> Result<Vec<Statement>, ImportErrors> {
     // The open blocks, outermost first. The first entry represents the file itself.
     let mut open = vec![Statement::default()];
-    for Line { number, text } in lines {
-        let mut statement = Statement {
-            line: number,
-            ..Statement::default()
-        };
-        let mut report = |what: String| notes.push(Note::new(number, what));
-        let (tokens, fault) = tokens(&text);
-        if let Some(fault) = fault {
-            report(format!("`{text}`: {fault}"));
-        }
-        for token in tokens {
-            match token {
-                Token::Word(word) => statement.words.push(word),
-                Token::Open => {
-                    let reason =
-                        || format!("blocks are nested more than {MAX_BLOCK_DEPTH} levels deep");
-                    limits::ensure(open.len() <= MAX_BLOCK_DEPTH, number, reason)?;
-                    let owner = if statement.words.is_empty() {
-                        last(&mut open)
-                    } else {
-                        Some(std::mem::take(&mut statement))
-                    };
-                    let owner = owner.unwrap_or_else(|| {
-                        report("this `{` has no keyword before it, so its block is skipped".into());
-                        Statement {
-                            line: number,
-                            ..Statement::default()
-                        }
-                    });
-                    open.push(owner);
-                    statement.line = number;
-                }
-                Token::Close => {
-                    finish(&mut open, std::mem::take(&mut statement));
-                    statement.line = number;
-                    if open.len() == 1 {
-                        report("this `}` has no matching `{` and is skipped".into());
-                    } else if let Some(closed) = open.pop() {
-                        finish(&mut open, closed);
-                    }
-                }
-            }
-        }
-        finish(&mut open, statement);
+    for line in lines {
+        parse_line(line, &mut open, notes)?;
     }
+
     while open.len() > 1 {
         let Some(unclosed) = open.pop() else { break };
         let name = unclosed.words.join(" ");
@@ -125,57 +108,117 @@ pub(super) fn parse(
         notes.push(Note::new(unclosed.line, what));
         finish(&mut open, unclosed);
     }
+
     Ok(open.pop().map(|file| file.block).unwrap_or_default())
 }
 
+fn parse_line(
+    line: Line,
+    open: &mut Vec<Statement>,
+    notes: &mut Vec<Note>,
+) -> Result<(), ImportErrors> {
+    let Line { number, text } = line;
+    let (tokens, fault) = tokens(&text);
+    if let Some(fault) = fault {
+        notes.push(Note::new(number, format!("`{text}`: {fault}")));
+    }
+
+    let mut words = Vec::new();
+    for token in tokens {
+        match token {
+            Token::Word(word) => words.push(word),
+            Token::Open => {
+                let statement = Statement::without_block(number, std::mem::take(&mut words));
+                open_block(open, statement, notes)?;
+            }
+            Token::Close => {
+                finish(
+                    open,
+                    Statement::without_block(number, std::mem::take(&mut words)),
+                );
+                close_block(open, number, notes);
+            }
+        }
+    }
+
+    finish(open, Statement::without_block(number, words));
+    Ok(())
+}
+
+/// Handles a `{`. `owner` has the words before it on the same line.
+fn open_block(
+    open: &mut Vec<Statement>,
+    mut owner: Statement,
+    notes: &mut Vec<Note>,
+) -> Result<(), ImportErrors> {
+    limits::ensure(open.len() <= MAX_BLOCK_DEPTH, owner.line, || {
+        format!("blocks are nested more than {MAX_BLOCK_DEPTH} levels deep")
+    })?;
+
+    if owner.words.is_empty() {
+        match take_previous(open) {
+            Some(previous) => owner = previous,
+            None => notes.push(Note::new(
+                owner.line,
+                "this `{` has no keyword before it, so its block is skipped",
+            )),
+        }
+    }
+    open.push(owner);
+    Ok(())
+}
+
+fn close_block(open: &mut Vec<Statement>, line: usize, notes: &mut Vec<Note>) {
+    if open.len() == 1 {
+        notes.push(Note::new(
+            line,
+            "this `}` has no matching `{` and is skipped",
+        ));
+    } else if let Some(closed) = open.pop() {
+        finish(open, closed);
+    }
+}
+
+/// Adds a statement to the innermost open block, unless it has no words.
 fn finish(open: &mut [Statement], statement: Statement) {
-    if let Some(block) = open.last_mut().filter(|_| !statement.words.is_empty()) {
+    if !statement.words.is_empty()
+        && let Some(block) = open.last_mut()
+    {
         block.block.push(statement);
     }
 }
 
 /// Takes the previous statement if it has no block yet, because a `{` on its own line belongs to
 /// it.
-fn last(open: &mut [Statement]) -> Option<Statement> {
+fn take_previous(open: &mut [Statement]) -> Option<Statement> {
     let before = &mut open.last_mut()?.block;
     before.pop_if(|statement| statement.block.is_empty())
 }
 
 /// Splits a line into words and braces, and also returns any syntax error.
 fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
-    let mut tokens = Vec::new();
-    let mut word: Option<String> = None;
-    let mut chars = line.chars();
     let keyword = line
         .split(|c: char| c.is_whitespace() || c == '{')
         .next()
         .unwrap_or_default();
     // File names of `include` may contain braces.
-    let whole = is_include(keyword);
-    let single = QUOTED.contains(&keyword) || keyword.starts_with("notify_");
+    let braces_are_literal = is_include(keyword);
+    let is_command = QUOTED.contains(&keyword) || keyword.starts_with("notify_");
+
+    let mut tokens = Vec::new();
+    let mut word: Option<String> = None;
+    let mut chars = line.chars();
     while let Some(c) = chars.next() {
         match c {
-            '"' | '\'' if c == '"' || single => {
-                let word = word.get_or_insert_default();
-                loop {
-                    match chars.next() {
-                        Some(end) if end == c => break,
-                        // Keep the escape. It is interpreted later, when the command is split into
-                        // words.
-                        Some('\\') if single => {
-                            word.push('\\');
-                            word.extend(chars.next());
-                        }
-                        Some(c) => word.push(c),
-                        None => {
-                            let what = "the closing quotation mark is missing";
-                            tokens.push(Token::Word(std::mem::take(word)));
-                            return (tokens, Some(what));
-                        }
-                    }
+            '"' | '\'' if c == '"' || is_command => {
+                let is_closed =
+                    read_quoted(&mut chars, c, is_command, word.get_or_insert_default());
+                if !is_closed {
+                    tokens.extend(word.map(Token::Word));
+                    return (tokens, Some("the closing quotation mark is missing"));
                 }
             }
-            '{' | '}' if !whole => {
+            '{' | '}' if !braces_are_literal => {
                 tokens.extend(word.take().map(Token::Word));
                 tokens.push(if c == '{' { Token::Open } else { Token::Close });
             }
@@ -183,8 +226,25 @@ fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
             c => word.get_or_insert_default().push(c),
         }
     }
+
     tokens.extend(word.map(Token::Word));
     (tokens, None)
+}
+
+/// Appends the text up to the closing `quote` to `word`. Returns whether there was such a quote.
+fn read_quoted(chars: &mut Chars<'_>, quote: char, has_escapes: bool, word: &mut String) -> bool {
+    while let Some(c) = chars.next() {
+        if c == quote {
+            return true;
+        }
+
+        word.push(c);
+        // Keep the escape. It is interpreted later, when the command is split into words.
+        if c == '\\' && has_escapes {
+            word.extend(chars.next());
+        }
+    }
+    false
 }
 
 /// Whether the keyword is `include` or one of its stricter variants.

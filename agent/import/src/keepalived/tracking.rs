@@ -10,7 +10,7 @@ use onemac_config::{Check, CheckKind};
 use super::command::{Purpose, negate};
 use super::syntax::Statement;
 use super::vrrp::{device, members, vip_entries};
-use super::{Reader, number, word_after};
+use super::{Reader, round_to_millis, word_after};
 use crate::assemble::is_valid_interface;
 use crate::scripts::Analysis;
 
@@ -92,32 +92,28 @@ impl Tracker {
     /// restores the priority. `fall` is raised until a failure that is short enough for that leaves
     /// the check healthy.
     pub(super) fn check(&self, master_down: Duration) -> Check {
-        let (
-            user,
-            Timing {
-                interval,
-                timeout,
-                mut fall,
-                rise,
-            },
-        ) = match &self.kind {
+        let (user, timing) = match &self.kind {
             Kind::Script { user, timing } => (Some(user.clone()), *timing),
             // Only root sees every process if /proc is mounted with hidepid.
             Kind::Process { timing } => (Some("root".into()), *timing),
             Kind::Interface => (None, POLLING),
         };
+
+        let mut fall = timing.fall;
         if self.weight > 0 {
-            let runs = u8::try_from(master_down.as_millis().div_ceil(interval.as_millis()))
-                .unwrap_or(u8::MAX);
-            fall = fall
-                .saturating_add(runs.saturating_sub(rise))
-                .min(COUNT_MAX);
+            let runs = master_down
+                .as_millis()
+                .div_ceil(timing.interval.as_millis());
+            let runs = u8::try_from(runs).unwrap_or(u8::MAX);
+            let extra_runs = runs.saturating_sub(timing.rise);
+            fall = fall.saturating_add(extra_runs).min(COUNT_MAX);
         }
+
         Check {
-            interval,
-            timeout,
+            interval: timing.interval,
+            timeout: timing.timeout,
             fall,
-            rise,
+            rise: timing.rise,
             active_only: self.active_only,
             ..Check::new(CheckKind::Exec {
                 command: self.command.clone(),
@@ -163,6 +159,7 @@ impl<'a> Reader<'a> {
                 .or_else(|| group.get("global_tracking"))
                 .is_some()
         });
+
         // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in
         // keepalived's vrrp.c.
         let bans_weights = if keeps_weights {
@@ -170,58 +167,58 @@ impl<'a> Reader<'a> {
         } else {
             Some("in a sync group's members without `sync_group_tracking_weight`")
         };
-        let of_members: Vec<Vec<Tracker>> = instances
+        let member_trackers: Vec<Vec<Tracker>> = instances
             .iter()
             .map(|block| self.listed_trackers(block, bans_weights))
             .collect();
+
         let mut trackers = group
             .map(|group| self.listed_trackers(group, None))
             .unwrap_or_default();
-        for tracker in trackers.iter_mut().filter(|_| is_owner) {
-            tracker.weight = 0;
+        if is_owner {
+            for tracker in &mut trackers {
+                tracker.weight = 0;
+            }
         }
-        for mut tracker in of_members.iter().flatten().cloned() {
-            let has_it = |member: &Vec<Tracker>| {
-                member
-                    .iter()
-                    .any(|it| it.name == tracker.name && it.weight > 0)
-            };
-            tracker.ignored = match tracker.kind {
-                _ if tracker.weight == 0 => None,
-                Kind::Interface if !keeps_weights => {
-                    tracker.weight = 0;
-                    None
-                }
-                _ if is_owner => Some("it has a `weight`, which is not allowed at priority 255"),
-                _ if !of_members.iter().all(has_it) => Some(
-                    "its `weight` does not apply to all members of the sync group, and they only \
-                     move together",
-                ),
-                _ => None,
-            };
+
+        for mut tracker in member_trackers.iter().flatten().cloned() {
+            if !keeps_weights && matches!(tracker.kind, Kind::Interface) {
+                tracker.weight = 0;
+            }
+            tracker.ignored = why_weight_is_ignored(&tracker, &member_trackers, is_owner);
             trackers.push(tracker);
         }
-        // An instance also tracks its own interface and those of its VIPs. A director notices a
-        // dead link to its real servers through their checks.
-        for block in instances.iter().filter(|_| !self.has_virtual_servers) {
-            let own = self.interface_of(block);
-            let entries = vip_entries(block)
-                .filter(|entry| !entry.words.iter().any(|word| word == "no_track"));
-            let others = entries
-                .filter_map(device)
-                .filter(|name| Some(name) != own.as_ref());
-            let own = own
-                .clone()
-                .filter(|_| block.get("dont_track_primary").is_none());
-            trackers.extend(
-                own.into_iter()
-                    .chain(others)
-                    .map(|name| interface(block.line, &name)),
-            );
+
+        // A director notices a dead link to its real servers through their checks.
+        if !self.has_virtual_servers {
+            for block in &instances {
+                trackers.extend(self.implicit_trackers(block));
+            }
         }
+
+        // Of several trackers for the same thing, prefer one that has an effect.
         trackers.sort_by_key(|tracker| tracker.ignored.is_some());
         let mut titles = HashSet::new();
         trackers.retain(|tracker| titles.insert(tracker.title()));
+        trackers
+    }
+
+    /// An instance also tracks its own interface and those of its VIPs.
+    fn implicit_trackers(&self, block: &Statement) -> Vec<Tracker> {
+        let mut trackers = Vec::new();
+        let primary = self.interface_of(block);
+        if let Some(name) = &primary
+            && block.get("dont_track_primary").is_none()
+        {
+            trackers.push(interface(block.line, name));
+        }
+
+        let tracked_vips = vip_entries(block).filter(|entry| !entry.has_word("no_track"));
+        for name in tracked_vips.filter_map(device) {
+            if Some(&name) != primary.as_ref() {
+                trackers.push(interface(block.line, &name));
+            }
+        }
         trackers
     }
 
@@ -234,7 +231,7 @@ impl<'a> Reader<'a> {
             let mut entries = block
                 .all(keyword)
                 .flat_map(|list| &list.block)
-                .filter(|it| names.insert(it.keyword()));
+                .filter(|entry| names.insert(entry.keyword()));
             for entry in entries.by_ref().take(MAX_TRACKERS) {
                 trackers.extend(match keyword {
                     "track_script" => self.script(entry, bans_weights),
@@ -242,6 +239,7 @@ impl<'a> Reader<'a> {
                     _ => Some(self.weighted(interface(entry.line, entry.keyword()), entry, None)),
                 });
             }
+
             if let Some(entry) = entries.next() {
                 self.report_unsupported(
                     entry,
@@ -274,6 +272,7 @@ impl<'a> Reader<'a> {
             Some(_) => "is defined only further down",
             None => "is not defined",
         };
+
         let what = format!(
             "the {keyword} `{}` {why}, so keepalived ignores it, and it was left out. If it \
              should cause a failover, define it above this block and import again",
@@ -297,10 +296,12 @@ impl<'a> Reader<'a> {
             self.report_ignored(entry, what);
             return None;
         }
+
         if let Some(more) = entry.value().filter(|word| *word != "weight") {
             let what = "keepalived reads only one script per line. Move it to a line of its own";
             self.report_ignored(entry, format_args!("`{more}` is ignored: {what}"));
         }
+
         self.review_once(script);
         let path = script.get("script");
         let text = path.and_then(Statement::value).unwrap_or_default();
@@ -310,9 +311,10 @@ impl<'a> Reader<'a> {
             &format!("script {name}"),
             Purpose::Tracker,
         )?;
+
         let kind = Kind::Script {
             timing: self.script_timing(script),
-            user: self.user(script.get("user").and_then(Statement::value)),
+            user: self.user(script.value_of("user")),
         };
         let tracker = Tracker {
             kind,
@@ -324,21 +326,16 @@ impl<'a> Reader<'a> {
     }
 
     fn weight(&mut self, entry: &Statement, default: Option<&Statement>) -> i16 {
-        let weight = word_after(entry, "weight")
-            .or_else(|| default?.value())
-            .and_then(|text| {
-                let weight = text
-                    .parse::<i16>()
-                    .ok()
-                    .filter(|weight| (-254..=254).contains(weight));
-                self.read(
-                    entry,
-                    weight.ok_or_else(|| {
-                        format!("the weight `{text}` must be -254 to 254; 0 is used instead")
-                    }),
-                )
-            });
-        weight.unwrap_or(0)
+        let Some(text) = word_after(entry, "weight").or_else(|| default?.value()) else {
+            return 0;
+        };
+        if let Ok(weight @ -254..=254) = text.parse::<i16>() {
+            return weight;
+        }
+
+        let what = format!("the weight `{text}` must be -254 to 254; 0 is used instead");
+        self.report_unsupported(entry, what);
+        0
     }
 
     /// Applies `weight N [reverse]` from the entry, or else from the script's own `weight` line.
@@ -353,9 +350,10 @@ impl<'a> Reader<'a> {
         if is_reversed {
             tracker.command = negate(&tracker.command);
             if let Kind::Script { timing, .. } | Kind::Process { timing } = &mut tracker.kind {
-                (timing.fall, timing.rise) = (timing.rise, timing.fall);
+                std::mem::swap(&mut timing.fall, &mut timing.rise);
             }
         }
+
         let is_bonus = (weight > 0) != is_reversed;
         Tracker {
             weight: u8::try_from(weight.abs()).unwrap_or(u8::MAX),
@@ -365,39 +363,59 @@ impl<'a> Reader<'a> {
     }
 
     fn script_timing(&mut self, script: &Statement) -> Timing {
-        let mut seconds = |keyword: &str, default: f64| {
-            let Some(statement) = script.get(keyword) else {
-                return default;
-            };
-            let value = statement
-                .value()
-                .and_then(|text| text.parse::<f64>().ok())
-                .filter(|value| *value > 0.0);
-            let invalid = || {
-                format!(
-                    "`{}`: expected a number of seconds; {default} s is used instead",
-                    statement.words.join(" ")
-                )
-            };
-            self.read(statement, value.ok_or_else(invalid))
-                .unwrap_or(default)
-        };
-        let interval = seconds("interval", 1.0).clamp(0.1, INTERVAL_MAX);
-        let timeout = seconds("timeout", interval).clamp(0.01, INTERVAL_MAX);
-        let mut count = |keyword: &str| {
-            let statement = script.get(keyword)?;
-            self.read(statement, number::<u8>(statement.value(), keyword))
-                .map(|count| count.clamp(1, COUNT_MAX))
-        };
-        let (fall, rise) = (count("fall").unwrap_or(1), count("rise").unwrap_or(1));
-        let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
+        let interval = self
+            .positive_seconds_or(script.get("interval"), 1.0)
+            .clamp(0.1, INTERVAL_MAX);
+        let timeout = self
+            .positive_seconds_or(script.get("timeout"), interval)
+            .clamp(0.01, INTERVAL_MAX);
+        let fall: u8 = self.read_number(script, "fall").unwrap_or(1);
+        let rise: u8 = self.read_number(script, "rise").unwrap_or(1);
+
         Timing {
-            interval: time(interval),
-            timeout: time(timeout),
-            fall,
-            rise,
+            interval: round_to_millis(interval),
+            timeout: round_to_millis(timeout),
+            fall: fall.clamp(1, COUNT_MAX),
+            rise: rise.clamp(1, COUNT_MAX),
         }
     }
+
+    fn positive_seconds_or(&mut self, statement: Option<&Statement>, default: f64) -> f64 {
+        let Some(statement) = statement else {
+            return default;
+        };
+        match statement.seconds() {
+            Some(seconds) if seconds > 0.0 => seconds,
+            _ => self.fall_back_to_seconds(statement, default),
+        }
+    }
+}
+
+/// Returns the reason why keepalived ignores the weight of an instance's tracker, if it does.
+fn why_weight_is_ignored(
+    tracker: &Tracker,
+    member_trackers: &[Vec<Tracker>],
+    is_owner: bool,
+) -> Option<&'static str> {
+    if tracker.weight == 0 {
+        return None;
+    }
+    if is_owner {
+        return Some("it has a `weight`, which is not allowed at priority 255");
+    }
+
+    let applies_to_all = member_trackers.iter().all(|member| {
+        member
+            .iter()
+            .any(|other| other.name == tracker.name && other.weight > 0)
+    });
+    if applies_to_all {
+        return None;
+    }
+    Some(
+        "its `weight` does not apply to all members of the sync group, and they only move \
+         together",
+    )
 }
 
 /// Tracks the link state. keepalived requires IFF_RUNNING, which the kernel sets in these two

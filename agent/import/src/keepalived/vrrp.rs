@@ -9,12 +9,14 @@ use super::keywords::ACCEPT_MODE_NOTE;
 use super::notify::{self, Script};
 use super::syntax::Statement;
 use super::tracking::Tracker;
-use super::{Reader, is_off, number, word_after};
+use super::{Reader, is_off, word_after};
 use crate::scripts::IS_ACTIVE;
 
 pub(super) const DEFAULT_PRIORITY: u8 = 100;
 /// Priority of the node that owns the address, which always preempts and ignores weights.
 pub(super) const OWNER_PRIORITY: u8 = 255;
+
+const ONE_SECOND: Duration = Duration::from_secs(1);
 
 /// A VRRP instance as configured on one node.
 #[derive(Clone)]
@@ -81,18 +83,11 @@ impl Reader<'_> {
             .sync_groups
             .iter()
             .copied()
-            .find(|group| members(group).any(|it| it == name));
+            .find(|group| members(group).any(|member| member == name));
         let interface = self.interface_of(block);
-        let state = block.get("state").and_then(Statement::value);
-        let priority = block
-            .get("priority")
-            .and_then(|it| self.read(it, number(it.value(), "priority")));
-        let priority = priority
-            .filter(|priority| *priority > 0)
-            .unwrap_or(match state {
-                Some("MASTER") => OWNER_PRIORITY,
-                _ => DEFAULT_PRIORITY,
-            });
+
+        let state = block.value_of("state");
+        let priority = self.priority(block, state);
         let is_owner = priority == OWNER_PRIORITY;
         let is_strict = self.strict(block, is_owner);
         let starts_as_master = if is_strict || state.is_none() {
@@ -100,55 +95,24 @@ impl Reader<'_> {
         } else {
             state == Some("MASTER")
         };
+        let looks_preferred =
+            starts_as_master || (priority > DEFAULT_PRIORITY && priority >= self.master_priority());
         let (preempt, preempt_delay) =
             self.preemption(block, starts_as_master || is_owner, is_strict);
+
         let vips: Vec<Vip> = vip_entries(block)
             .filter_map(|entry| self.vip(entry, interface.as_deref()))
             .collect();
         self.report_labels(block);
-        let source = block
-            .get("unicast_src_ip")
-            .or_else(|| block.get("mcast_src_ip"));
-        let source = source.and_then(|statement| self.node_address(statement, statement.value()));
-        let mut peers = Vec::new();
-        for entry in block.all("unicast_peer").flat_map(|list| &list.block) {
-            self.one_address(entry);
-            peers.extend(self.node_address(entry, entry.word(0)));
-        }
-        if let Some(statement) = block.get("lvs_sync_daemon_interface") {
-            let id = block.get("virtual_router_id").and_then(Statement::value);
-            let done = self.source.general.enable_sync(
-                statement.line,
-                statement.value().unwrap_or_default(),
-                id,
-            );
-            self.read(statement, done);
-        }
-        let mut settings = block
-            .block
-            .iter()
-            .chain(group.into_iter().flat_map(|group| &group.block));
-        let has_routing_settings = settings.any(|statement| {
-            statement.keyword() == "virtual_routes"
-                || statement
-                    .words
-                    .iter()
-                    .any(|word| word.contains("conntrackd"))
-        });
+        let source = self.source_address(block);
+        let peers = self.unicast_peers(block);
+
+        self.sync_daemon_interface(block);
         self.report_routes(block);
         let adverts = self.adverts(block);
         let trackers = self.trackers(block, group, is_owner);
-        let blocks = self.failing_together(block, group).into_iter().chain(group);
-        let scripts: Vec<Script> = blocks
-            .flat_map(|block| self.notify_scripts(block))
-            .collect();
-        if self
-            .failing_together(block, group)
-            .iter()
-            .all(|member| vip_entries(member).next().is_none())
-        {
-            notify::report_without_vips(&scripts, &mut self.source);
-        }
+        let scripts = self.instance_scripts(block, group);
+
         self.instances.push(Instance {
             line: block.line,
             name: name.to_owned(),
@@ -157,8 +121,7 @@ impl Reader<'_> {
             vips,
             priority,
             starts_as_master,
-            looks_preferred: starts_as_master
-                || priority > DEFAULT_PRIORITY && priority >= self.master_priority(),
+            looks_preferred,
             preempt,
             preempt_delay,
             adverts,
@@ -166,14 +129,67 @@ impl Reader<'_> {
             scripts,
             source,
             peers,
-            has_routing_settings,
-            has_virtual_mac: block
-                .get("use_vmac")
-                .or(block.get("use_vmac_addr"))
-                .is_some()
-                || vip_entries(block)
-                    .any(|entry| entry.words.iter().any(|word| word == "use_vmac")),
+            has_routing_settings: has_routing_settings(block)
+                || group.is_some_and(has_routing_settings),
+            has_virtual_mac: has_virtual_mac(block),
         });
+    }
+
+    fn priority(&mut self, block: &Statement, state: Option<&str>) -> u8 {
+        match self.read_number(block, "priority") {
+            Some(priority) if priority > 0 => priority,
+            _ if state == Some("MASTER") => OWNER_PRIORITY,
+            _ => DEFAULT_PRIORITY,
+        }
+    }
+
+    fn source_address(&mut self, block: &Statement) -> Option<IpAddr> {
+        let statement = block
+            .get("unicast_src_ip")
+            .or_else(|| block.get("mcast_src_ip"))?;
+        self.node_address(statement, statement.value())
+    }
+
+    fn unicast_peers(&mut self, block: &Statement) -> Vec<IpAddr> {
+        let mut peers = Vec::new();
+        for entry in block.all("unicast_peer").flat_map(|list| &list.block) {
+            self.report_extra_addresses(entry);
+            peers.extend(self.node_address(entry, entry.word(0)));
+        }
+        peers
+    }
+
+    fn sync_daemon_interface(&mut self, block: &Statement) {
+        let Some(statement) = block.get("lvs_sync_daemon_interface") else {
+            return;
+        };
+
+        let interface = statement.value().unwrap_or_default();
+        let id = block.value_of("virtual_router_id");
+        let result = self
+            .source
+            .general
+            .enable_sync(statement.line, interface, id);
+        if let Err(what) = result {
+            self.report_unsupported(statement, what);
+        }
+    }
+
+    /// Reads the notify scripts of all instances that fail together, and of their sync group.
+    fn instance_scripts(&mut self, block: &Statement, group: Option<&Statement>) -> Vec<Script> {
+        let members = self.failing_together(block, group);
+        let mut scripts = Vec::new();
+        for owner in members.iter().copied().chain(group) {
+            scripts.extend(self.notify_scripts(owner));
+        }
+
+        let has_vips = members
+            .iter()
+            .any(|member| vip_entries(member).next().is_some());
+        if !has_vips {
+            notify::report_without_vips(&scripts, &mut self.source);
+        }
+        scripts
     }
 
     fn report_labels(&mut self, instance: &Statement) {
@@ -181,6 +197,7 @@ impl Reader<'_> {
             .filter_map(|entry| Some((entry.line, word_after(entry, "label")?)))
             .unzip();
         let Some(line) = lines.first() else { return };
+
         let what = format!(
             "`label {}` is dropped, because onemac does not label addresses. Anything that looks \
              for a label to find the master must run `{IS_ACTIVE}` instead",
@@ -190,29 +207,15 @@ impl Reader<'_> {
     }
 
     fn adverts(&mut self, block: &Statement) -> Adverts {
-        let seconds = block.get("advert_int").and_then(|statement| {
-            let seconds = statement.value().and_then(|text| text.parse::<f64>().ok());
-            let invalid =
-                || "`advert_int` must be 0.01 to 255 seconds; 1 s is used instead".to_owned();
-            self.read(
-                statement,
-                seconds
-                    .filter(|seconds| (0.01..=255.0).contains(seconds))
-                    .ok_or_else(invalid),
-            )
-        });
+        let interval = self.advert_interval(block).unwrap_or(ONE_SECOND);
         let missed = block
-            .get("down_timer_adverts")
-            .and_then(Statement::value)
+            .value_of("down_timer_adverts")
             .or(self.down_timer_adverts.as_deref());
         let missed = missed
             .and_then(|text| text.parse().ok())
             .filter(|count| (1..=100).contains(count))
             .unwrap_or(3);
-        let (interval, second) = (
-            Duration::from_secs_f64(seconds.unwrap_or(1.0)),
-            Duration::from_secs(1),
-        );
+
         if self.is_version_3(block) {
             Adverts {
                 interval,
@@ -222,27 +225,33 @@ impl Reader<'_> {
         } else {
             // Version 2 counts in whole seconds.
             Adverts {
-                interval: interval.max(second),
+                interval: interval.max(ONE_SECOND),
                 missed,
-                max_skew: second,
+                max_skew: ONE_SECOND,
             }
         }
     }
 
+    fn advert_interval(&mut self, block: &Statement) -> Option<Duration> {
+        let statement = block.get("advert_int")?;
+        let Some(seconds @ 0.01..=255.0) = statement.seconds() else {
+            let what = "`advert_int` must be 0.01 to 255 seconds; 1 s is used instead";
+            self.report_unsupported(statement, what);
+            return None;
+        };
+        Some(Duration::from_secs_f64(seconds))
+    }
+
     /// IPv6 instances always use version 3.
     fn is_version_3(&self, block: &Statement) -> bool {
-        let version = block
-            .get("version")
-            .and_then(Statement::value)
-            .or(self.version.as_deref());
+        let version = block.value_of("version").or(self.version.as_deref());
         let mut vips = block.all("virtual_ipaddress").flat_map(|list| &list.block);
         version == Some("3") || vips.any(|entry| entry.keyword().contains(':'))
     }
 
     pub(super) fn interface_of(&self, instance: &Statement) -> Option<String> {
         instance
-            .get("interface")
-            .and_then(Statement::value)
+            .value_of("interface")
             .map(strip_label)
             .or_else(|| self.interface.clone())
     }
@@ -253,7 +262,7 @@ impl Reader<'_> {
         let masters = self
             .members
             .values()
-            .filter(|it| it.get("state").and_then(Statement::value) == Some("MASTER"));
+            .filter(|member| member.value_of("state") == Some("MASTER"));
         masters
             .filter_map(|master| master.get("priority")?.value()?.parse().ok())
             .max()
@@ -261,29 +270,45 @@ impl Reader<'_> {
     }
 
     fn vip(&mut self, entry: &Statement, default_interface: Option<&str>) -> Option<Vip> {
-        self.one_address(entry);
+        self.report_extra_addresses(entry);
+
         let text = entry.keyword();
-        let (address, length) = text
-            .split_once('/')
-            .map_or((text, None), |(address, it)| (address, Some(it)));
-        let address = address.parse::<IpAddr>();
-        let address = self.read(
-            entry,
-            address.map_err(|_| format!("`{text}` is not an IP address and is skipped")),
-        )?;
+        let (address, length) = match text.split_once('/') {
+            Some((address, length)) => (address, Some(length)),
+            None => (text, None),
+        };
+        let address = address
+            .parse::<IpAddr>()
+            .map_err(|_| format!("`{text}` is not an IP address and is skipped"));
+        let address = self.read(entry, address)?;
+        let prefix = length.and_then(|length| self.subnet_prefix(entry, address, length));
+
+        let interface = device(entry);
+        let is_virtual = interface.is_none() && word_after(entry, "dev").is_some();
+        let has_route = !is_virtual && !entry.has_word("noprefixroute");
+
+        Some(Vip {
+            line: entry.line,
+            address,
+            prefix: if has_route { prefix } else { None },
+            interface: interface.or_else(|| default_interface.map(str::to_owned)),
+        })
+    }
+
+    /// Parses the prefix length of a VIP. Returns `None` if it covers only the VIP or is unusable.
+    fn subnet_prefix(&mut self, entry: &Statement, address: IpAddr, length: &str) -> Option<u8> {
+        let text = entry.keyword();
         let bits = if address.is_ipv4() { 32 } else { 128 };
-        let length = length.and_then(|length| {
-            let length = length
-                .parse::<u8>()
-                .ok()
-                .filter(|length| (1..=bits).contains(length));
-            let invalid = || {
+        let length = length
+            .parse::<u8>()
+            .ok()
+            .filter(|length| (1..=bits).contains(length))
+            .ok_or_else(|| {
                 format!("`{text}`: the prefix length must be 1 to {bits}; /{bits} is used instead")
-            };
-            self.read(entry, length.ok_or_else(invalid))
-        });
-        let is_broadcast = |length: &u8| matches!(address, IpAddr::V4(v4) if *length < 31 && v4.to_bits().trailing_ones() >= u32::from(32 - length));
-        if length.as_ref().is_some_and(is_broadcast) {
+            });
+        let length = self.read(entry, length)?;
+
+        if is_broadcast(address, length) {
             self.report_unsupported(
                 entry,
                 format_args!(
@@ -291,17 +316,9 @@ impl Reader<'_> {
                      the prefix length"
                 ),
             );
+            return None;
         }
-        let length = length.filter(|length| !is_broadcast(length));
-        let interface = device(entry);
-        let is_virtual = interface.is_none() && word_after(entry, "dev").is_some();
-        let has_route = !is_virtual && !entry.words.iter().any(|word| word == "noprefixroute");
-        Some(Vip {
-            line: entry.line,
-            address,
-            prefix: length.filter(|length| has_route && *length < bits),
-            interface: interface.or_else(|| default_interface.map(str::to_owned)),
-        })
+        (length < bits).then_some(length)
     }
 
     /// Whether the node preempts a master with a lower priority, and after what delay.
@@ -311,40 +328,49 @@ impl Reader<'_> {
         is_master: bool,
         is_strict: bool,
     ) -> (bool, Option<Duration>) {
-        let delay = block.get("preempt_delay").and_then(|delay| {
-            let seconds = delay.value().and_then(|text| text.parse::<f64>().ok());
-            let seconds = seconds.filter(|seconds| (0.0..=1000.0).contains(seconds));
-            let invalid = || "`preempt_delay` must be 0 to 1000 seconds and is skipped".to_owned();
-            Some(Duration::from_millis(
-                (self.read(delay, seconds.ok_or_else(invalid))? * 1000.0) as u64,
-            ))
-        });
+        let delay = self.preempt_delay(block);
         if is_master {
-            for (keyword, fix) in [
-                ("nopreempt", "remove `preempt`"),
-                ("preempt_delay", "add `preempt_delay`"),
-            ] {
-                let Some(statement) = block.get(keyword) else {
-                    continue;
-                };
-                let what = format_args!(
-                    "keepalived ignores `{keyword}` with `state MASTER` or priority 255, so it \
-                     was not imported. If you want it to take effect, {fix} in the service"
-                );
-                self.add_placeholder_once(crate::Note::new(statement.line, what));
-            }
+            self.report_ignored_preemption(block);
             return (true, None);
         }
+
         let last = block
             .block
             .iter()
             .map(Statement::keyword)
-            .rfind(|it| ["preempt", "nopreempt"].contains(it));
+            .rfind(|keyword| ["preempt", "nopreempt"].contains(keyword));
         let preempt = last != Some("nopreempt");
-        (
-            preempt,
-            delay.filter(|delay| preempt && !is_strict && !delay.is_zero()),
-        )
+        if !preempt || is_strict {
+            return (preempt, None);
+        }
+        (preempt, delay.filter(|delay| !delay.is_zero()))
+    }
+
+    fn preempt_delay(&mut self, block: &Statement) -> Option<Duration> {
+        let statement = block.get("preempt_delay")?;
+        let Some(seconds @ 0.0..=1000.0) = statement.seconds() else {
+            let what = "`preempt_delay` must be 0 to 1000 seconds and is skipped";
+            self.report_unsupported(statement, what);
+            return None;
+        };
+        Some(Duration::from_millis((seconds * 1000.0) as u64))
+    }
+
+    fn report_ignored_preemption(&mut self, block: &Statement) {
+        for (keyword, fix) in [
+            ("nopreempt", "remove `preempt`"),
+            ("preempt_delay", "add `preempt_delay`"),
+        ] {
+            let Some(statement) = block.get(keyword) else {
+                continue;
+            };
+
+            let what = format_args!(
+                "keepalived ignores `{keyword}` with `state MASTER` or priority 255, so it was \
+                 not imported. If you want it to take effect, {fix} in the service"
+            );
+            self.add_placeholder_once(crate::Note::new(statement.line, what));
+        }
     }
 
     /// Whether the instance is in strict mode. Adds a note if keepalived then drops packets to its
@@ -353,8 +379,9 @@ impl Reader<'_> {
         let is_strict = block
             .get("strict_mode")
             .map_or(self.is_strict, |mode| !is_off(mode));
+
         // VRRP version 2 has no accept mode.
-        let accepts = is_owner || self.is_version_3(block) && block.get("accept").is_some();
+        let accepts = is_owner || (self.is_version_3(block) && block.get("accept").is_some());
         // `no_accept` has a note of its own.
         if is_strict && self.has_firewall_rules && !accepts && block.get("no_accept").is_none() {
             self.report_unsupported(
@@ -365,6 +392,7 @@ impl Reader<'_> {
                 ),
             );
         }
+
         is_strict
     }
 
@@ -373,15 +401,14 @@ impl Reader<'_> {
         let text = text
             .and_then(|text| text.split('/').next())
             .unwrap_or_default();
-        self.read(
-            statement,
-            text.parse()
-                .map_err(|_| format!("`{text}` is not an IP address; this host is skipped")),
-        )
+        let address = text
+            .parse()
+            .map_err(|_| format!("`{text}` is not an IP address; this host is skipped"));
+        self.read(statement, address)
     }
 
     /// Adds a note for each extra address on the line of a list entry.
-    fn one_address(&mut self, entry: &Statement) {
+    fn report_extra_addresses(&mut self, entry: &Statement) {
         for (before, word) in entry.words.iter().zip(&entry.words[1..]) {
             let is_address = word
                 .split('/')
@@ -394,6 +421,29 @@ impl Reader<'_> {
             }
         }
     }
+}
+
+fn has_routing_settings(block: &Statement) -> bool {
+    block.block.iter().any(|statement| {
+        statement.keyword() == "virtual_routes"
+            || statement
+                .words
+                .iter()
+                .any(|word| word.contains("conntrackd"))
+    })
+}
+
+fn has_virtual_mac(instance: &Statement) -> bool {
+    instance.get("use_vmac").is_some()
+        || instance.get("use_vmac_addr").is_some()
+        || vip_entries(instance).any(|entry| entry.has_word("use_vmac"))
+}
+
+fn is_broadcast(address: IpAddr, prefix_length: u8) -> bool {
+    let IpAddr::V4(address) = address else {
+        return false;
+    };
+    prefix_length < 31 && address.to_bits().trailing_ones() >= u32::from(32 - prefix_length)
 }
 
 /// The entries of an instance's address lists.

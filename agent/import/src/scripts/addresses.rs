@@ -46,6 +46,7 @@ pub(super) fn searches(code: &str) -> bool {
     let mut listings = code
         .lines()
         .filter(|line| simple_commands(line).any(|words| lists_addresses(&words)));
+
     listings.any(|line| {
         let extracts = ["awk", "cut ", "sed ", "grep -o"]
             .iter()
@@ -53,7 +54,7 @@ pub(super) fn searches(code: &str) -> bool {
         names_address
             || words(line).any(is_label)
             || line.contains(" to ")
-            || line.contains("grep") && !extracts
+            || (line.contains("grep") && !extracts)
     })
 }
 
@@ -81,29 +82,41 @@ fn is_label(word: &str) -> bool {
 }
 
 fn lists_addresses(words: &[&str]) -> bool {
-    let arguments =
-        |program| Some(&words[words.iter().position(|word| base_name(word) == program)? + 1..]);
     if is_message(words) && !words.contains(&"$") {
         return false;
     }
-    if let Some(arguments) = arguments("ip") {
-        let mut rest = arguments
-            .iter()
-            .filter(|word| !word.starts_with('-') && !word.starts_with("inet"));
-        return rest
-            .next()
-            .is_some_and(|object| "address".starts_with(object))
-            && rest.next().is_none_or(|verb| {
-                !["add", "delete", "replace", "change", "flush"]
-                    .iter()
-                    .any(|it| it.starts_with(verb))
-            });
+
+    if let Some(arguments) = arguments_of("ip", words) {
+        return is_ip_address_listing(arguments);
     }
-    if let Some(arguments) = arguments("ifconfig") {
+
+    if let Some(arguments) = arguments_of("ifconfig", words) {
         return !arguments
             .iter()
             .any(|word| ["up", "down", "netmask"].contains(word));
     }
-    arguments("hostname")
+
+    arguments_of("hostname", words)
         .is_some_and(|options| matches!(options, ["-I" | "--all-ip-addresses", ..]))
+}
+
+fn arguments_of<'a>(program: &str, words: &'a [&'a str]) -> Option<&'a [&'a str]> {
+    let index = words.iter().position(|word| base_name(word) == program)?;
+    Some(&words[index + 1..])
+}
+
+/// Whether these arguments make `ip` list addresses. Its objects and verbs may be abbreviated.
+fn is_ip_address_listing(arguments: &[&str]) -> bool {
+    const CHANGES: [&str; 5] = ["add", "delete", "replace", "change", "flush"];
+
+    let mut rest = arguments
+        .iter()
+        .filter(|word| !word.starts_with('-') && !word.starts_with("inet"));
+    let is_about_addresses = rest
+        .next()
+        .is_some_and(|object| "address".starts_with(object));
+    let is_change = rest
+        .next()
+        .is_some_and(|verb| CHANGES.iter().any(|change| change.starts_with(verb)));
+    is_about_addresses && !is_change
 }

@@ -21,6 +21,7 @@ impl Servers {
             else {
                 continue;
             };
+
             let set = match verb {
                 "start" => &mut servers.started,
                 "restart" => &mut servers.restarted,
