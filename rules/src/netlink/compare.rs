@@ -23,8 +23,8 @@ struct Comparison {
 }
 
 /// Returns the difference for one of our tables that exists but should not.
-pub(super) fn unexpected_table(home: TableId<'_>) -> Difference {
-    let table = format!("table {home}");
+pub(super) fn unexpected_table(table_id: TableId<'_>) -> Difference {
+    let table = format!("table {table_id}");
     Difference {
         place: table.clone(),
         wanted: None,
@@ -40,10 +40,11 @@ pub(super) fn table(wanted: &Table, found: Option<&FoundTable>) -> Result<Vec<Di
         place: place.clone(),
         differences: Vec::new(),
     };
+
     match found {
         None => comparison.add("", Some(place), None),
         Some(found) => {
-            comparison.sets(wanted, found)?;
+            comparison.sets(wanted, found);
             comparison.chains(wanted, found)?;
         }
     }
@@ -64,14 +65,15 @@ impl Comparison {
         });
     }
 
-    fn unequal(
+    fn compare_value(
         &mut self,
         place: &str,
         what: &str,
         wanted: impl fmt::Display,
         found: impl fmt::Display,
     ) {
-        let (wanted, found) = (wanted.to_string(), found.to_string());
+        let wanted = wanted.to_string();
+        let found = found.to_string();
         if wanted != found {
             self.add(
                 place,
@@ -81,57 +83,66 @@ impl Comparison {
         }
     }
 
-    fn sets(&mut self, wanted: &Table, found: &FoundTable) -> Result<(), Error> {
+    fn sets(&mut self, wanted: &Table, found: &FoundTable) {
         for set in &wanted.sets {
             let place = format!("set {}", set.name);
-            match found.sets.iter().find(|f| f.name == set.name) {
-                Some(found) => self.set(&place, set, found)?,
+            match found.sets.iter().find(|found| found.name == set.name) {
+                Some(found) => {
+                    self.set_declaration(&place, set, found);
+                    if set.filled == ElementSource::ByCommits {
+                        self.set_elements(&place, set, found);
+                    }
+                }
                 None => {
                     let wanted = format!("set {} {{ {} }}", set.name, set.declaration());
                     self.add(&place, Some(wanted), None);
                 }
             }
         }
-        for set in found.sets.iter().filter(|f| wanted.set(&f.name).is_none()) {
-            self.add(
-                &format!("set {}", set.name),
-                None,
-                Some(format!("set {}", set.name)),
-            );
+
+        for set in found
+            .sets
+            .iter()
+            .filter(|found| wanted.set(&found.name).is_none())
+        {
+            let place = format!("set {}", set.name);
+            self.add(&place, None, Some(place.clone()));
         }
-        Ok(())
     }
 
-    fn set(&mut self, place: &str, wanted: &Set, found: &FoundSet) -> Result<(), Error> {
-        self.unequal(
+    fn set_declaration(&mut self, place: &str, wanted: &Set, found: &FoundSet) {
+        self.compare_value(
             place,
             "key type number",
             wanted.key.number(),
             found.key_type,
         );
-        self.unequal(place, "key length", wanted.key.len(), found.key_len);
+        self.compare_value(place, "key length", wanted.key.len(), found.key_len);
+
         let data_type = wanted.data.map_or(0, |kind| kind.number_and_len().0);
-        self.unequal(
+        self.compare_value(
             place,
             "data type number",
             data_type,
             found.data_type.unwrap_or(0),
         );
-        self.unequal(place, "flags", wanted.flags(), found.flags);
+
+        self.compare_value(place, "flags", wanted.flags(), found.flags);
         if !has_timeout(wanted, found.timeout) {
-            self.unequal(
+            self.compare_value(
                 place,
                 "timeout in ms",
                 timeout(wanted),
                 found.timeout.unwrap_or(0),
             );
         }
-        self.unequal(
+        self.compare_value(
             place,
             "size",
             wanted.size.unwrap_or(0),
             found.size.unwrap_or(0),
         );
+
         if !wanted.is_declared_by(&found.userdata) {
             self.add(
                 place,
@@ -139,56 +150,51 @@ impl Comparison {
                 Some("another declaration".into()),
             );
         }
+    }
 
-        if wanted.filled != ElementSource::ByCommits {
-            return Ok(());
-        }
+    fn set_elements(&mut self, place: &str, wanted: &Set, found: &FoundSet) {
         let mut surplus = found.elements.clone();
         let mut missing = Vec::new();
-        let (mut changed_from, mut changed_to) = (Vec::new(), Vec::new());
+        let mut wanted_changed = Vec::new();
+        let mut found_changed = Vec::new();
         for element in &wanted.elements {
             let key = raw_key(&element.key, wanted.key);
             match surplus.remove(&key) {
                 Some(found) if has_same_data(element.data.as_ref(), &found) => {}
                 Some(found) => {
-                    changed_from.push(element.to_nft());
-                    changed_to.push(element.key.to_nft() + &show_data(&found));
+                    wanted_changed.push(element.to_nft());
+                    found_changed.push(element.key.to_nft() + &show_data(&found));
                 }
                 // An element with a timeout may have expired.
                 None if element.timeout.is_some() => {}
                 None => missing.push(element.to_nft()),
             }
         }
-        if !changed_from.is_empty() {
-            let elements =
-                |changed: &[String]| Some(format!("elements {}", format_truncated(changed)));
-            self.add(place, elements(&changed_from), elements(&changed_to));
-        }
-        if !missing.is_empty() {
+
+        if !wanted_changed.is_empty() {
             self.add(
                 place,
-                Some(format!("elements {}", format_truncated(&missing))),
-                None,
+                Some(show_elements(&wanted_changed)),
+                Some(show_elements(&found_changed)),
             );
         }
+        if !missing.is_empty() {
+            self.add(place, Some(show_elements(&missing)), None);
+        }
+
         if !surplus.is_empty() {
             let surplus: Vec<String> = surplus
                 .iter()
                 .map(|(key, element)| show_key(wanted.key, key) + &show_data(element))
                 .collect();
-            self.add(
-                place,
-                None,
-                Some(format!("elements {}", format_truncated(&surplus))),
-            );
+            self.add(place, None, Some(show_elements(&surplus)));
         }
-        Ok(())
     }
 
     fn chains(&mut self, wanted: &Table, found: &FoundTable) -> Result<(), Error> {
         for chain in &wanted.chains {
             let place = format!("chain {}", chain.name);
-            match found.chains.iter().find(|f| f.name == chain.name) {
+            match found.chains.iter().find(|found| found.name == chain.name) {
                 Some(found) => self.chain(&place, chain, found)?,
                 None => {
                     let hook = chain.hook.as_ref().map(Hook::to_nft).unwrap_or_default();
@@ -200,44 +206,30 @@ impl Comparison {
                 }
             }
         }
-        for chain in found
-            .chains
-            .iter()
-            .filter(|f| wanted.chain(&f.name).is_none())
-        {
-            self.add(
-                &format!("chain {}", chain.name),
-                None,
-                Some(format!("chain {}", chain.name)),
-            );
+
+        for chain in &found.chains {
+            if wanted.chain(&chain.name).is_none() {
+                let place = format!("chain {}", chain.name);
+                self.add(&place, None, Some(place.clone()));
+            }
         }
         Ok(())
     }
 
     fn chain(&mut self, place: &str, wanted: &Chain, found: &FoundChain) -> Result<(), Error> {
-        self.unequal(place, "", hook(wanted), found_hook(found));
+        self.compare_value(place, "", hook(wanted), found_hook(found));
 
-        let expected = |rule: &Rule| expected(self.family, rule);
-        let codes: Vec<FoundRule> = wanted
-            .rules
-            .iter()
-            .map(expected)
-            .collect::<Result<_, _>>()?;
         // Skip the common prefix and suffix, so that a single rule missing from the middle is
         // reported as a single difference.
-        let head = codes
-            .iter()
-            .zip(&found.rules)
-            .take_while(|(a, b)| a == b)
-            .count();
-        let tail = codes[head..]
-            .iter()
-            .rev()
-            .zip(found.rules[head..].iter().rev())
-            .take_while(|(a, b)| a == b)
-            .count();
+        let expected = expected_rules(self.family, wanted)?;
+        let head = count_equal(expected.iter(), found.rules.iter());
+        let tail = count_equal(
+            expected[head..].iter().rev(),
+            found.rules[head..].iter().rev(),
+        );
         let wanted_rules = &wanted.rules[head..wanted.rules.len() - tail];
         let found_rules = &found.rules[head..found.rules.len() - tail];
+
         for n in 0..wanted_rules.len().max(found_rules.len()) {
             let wanted_text = wanted_rules.get(n).map(Rule::to_nft);
             let found_text = found_rules.get(n).map(|rule| rule.code.join("; "));
@@ -251,25 +243,33 @@ impl Comparison {
     }
 }
 
+/// Counts the rules up to the first one that differs.
+fn count_equal<'a>(
+    expected: impl Iterator<Item = &'a FoundRule>,
+    found: impl Iterator<Item = &'a FoundRule>,
+) -> usize {
+    expected.zip(found).take_while(|(a, b)| a == b).count()
+}
+
 /// Formats the hook of a desired chain.
 pub(super) fn hook(chain: &Chain) -> String {
-    chain.hook.as_ref().map_or("no hook".into(), |h| {
+    chain.hook.as_ref().map_or("no hook".into(), |hook| {
         format!(
             "type {} hook {} device {} priority {} policy {POLICY_ACCEPT}",
-            h.place.kind().to_string_lossy(),
-            h.number(),
-            h.interface().unwrap_or_default(),
-            h.priority
+            hook.place.kind().to_string_lossy(),
+            hook.number(),
+            hook.interface().unwrap_or_default(),
+            hook.priority
         )
     })
 }
 
 /// Formats the hook of a chain found in the kernel.
 pub(super) fn found_hook(chain: &FoundChain) -> String {
-    chain.hook.as_ref().map_or("no hook".into(), |h| {
+    chain.hook.as_ref().map_or("no hook".into(), |hook| {
         format!(
             "type {} hook {} device {} priority {} policy {}",
-            h.kind, h.number, h.device, h.priority, h.policy
+            hook.kind, hook.number, hook.device, hook.priority, hook.policy
         )
     })
 }
@@ -297,7 +297,8 @@ fn timeout(set: &Set) -> u64 {
 /// Whether the set has the desired timeout. Allows for the kernel rounding it to jiffies (100 to
 /// 1,000 per second).
 fn has_timeout(set: &Set, found: Option<u64>) -> bool {
-    let (wanted, found) = (timeout(set), found.unwrap_or(0));
+    let wanted = timeout(set);
+    let found = found.unwrap_or(0);
     (wanted == 0) == (found == 0) && wanted.abs_diff(found) < 10
 }
 
@@ -310,25 +311,27 @@ pub(super) fn has_rules(
     let Some(found) = found else {
         return Ok(wanted.rules.is_empty());
     };
-    let rules: Vec<FoundRule> = wanted
+
+    Ok(expected_rules(family, wanted)? == found.rules)
+}
+
+fn expected_rules(family: Family, chain: &Chain) -> Result<Vec<FoundRule>, Error> {
+    chain
         .rules
         .iter()
         .map(|rule| expected(family, rule))
-        .collect::<Result<_, _>>()?;
-    Ok(rules == found.rules)
+        .collect()
 }
 
 /// Converts a rule to the form in which it is read back from the kernel.
 fn expected(family: Family, rule: &Rule) -> Result<FoundRule, Error> {
-    let code = rule
-        .bytecode(family)
-        .iter()
-        .map(|code| {
-            let expression = object::expression(code)?;
-            // SAFETY: the expression was just created, so it is valid.
-            Ok(unsafe { object::print(expression.as_ptr()) })
-        })
-        .collect::<Result<_, Error>>()?;
+    let mut code = Vec::new();
+    for instruction in rule.bytecode(family) {
+        let expression = object::expression(&instruction)?;
+        // SAFETY: the expression was just created, so it is valid.
+        code.push(unsafe { object::print(expression.as_ptr()) });
+    }
+
     Ok(FoundRule {
         code,
         userdata: rule.userdata(),
@@ -337,19 +340,19 @@ fn expected(family: Family, rule: &Rule) -> Result<FoundRule, Error> {
 
 /// Formats a key read from the kernel according to the set's key type.
 fn show_key(kind: KeyType, bytes: &[u8]) -> String {
-    let number32 = || bytes.first_chunk().map(|b| u32::from_ne_bytes(*b));
-    match kind {
+    let number32 = bytes.first_chunk().copied().map(u32::from_ne_bytes);
+    let text = match kind {
         KeyType::Ipv4 => bytes
             .first_chunk::<4>()
             .map(|b| std::net::Ipv4Addr::from(*b).to_string()),
         KeyType::Ipv6 => bytes
             .first_chunk::<16>()
             .map(|b| std::net::Ipv6Addr::from(*b).to_string()),
-        KeyType::Slice { .. } => number32().map(|n| n.to_string()),
+        KeyType::Slice { .. } => number32.map(|n| n.to_string()),
         KeyType::Time => number(bytes).map(crate::text::time),
-        KeyType::InterfaceIndex => number32().map(|n| format!("device with index {n}")),
+        KeyType::InterfaceIndex => number32.map(|n| format!("device with index {n}")),
         KeyType::Mac => bytes.first_chunk::<6>().map(|b| MacAddr(*b).to_string()),
-        KeyType::Mark | KeyType::Priority => number32().map(|n| format!("{n:#x}")),
+        KeyType::Mark | KeyType::Priority => number32.map(|n| format!("{n:#x}")),
         KeyType::IcmpType | KeyType::Icmpv6Type | KeyType::Protocol => {
             bytes.first().map(u8::to_string)
         }
@@ -357,8 +360,9 @@ fn show_key(kind: KeyType, bytes: &[u8]) -> String {
             keys::client(bytes).map(|(address, port)| format!("{address} . {port}"))
         }
         KeyType::Raw(_) | KeyType::RawPair(..) | KeyType::ProtocolPort => None,
-    }
-    .unwrap_or_else(|| crate::text::hex(bytes))
+    };
+
+    text.unwrap_or_else(|| crate::text::hex(bytes))
 }
 
 /// Whether an element found in the kernel has the desired data.
@@ -399,10 +403,10 @@ fn show_data(element: &FoundElement) -> String {
     }
 }
 
-fn format_truncated(names: &[String]) -> String {
+fn show_elements(names: &[String]) -> String {
     let shown = names[..names.len().min(ELEMENTS_SHOWN)].join(", ");
     match names.len().saturating_sub(ELEMENTS_SHOWN) {
-        0 => format!("{{ {shown} }}"),
-        more => format!("{{ {shown}, and {more} more }}"),
+        0 => format!("elements {{ {shown} }}"),
+        more => format!("elements {{ {shown}, and {more} more }}"),
     }
 }

@@ -50,6 +50,7 @@ impl Connection {
         if vips.contains(&self.vip) {
             return Some(self);
         }
+
         let (vip, port) = self.reply_dst;
         vips.contains(&vip).then_some(Self {
             client: self.vip,
@@ -151,7 +152,23 @@ pub(super) fn connections(
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
+
     let mut found = Vec::new();
+    each_entry(socket, |_, entry| {
+        let Some(connection) = connection(entry, now) else {
+            return;
+        };
+        match connection.clone().oriented_to_vip(vips) {
+            Some(oriented) => found.push(oriented),
+            None if others => found.push(connection),
+            None => {}
+        }
+    })?;
+    Ok(found)
+}
+
+/// Calls `each` with the address family and the attributes of every conntrack entry.
+fn each_entry(socket: &mut Socket, mut each: impl FnMut(u8, &[u8])) -> Result<(), Error> {
     // Dump both IPv4 and IPv6.
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
     socket.dump(
@@ -160,19 +177,11 @@ pub(super) fn connections(
         GET,
         &nfgenmsg,
         &mut |payload| {
-            let entry = payload
-                .get(NFGENMSG..)
-                .and_then(|attributes| connection(attributes, now));
-            let wanted = |connection: Connection| {
-                connection
-                    .clone()
-                    .oriented_to_vip(vips)
-                    .or(others.then_some(connection))
-            };
-            found.extend(entry.and_then(wanted));
+            if let Some(([family, ..], attributes)) = payload.split_first_chunk::<NFGENMSG>() {
+                each(*family, attributes);
+            }
         },
-    )?;
-    Ok(found)
+    )
 }
 
 /// A real server whose conntrack entries are to be deleted.
@@ -207,9 +216,8 @@ pub(super) fn delete_connections(
     delete_entries(socket, |entry| {
         let found = connection(entry, Duration::ZERO)?;
         let found = found.clone().oriented_to_vip(vips).unwrap_or(found);
-        attribute(entry, CTA_TUPLE_ORIG)
-            .filter(|_| is_selected(&found))
-            .map(<[u8]>::to_vec)
+        let original = attribute(entry, CTA_TUPLE_ORIG)?;
+        is_selected(&found).then(|| original.to_vec())
     })
 }
 
@@ -219,21 +227,17 @@ fn delete_entries(
     select: impl Fn(&[u8]) -> Option<Vec<u8>>,
 ) -> Result<usize, Error> {
     let mut found = Vec::new();
-    let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
-    socket.dump(
-        "list the connections",
-        Object::Conntrack,
-        GET,
-        &nfgenmsg,
-        &mut |payload| {
-            let original = payload.get(NFGENMSG..).and_then(&select);
-            found.extend(payload.first().copied().zip(original));
-        },
-    )?;
+    each_entry(socket, |family, entry| {
+        if let Some(original) = select(entry) {
+            found.push((family, original));
+        }
+    })?;
+
     for (family, original) in &found {
         let len = (4 + original.len()) as u16;
         let header = [len.to_ne_bytes(), (CTA_TUPLE_ORIG | NESTED).to_ne_bytes()].concat();
         let message = [&[*family, 0, 0, 0], &header[..], original].concat();
+
         // It is not an error if the entry has expired in the meantime.
         socket.send_command(
             "delete a client's conntrack entry",
@@ -248,75 +252,97 @@ fn delete_entries(
 /// Returns the original-direction tuple of an entry if it maps one of `vips` to one of `servers`
 /// and should be deleted.
 fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> Option<Vec<u8>> {
-    let (original, reply) = (
-        attribute(entry, CTA_TUPLE_ORIG)?,
-        attribute(entry, CTA_TUPLE_REPLY)?,
-    );
-    let to_vip = vips.contains(&address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?);
-    let virtual_port = port(original, CTA_PROTO_DST_PORT)?;
-    let answers = (
-        address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-        port(reply, CTA_PROTO_SRC_PORT)?,
-    );
-    let is_it =
-        |server: &&FailedServer| answers == (server.address, server.port.unwrap_or(virtual_port));
-    let server = servers.iter().find(is_it).filter(|_| to_vip)?;
-    let status = u32::from_be_bytes(attribute(entry, CTA_STATUS)?.try_into().ok()?);
-    let goes = match attribute(attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)? {
-        [IPPROTO_UDP] => true,
-        [IPPROTO_TCP] => server.all || status & SEEN_REPLY == 0,
-        _ => false,
+    let original = attribute(entry, CTA_TUPLE_ORIG)?;
+    let (vip, virtual_port) = destination(original)?;
+    if !vips.contains(&vip) {
+        return None;
+    }
+
+    let reply_source = source(attribute(entry, CTA_TUPLE_REPLY)?)?;
+    let server = servers
+        .iter()
+        .find(|server| reply_source == (server.address, server.port.unwrap_or(virtual_port)))?;
+
+    let replied = has_seen_reply(entry)?;
+    let should_delete = match protocol(original)? {
+        Protocol::Udp => true,
+        Protocol::Tcp => server.all || !replied,
     };
-    goes.then(|| original.to_vec())
+    should_delete.then(|| original.to_vec())
 }
 
 /// Parses a conntrack entry. Returns `None` unless it describes a TCP connection or UDP session. A
 /// guest's connection to another host is left out too, because a drain must not wait for it.
 fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
+    if is_served_elsewhere(attributes) {
+        return None;
+    }
+
+    let original = attribute(attributes, CTA_TUPLE_ORIG)?;
+    let reply = attribute(attributes, CTA_TUPLE_REPLY)?;
+    let (client, client_port) = source(original)?;
+    let (vip, port) = destination(original)?;
+
+    Some(Connection {
+        protocol: protocol(original)?,
+        client,
+        client_port,
+        vip,
+        port,
+        server: source(reply)?,
+        reply_dst: destination(reply)?,
+        state: tcp_state(attributes).unwrap_or(TcpState::None),
+        replied: has_seen_reply(attributes)?,
+        // The age is zero if the clock has since been set back.
+        age: start_time(attributes).map(|started| now.saturating_sub(started)),
+    })
+}
+
+fn is_served_elsewhere(attributes: &[u8]) -> bool {
     let labels = attribute(attributes, CTA_LABELS).unwrap_or_default();
-    if labels
+    labels
         .iter()
         .zip(Label::ServedElsewhere.mask())
         .any(|(found, bit)| found & bit != 0)
-    {
-        return None;
-    }
-    let original = attribute(attributes, CTA_TUPLE_ORIG)?;
-    let protocol = attribute(original, CTA_TUPLE_PROTO)?;
-    let protocol = match attribute(protocol, CTA_PROTO_NUM)? {
-        [IPPROTO_TCP] => Protocol::Tcp,
-        [IPPROTO_UDP] => Protocol::Udp,
-        _ => return None,
-    };
-    let address = |v4, v6| address(original, v4, v6);
-    let port = |kind| port(original, kind);
-    let reply = attribute(attributes, CTA_TUPLE_REPLY)?;
-    let tcp =
-        attribute(attributes, CTA_PROTOINFO).and_then(|info| attribute(info, CTA_PROTOINFO_TCP));
-    let state = tcp.and_then(|tcp| attribute(tcp, CTA_PROTOINFO_TCP_STATE)?.first().copied());
+}
+
+fn has_seen_reply(attributes: &[u8]) -> Option<bool> {
     let status = attribute(attributes, CTA_STATUS)?;
-    let started =
-        attribute(attributes, CTA_TIMESTAMP).and_then(|t| attribute(t, CTA_TIMESTAMP_START));
-    let started = started.and_then(|bytes| Some(u64::from_be_bytes(bytes.try_into().ok()?)));
-    Some(Connection {
-        protocol,
-        client: address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-        client_port: port(CTA_PROTO_SRC_PORT)?,
-        vip: address(CTA_IP_V4_DST, CTA_IP_V6_DST)?,
-        port: port(CTA_PROTO_DST_PORT)?,
-        server: (
-            self::address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
-            self::port(reply, CTA_PROTO_SRC_PORT)?,
-        ),
-        reply_dst: (
-            self::address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
-            self::port(reply, CTA_PROTO_DST_PORT)?,
-        ),
-        state: state.map_or(TcpState::None, TcpState::from),
-        replied: u32::from_be_bytes(status.try_into().ok()?) & SEEN_REPLY != 0,
-        // The age is zero if the clock has since been set back.
-        age: started.map(|ns| now.saturating_sub(Duration::from_nanos(ns))),
-    })
+    Some(u32::from_be_bytes(status.try_into().ok()?) & SEEN_REPLY != 0)
+}
+
+fn tcp_state(attributes: &[u8]) -> Option<TcpState> {
+    let info = attribute(attributes, CTA_PROTOINFO)?;
+    let tcp = attribute(info, CTA_PROTOINFO_TCP)?;
+    let state = attribute(tcp, CTA_PROTOINFO_TCP_STATE)?;
+    state.first().copied().map(TcpState::from)
+}
+
+/// Returns when conntrack first saw a connection, as the time since the Unix epoch.
+fn start_time(attributes: &[u8]) -> Option<Duration> {
+    let timestamps = attribute(attributes, CTA_TIMESTAMP)?;
+    let start = attribute(timestamps, CTA_TIMESTAMP_START)?;
+    let start_ns = u64::from_be_bytes(start.try_into().ok()?);
+    Some(Duration::from_nanos(start_ns))
+}
+
+fn protocol(tuple: &[u8]) -> Option<Protocol> {
+    let protocol = attribute(tuple, CTA_TUPLE_PROTO)?;
+    match attribute(protocol, CTA_PROTO_NUM)? {
+        [IPPROTO_TCP] => Some(Protocol::Tcp),
+        [IPPROTO_UDP] => Some(Protocol::Udp),
+        _ => None,
+    }
+}
+
+fn source(tuple: &[u8]) -> Option<(IpAddr, u16)> {
+    let address = address(tuple, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?;
+    Some((address, port(tuple, CTA_PROTO_SRC_PORT)?))
+}
+
+fn destination(tuple: &[u8]) -> Option<(IpAddr, u16)> {
+    let address = address(tuple, CTA_IP_V4_DST, CTA_IP_V6_DST)?;
+    Some((address, port(tuple, CTA_PROTO_DST_PORT)?))
 }
 
 /// Extracts an address from a conntrack tuple.
@@ -342,10 +368,12 @@ fn attribute(mut list: &[u8], kind: u16) -> Option<&[u8]> {
     const HEADER: usize = 4;
     // Masks out NLA_F_NESTED and NLA_F_NET_BYTEORDER, which share the type field.
     const TYPE: u16 = 0x3fff;
+
     loop {
         let (head, _) = list.split_first_chunk::<HEADER>()?;
         let len = usize::from(u16::from_ne_bytes([head[0], head[1]]));
         let value = list.get(HEADER..len)?;
+
         if u16::from_ne_bytes([head[2], head[3]]) & TYPE == kind {
             return Some(value);
         }

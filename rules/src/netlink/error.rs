@@ -84,8 +84,9 @@ pub enum Error {
     },
     /// The transaction does not fit into the largest send buffer that this process may have.
     #[error(
-        "cannot {what}: the transaction has {bytes} bytes, which is more than the socket's send buffer holds; run \
-         `sysctl -w net.core.wmem_max={}`, on the container's host if this is a container",
+        "cannot {what}: the transaction has {bytes} bytes, which is more than the socket's send \
+         buffer holds; run `sysctl -w net.core.wmem_max={}`, on the container's host if this is a \
+         container",
         bytes.next_power_of_two()
     )]
     TooLarge {
@@ -138,7 +139,7 @@ pub enum Error {
     #[error(
         "the nftables rules differ from those that were just installed: {}; another program may \
          manage tables with the same name (`nft monitor` shows which)",
-        first(differences)
+        summarize(differences)
     )]
     VerificationFailed {
         /// All differences.
@@ -161,7 +162,7 @@ pub enum Error {
     },
 }
 
-fn first(differences: &[Difference]) -> String {
+fn summarize(differences: &[Difference]) -> String {
     match differences {
         [] => "no difference".into(),
         [one] => one.to_string(),
@@ -187,89 +188,74 @@ pub(crate) enum Object {
 
 /// Builds the error for a step that the kernel rejected.
 pub(crate) fn from_errno(object: Object, what: String, errno: Errno) -> Error {
-    let not_there = matches!(
+    if errno == Errno::EPERM {
+        return Error::NotPermitted { what };
+    }
+
+    match missing_feature(object, errno) {
+        Some(needs) => Error::Unsupported { what, errno, needs },
+        None => Error::Rejected {
+            what,
+            errno,
+            advice: advice(object, errno),
+        },
+    }
+}
+
+/// Describes the kernel feature whose absence this error indicates, if any.
+fn missing_feature(object: Object, errno: Errno) -> Option<&'static str> {
+    let is_missing = matches!(
         errno,
         Errno::EOPNOTSUPP | Errno::ENOENT | Errno::EAFNOSUPPORT
     );
-    match (object, errno) {
-        (_, Errno::EPERM) => Error::NotPermitted { what },
-        (Object::Batch, Errno::EOPNOTSUPP | Errno::EINVAL) => Error::Unsupported {
-            what,
-            errno,
-            needs: "the kernel needs nf_tables (module nf_tables)",
-        },
-        (Object::Table, Errno::EOPNOTSUPP | Errno::EAFNOSUPPORT) => Error::Unsupported {
-            what,
-            errno,
-            needs: "the kernel needs the netdev and inet families of nf_tables \
-                    (CONFIG_NF_TABLES_NETDEV, CONFIG_NF_TABLES_INET)",
-        },
-        (Object::Chain, _) if not_there => Error::Unsupported {
-            what,
-            errno,
-            needs: "the kernel needs nf_tables on ingress (CONFIG_NF_TABLES_NETDEV, \
-                    CONFIG_NETFILTER_INGRESS)",
-        },
-        (Object::EgressChain, _) if not_there => Error::Unsupported {
-            what,
-            errno,
-            needs: "the kernel needs nf_tables on egress (Linux 5.17 or newer, \
-                    CONFIG_NETFILTER_EGRESS)",
-        },
-        (Object::Conntrack, Errno::EINVAL | Errno::EOPNOTSUPP) => Error::Unsupported {
-            what,
-            errno,
-            needs: "the kernel needs conntrack with netlink (CONFIG_NF_CT_NETLINK, module \
-                    nf_conntrack_netlink)",
-        },
-        (Object::InetChain, _) if not_there => Error::Unsupported {
-            what,
-            errno,
-            needs: "the kernel needs nf_tables for IPv4, IPv6 and ARP (CONFIG_NF_TABLES_INET, \
-                    CONFIG_NF_TABLES_ARP), and the module nft_chain_nat for a NAT chain",
-        },
-        (Object::InetRules, Errno::EOPNOTSUPP | Errno::ENOENT) => Error::Unsupported {
-            what,
-            errno,
-            needs: "this rule needs the module nft_fib_inet, nft_ct (conntrack), nft_nat or \
-                    nft_masq; load it with `modprobe`, or reboot if the kernel package was \
-                    upgraded",
-        },
-        (_, Errno::EBUSY) => Error::Rejected {
-            what,
-            errno,
-            advice: "another program owns it; try again, or stop that program",
-        },
-        // The kernel reports an expression whose module it cannot load as ENOENT.
-        (Object::Rules, Errno::EOPNOTSUPP | Errno::ENOENT) => Error::Unsupported {
-            what,
-            errno,
-            needs: "this rule needs Linux 5.17 or newer and one of the modules nft_hash, \
-                    nft_numgen, nft_limit, nft_fwd_netdev, nft_dup_netdev or nft_fib_netdev; load \
-                    it with `modprobe`, or reboot if the kernel package was upgraded",
-        },
-        (Object::Elements | Object::ChainContents | Object::Set, Errno::ENOENT) => {
-            Error::Rejected {
-                what,
-                errno,
-                advice: "another program has changed the tables, so they must be reinstalled",
-            }
+
+    let needs = match (object, errno) {
+        (Object::Batch, Errno::EOPNOTSUPP | Errno::EINVAL) => {
+            "the kernel needs nf_tables (module nf_tables)"
         }
-        (_, Errno::ENOMEM) => Error::Rejected {
-            what,
-            errno,
-            advice: "the kernel is out of memory: try again",
-        },
-        (Object::Elements, Errno::ENFILE) => Error::Rejected {
-            what,
-            errno,
-            advice: "the set is full, so the tables must be reinstalled",
-        },
-        _ => Error::Rejected {
-            what,
-            errno,
-            advice: "this is unexpected; please report it together with the kernel version",
-        },
+        (Object::Table, Errno::EOPNOTSUPP | Errno::EAFNOSUPPORT) => {
+            "the kernel needs the netdev and inet families of nf_tables (CONFIG_NF_TABLES_NETDEV, \
+             CONFIG_NF_TABLES_INET)"
+        }
+        (Object::Chain, _) if is_missing => {
+            "the kernel needs nf_tables on ingress (CONFIG_NF_TABLES_NETDEV, \
+             CONFIG_NETFILTER_INGRESS)"
+        }
+        (Object::EgressChain, _) if is_missing => {
+            "the kernel needs nf_tables on egress (Linux 5.17 or newer, CONFIG_NETFILTER_EGRESS)"
+        }
+        (Object::Conntrack, Errno::EINVAL | Errno::EOPNOTSUPP) => {
+            "the kernel needs conntrack with netlink (CONFIG_NF_CT_NETLINK, module \
+             nf_conntrack_netlink)"
+        }
+        (Object::InetChain, _) if is_missing => {
+            "the kernel needs nf_tables for IPv4, IPv6 and ARP (CONFIG_NF_TABLES_INET, \
+             CONFIG_NF_TABLES_ARP), and the module nft_chain_nat for a NAT chain"
+        }
+        (Object::InetRules, Errno::EOPNOTSUPP | Errno::ENOENT) => {
+            "this rule needs the module nft_fib_inet, nft_ct (conntrack), nft_nat or nft_masq; \
+             load it with `modprobe`, or reboot if the kernel package was upgraded"
+        }
+        // The kernel reports an expression whose module it cannot load as ENOENT.
+        (Object::Rules, Errno::EOPNOTSUPP | Errno::ENOENT) => {
+            "this rule needs Linux 5.17 or newer and one of the modules nft_hash, nft_numgen, \
+             nft_limit, nft_fwd_netdev, nft_dup_netdev or nft_fib_netdev; load it with \
+             `modprobe`, or reboot if the kernel package was upgraded"
+        }
+        _ => return None,
+    };
+    Some(needs)
+}
+
+fn advice(object: Object, errno: Errno) -> &'static str {
+    match (object, errno) {
+        (_, Errno::EBUSY) => "another program owns it; try again, or stop that program",
+        (Object::Elements | Object::ChainContents | Object::Set, Errno::ENOENT) => {
+            "another program has changed the tables, so they must be reinstalled"
+        }
+        (_, Errno::ENOMEM) => "the kernel is out of memory: try again",
+        (Object::Elements, Errno::ENFILE) => "the set is full, so the tables must be reinstalled",
+        _ => "this is unexpected; please report it together with the kernel version",
     }
 }
 

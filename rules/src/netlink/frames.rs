@@ -54,7 +54,8 @@ impl Netfilter {
             Some((name, index)) if name == device => index,
             _ => interface_index(device)?,
         };
-        let to = link_address(index, mac.0);
+        let destination = link_address(index, mac.0);
+
         let socket = match &self.frames.socket {
             Some(socket) => socket,
             // A packet socket without a protocol receives nothing.
@@ -63,8 +64,14 @@ impl Netfilter {
                 Err(_) => return Ok(false),
             },
         };
+
         for frame in frames {
-            match sendto(socket.as_raw_fd(), &frame, &to, MsgFlags::MSG_DONTWAIT) {
+            match sendto(
+                socket.as_raw_fd(),
+                &frame,
+                &destination,
+                MsgFlags::MSG_DONTWAIT,
+            ) {
                 // The kernel returns this error when an egress rule drops the frame.
                 Err(Errno::ENOBUFS) => {}
                 Err(Errno::ENETDOWN) => {
@@ -76,6 +83,7 @@ impl Netfilter {
                 Ok(_) | Err(_) => return Ok(false),
             }
         }
+
         // Cache the index only on success, because an error may mean that the interface was
         // replaced.
         self.frames.device = Some((device.to_owned(), index));
@@ -94,6 +102,7 @@ fn link_address(index: u32, mac: [u8; 6]) -> LinkAddr {
         sll_halen: 6,
         sll_addr: [a, b, c, d, e, f, 0, 0],
     };
+
     let len = size_of_val(&raw) as u32;
     // SAFETY: `raw` is an initialised sockaddr_ll, lives through the call, and `len` is its size.
     let address = unsafe { LinkAddr::from_raw((&raw const raw).cast(), Some(len)) };

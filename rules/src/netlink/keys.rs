@@ -7,12 +7,14 @@ use crate::model::*;
 
 /// Converts elements to the kernel's representation.
 pub(crate) fn raw_elements(elements: &[Element], key: KeyType) -> Vec<RawElement> {
-    let raw = |element: &Element| RawElement {
-        key: raw_key(&element.key, key),
-        timeout_ms: element.timeout.map(|t| t.as_millis() as u64),
-        data: element.data.clone(),
-    };
-    elements.iter().map(raw).collect()
+    elements
+        .iter()
+        .map(|element| RawElement {
+            key: raw_key(&element.key, key),
+            timeout_ms: element.timeout.map(|t| t.as_millis() as u64),
+            data: element.data.clone(),
+        })
+        .collect()
 }
 
 /// Pads part of a key to a whole number of registers.
@@ -47,6 +49,7 @@ pub(crate) fn raw_key(key: &Key, kind: KeyType) -> Vec<u8> {
             [a.octets().to_vec(), pad_to_register(&port.to_be_bytes())].concat()
         }
     };
+
     debug_assert_eq!(
         bytes.len(),
         kind.len() as usize,
@@ -59,7 +62,9 @@ pub(crate) fn raw_key(key: &Key, kind: KeyType) -> Vec<u8> {
 pub(crate) fn client(key: &[u8]) -> Option<(IpAddr, u16)> {
     // The port occupies the first half of its register.
     let (address, [high, low, _, _]) = key.split_last_chunk()?;
-    let v4 = || Some(Ipv4Addr::from(<[u8; 4]>::try_from(address).ok()?).into());
-    let v6 = || Some(Ipv6Addr::from(<[u8; 16]>::try_from(address).ok()?).into());
-    Some((v4().or_else(v6)?, u16::from_be_bytes([*high, *low])))
+    let address = match <[u8; 4]>::try_from(address) {
+        Ok(octets) => Ipv4Addr::from(octets).into(),
+        Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(address).ok()?).into(),
+    };
+    Some((address, u16::from_be_bytes([*high, *low])))
 }

@@ -123,44 +123,48 @@ impl Netfilter {
     /// Like [`install`](Self::install), but does not read the rules back.
     /// [`needs_verification`](Self::needs_verification) returns true until the ruleset is verified.
     pub fn replace(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
-        let hooks = ruleset
-            .tables
-            .iter()
-            .flat_map(|t| &t.chains)
-            .filter_map(|c| c.hook.as_ref());
-        for device in hooks.filter_map(Hook::interface) {
-            interface_index(device)?;
-        }
+        ensure_interfaces_exist(ruleset)?;
+
         let superfluous = self.existing_tables(Some(ruleset))?;
         let found = match self.read_consistent(|socket| read_tables(socket, ruleset)) {
             Ok((found, _)) => found,
             // Tables that cannot be read cannot be repaired, so recreate them.
-            Err(Error::ConcurrentModification { .. }) => {
-                ruleset.tables.iter().map(|_| None).collect()
-            }
+            Err(Error::ConcurrentModification { .. }) => Vec::new(),
             Err(error) => return Err(error),
         };
-        let mut write = |repair: bool| {
-            self.commit("install the ruleset", |transaction| {
-                superfluous
-                    .iter()
-                    .try_for_each(|home| transaction.delete(*home))?;
-                for (table, found) in ruleset.tables.iter().zip(&found) {
-                    match found {
-                        Some(found) if repair && found.is_compatible_with(table) => {
-                            repair::repair(transaction, table, found)?;
-                        }
-                        _ => transaction.replace(table)?,
-                    }
-                }
-                Ok(())
-            })
-        };
-        // Fall back to recreating the tables if another process has changed them or is changing
-        // them now.
-        write(true).or_else(|_| write(false))?;
+
+        if self.write_tables(ruleset, &superfluous, &found).is_err() {
+            // Fall back to recreating the tables if another process has changed them or is
+            // changing them now.
+            self.write_tables(ruleset, &superfluous, &[])?;
+        }
         self.commits.mark_known(None);
         Ok(())
+    }
+
+    /// Deletes the `superfluous` tables and writes those of `ruleset`, in one transaction. A table
+    /// is repaired if `found` has a compatible one at the same index, and otherwise recreated.
+    fn write_tables(
+        &mut self,
+        ruleset: &Ruleset,
+        superfluous: &[TableId<'_>],
+        found: &[Option<read::FoundTable>],
+    ) -> Result<(), Error> {
+        self.commit("install the ruleset", |transaction| {
+            for table_id in superfluous {
+                transaction.delete(*table_id)?;
+            }
+
+            for (index, table) in ruleset.tables.iter().enumerate() {
+                match found.get(index) {
+                    Some(Some(found)) if found.is_compatible_with(table) => {
+                        repair::repair(transaction, table, found)?;
+                    }
+                    _ => transaction.replace(table)?,
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Updates our tables from one ruleset to another in a single transaction that touches only the
@@ -170,17 +174,19 @@ impl Netfilter {
     ///
     /// Sets that are populated by packets, including the lease, are left unchanged.
     pub fn update(&mut self, from: &Ruleset, to: &Ruleset) -> Result<bool, Error> {
-        let same = |(from, to): (&Table, &Table)| {
-            (from.family, &from.name) == (to.family, &to.name) && from.is_compatible_with(to)
-        };
-        if from.tables.len() != to.tables.len() || !from.tables.iter().zip(&to.tables).all(same) {
+        let pairs = from.tables.iter().zip(&to.tables);
+        let are_compatible = pairs.clone().all(|(from, to)| {
+            from.family == to.family && from.name == to.name && from.is_compatible_with(to)
+        });
+        if from.tables.len() != to.tables.len() || !are_compatible {
             return Ok(false);
         }
+
         self.commit("change the rules", |transaction| {
-            from.tables
-                .iter()
-                .zip(&to.tables)
-                .try_for_each(|(from, to)| repair::repair(transaction, to, from))
+            for (from, to) in pairs {
+                repair::repair(transaction, to, from)?;
+            }
+            Ok(())
         })?;
         Ok(true)
     }
@@ -193,6 +199,7 @@ impl Netfilter {
             let Some(found) = none_if_interrupted(read_tables(&mut self.socket, ruleset))? else {
                 continue;
             };
+
             let mut differences: Vec<_> = self
                 .existing_tables(Some(ruleset))?
                 .into_iter()
@@ -201,6 +208,7 @@ impl Netfilter {
             for (table, found) in ruleset.tables.iter().zip(&found) {
                 differences.extend(compare::table(table, found.as_ref())?);
             }
+
             // Commits by other processes do not normally affect our tables, so one during the read
             // is harmless if everything matched. A difference, however, may have been caused by
             // such a commit.
@@ -209,6 +217,7 @@ impl Netfilter {
                 return Ok(differences);
             }
         }
+
         Err(Error::ConcurrentModification {
             attempts: READ_ATTEMPTS,
         })
@@ -222,14 +231,16 @@ impl Netfilter {
         tables: &[(TableId<'_>, &[Edit])],
         chains: &[(TableId<'_>, ChainEdit)],
     ) -> Result<(), Error> {
-        let mut edits = tables
-            .iter()
-            .flat_map(|(table, edits)| edits.iter().map(|edit| (*table, edit)));
         self.commit(what, |transaction| {
-            chains
-                .iter()
-                .try_for_each(|(table, edit)| transaction.edit_chain(*table, edit))?;
-            edits.try_for_each(|(table, edit)| transaction.edit(table, edit))
+            for (table, edit) in chains {
+                transaction.edit_chain(*table, edit)?;
+            }
+            for &(table, edits) in tables {
+                for edit in edits {
+                    transaction.edit(table, edit)?;
+                }
+            }
+            Ok(())
         })
     }
 
@@ -237,13 +248,14 @@ impl Netfilter {
     pub(crate) fn add(
         &mut self,
         what: &str,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         elements: &[(&String, Vec<RawElement>)],
     ) -> Result<(), Error> {
         self.commit(what, |transaction| {
-            elements
-                .iter()
-                .try_for_each(|(map, elements)| transaction.add_raw(home, map, elements))
+            for (map, elements) in elements {
+                transaction.add_raw(table_id, map, elements)?;
+            }
+            Ok(())
         })
     }
 
@@ -287,12 +299,16 @@ impl Netfilter {
 
     /// Removes our tables in a single transaction. Returns whether there were any.
     pub fn remove(&mut self) -> Result<bool, Error> {
-        let there = self.existing_tables(None)?;
-        if there.is_empty() {
+        let existing = self.existing_tables(None)?;
+        if existing.is_empty() {
             return Ok(false);
         }
+
         self.commit("remove the tables", |transaction| {
-            there.iter().try_for_each(|home| transaction.delete(*home))
+            for table_id in existing {
+                transaction.delete(table_id)?;
+            }
+            Ok(())
         })?;
         Ok(true)
     }
@@ -302,15 +318,15 @@ impl Netfilter {
         &mut self,
         except: Option<&Ruleset>,
     ) -> Result<Vec<TableId<'static>>, Error> {
-        let mut there = Vec::new();
-        for home in FAMILIES.map(|family| self.table_id(family)) {
-            let is_wanted =
-                except.is_some_and(|ruleset| ruleset.table(home.family, home.table).is_some());
-            if !is_wanted && read::table_userdata(&mut self.socket, home)?.is_some() {
-                there.push(home);
+        let mut existing = Vec::new();
+        for table_id in FAMILIES.map(|family| self.table_id(family)) {
+            let is_wanted = except
+                .is_some_and(|ruleset| ruleset.table(table_id.family, table_id.table).is_some());
+            if !is_wanted && read::table_userdata(&mut self.socket, table_id)?.is_some() {
+                existing.push(table_id);
             }
         }
-        Ok(there)
+        Ok(existing)
     }
 
     /// Returns the number of transactions committed in this network namespace by any process.
@@ -335,6 +351,7 @@ impl Netfilter {
         if transaction.is_empty() {
             return Ok(());
         }
+
         let finished: FinishedTransaction = transaction.finish();
         self.frames.known_present = 0..0;
         self.commits.commit(|| self.socket.commit(&finished, what))
@@ -348,13 +365,13 @@ impl Netfilter {
     ) -> Result<(T, Snapshot), Error> {
         for _ in 0..READ_ATTEMPTS {
             let before = self.commits.now(&mut self.socket)?;
-            match none_if_interrupted(read(&mut self.socket))? {
-                Some(found) if self.generation()? == before.generation => {
-                    return Ok((found, before));
-                }
-                _ => {}
+            if let Some(found) = none_if_interrupted(read(&mut self.socket))?
+                && self.generation()? == before.generation
+            {
+                return Ok((found, before));
             }
         }
+
         Err(Error::ConcurrentModification {
             attempts: READ_ATTEMPTS,
         })
@@ -381,6 +398,16 @@ fn read_tables(
         .iter()
         .map(|table| read::table(socket, TableId::from(table)))
         .collect()
+}
+
+/// Fails if a chain is to be attached to an interface that does not exist.
+fn ensure_interfaces_exist(ruleset: &Ruleset) -> Result<(), Error> {
+    let chains = ruleset.tables.iter().flat_map(|table| &table.chains);
+    let hooks = chains.filter_map(|chain| chain.hook.as_ref());
+    for device in hooks.filter_map(Hook::interface) {
+        interface_index(device)?;
+    }
+    Ok(())
 }
 
 fn interface_index(device: &str) -> Result<u32, Error> {

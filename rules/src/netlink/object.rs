@@ -167,8 +167,11 @@ impl TableId<'_> {
 }
 
 /// Builds a table object. `userdata` holds the comment when the table is being created.
-pub(crate) fn table(home: TableId<'_>, userdata: &[u8]) -> Result<Owned<sys::nftnl_table>, Error> {
-    let name = c_string(home.table)?;
+pub(crate) fn table(
+    table_id: TableId<'_>,
+    userdata: &[u8],
+) -> Result<Owned<sys::nftnl_table>, Error> {
+    let name = c_string(table_id.table)?;
     let mut object = empty_table();
     object.count_value(name.count_bytes());
     object.count_value(userdata.len());
@@ -178,7 +181,7 @@ pub(crate) fn table(home: TableId<'_>, userdata: &[u8]) -> Result<Owned<sys::nft
         sys::nftnl_table_set_u32(
             object.as_ptr(),
             sys::NFTNL_TABLE_FAMILY as u16,
-            home.family_number().into(),
+            table_id.family_number().into(),
         );
         sys::nftnl_table_set_str(object.as_ptr(), sys::NFTNL_TABLE_NAME as u16, name.as_ptr());
         if !userdata.is_empty() {
@@ -194,30 +197,36 @@ pub(crate) fn table(home: TableId<'_>, userdata: &[u8]) -> Result<Owned<sys::nft
 }
 
 /// Builds a chain object that only identifies the chain, for use in a request.
-pub(crate) fn chain_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nftnl_chain>, Error> {
-    let table = c_string(home.table)?;
+pub(crate) fn chain_named(
+    table_id: TableId<'_>,
+    name: &str,
+) -> Result<Owned<sys::nftnl_chain>, Error> {
+    let table = c_string(table_id.table)?;
     let name = c_string(name)?;
 
     let mut object = empty_chain();
     object.count_value(table.count_bytes());
     object.count_value(name.count_bytes());
 
-    let c = object.as_ptr();
+    let raw = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings.
     unsafe {
         sys::nftnl_chain_set_u32(
-            c,
+            raw,
             sys::NFTNL_CHAIN_FAMILY as u16,
-            home.family_number().into(),
+            table_id.family_number().into(),
         );
-        sys::nftnl_chain_set_str(c, sys::NFTNL_CHAIN_TABLE as u16, table.as_ptr());
-        sys::nftnl_chain_set_str(c, sys::NFTNL_CHAIN_NAME as u16, name.as_ptr());
+        sys::nftnl_chain_set_str(raw, sys::NFTNL_CHAIN_TABLE as u16, table.as_ptr());
+        sys::nftnl_chain_set_str(raw, sys::NFTNL_CHAIN_NAME as u16, name.as_ptr());
     }
     Ok(object)
 }
 
 /// Builds a chain object with its hook and comment.
-pub(crate) fn chain(home: TableId<'_>, chain: &Chain) -> Result<Owned<sys::nftnl_chain>, Error> {
+pub(crate) fn chain(
+    table_id: TableId<'_>,
+    chain: &Chain,
+) -> Result<Owned<sys::nftnl_chain>, Error> {
     let device = chain
         .hook
         .as_ref()
@@ -226,24 +235,29 @@ pub(crate) fn chain(home: TableId<'_>, chain: &Chain) -> Result<Owned<sys::nftnl
         .transpose()?;
     let userdata = chain.userdata();
 
-    let mut object = chain_named(home, &chain.name)?;
+    let mut object = chain_named(table_id, &chain.name)?;
     object.count_value(device.as_deref().map_or(0, CStr::count_bytes));
     object.count_value(userdata.len());
 
-    let c = object.as_ptr();
+    let raw = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings and user data.
     unsafe {
         if let Some(hook) = &chain.hook {
-            sys::nftnl_chain_set_str(c, sys::NFTNL_CHAIN_TYPE as u16, hook.place.kind().as_ptr());
-            sys::nftnl_chain_set_u32(c, sys::NFTNL_CHAIN_HOOKNUM as u16, hook.number());
-            sys::nftnl_chain_set_s32(c, sys::NFTNL_CHAIN_PRIO as u16, hook.priority);
-            sys::nftnl_chain_set_u32(c, sys::NFTNL_CHAIN_POLICY as u16, POLICY_ACCEPT);
+            sys::nftnl_chain_set_str(
+                raw,
+                sys::NFTNL_CHAIN_TYPE as u16,
+                hook.place.kind().as_ptr(),
+            );
+            sys::nftnl_chain_set_u32(raw, sys::NFTNL_CHAIN_HOOKNUM as u16, hook.number());
+            sys::nftnl_chain_set_s32(raw, sys::NFTNL_CHAIN_PRIO as u16, hook.priority);
+            sys::nftnl_chain_set_u32(raw, sys::NFTNL_CHAIN_POLICY as u16, POLICY_ACCEPT);
         }
         if let Some(device) = &device {
-            sys::nftnl_chain_set_str(c, sys::NFTNL_CHAIN_DEV as u16, device.as_ptr());
+            sys::nftnl_chain_set_str(raw, sys::NFTNL_CHAIN_DEV as u16, device.as_ptr());
         }
+
         sys::nftnl_chain_set_data(
-            c,
+            raw,
             sys::NFTNL_CHAIN_USERDATA as u16,
             userdata.as_ptr().cast(),
             userdata.len() as u32,
@@ -257,27 +271,27 @@ pub(crate) const POLICY_ACCEPT: u32 = libc::NF_ACCEPT as u32;
 
 /// Builds a rule object that only identifies a table and chain, for use in a request.
 pub(crate) fn rule_selector(
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     chain: Option<&str>,
 ) -> Result<Owned<sys::nftnl_rule>, Error> {
-    let table = c_string(home.table)?;
+    let table = c_string(table_id.table)?;
     let chain = chain.map(c_string).transpose()?;
 
     let mut object = empty_rule();
     object.count_value(table.count_bytes());
     object.count_value(chain.as_deref().map_or(0, CStr::count_bytes));
 
-    let r = object.as_ptr();
+    let raw = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings.
     unsafe {
         sys::nftnl_rule_set_u32(
-            r,
+            raw,
             sys::NFTNL_RULE_FAMILY as u16,
-            home.family_number().into(),
+            table_id.family_number().into(),
         );
-        sys::nftnl_rule_set_str(r, sys::NFTNL_RULE_TABLE as u16, table.as_ptr());
+        sys::nftnl_rule_set_str(raw, sys::NFTNL_RULE_TABLE as u16, table.as_ptr());
         if let Some(chain) = &chain {
-            sys::nftnl_rule_set_str(r, sys::NFTNL_RULE_CHAIN as u16, chain.as_ptr());
+            sys::nftnl_rule_set_str(raw, sys::NFTNL_RULE_CHAIN as u16, chain.as_ptr());
         }
     }
     Ok(object)
@@ -285,12 +299,12 @@ pub(crate) fn rule_selector(
 
 /// Builds a rule object with its expressions and comment.
 pub(crate) fn rule(
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     chain: &str,
     rule: &Rule,
 ) -> Result<Owned<sys::nftnl_rule>, Error> {
-    let mut object = rule_selector(home, Some(chain))?;
-    for code in rule.bytecode(home.family) {
+    let mut object = rule_selector(table_id, Some(chain))?;
+    for code in rule.bytecode(table_id.family) {
         let expression = expression(&code)?;
         object.count_value(expression.max_bytes);
         // SAFETY: both pointers are valid, and the rule takes ownership of the expression.
@@ -359,7 +373,7 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
     let mut buffer = [0u8; 1024];
     // SAFETY: the caller guarantees that the expression is valid. The buffer length is passed in,
     // and the text is truncated and NUL-terminated if it does not fit.
-    let (name, text) = unsafe {
+    let name = unsafe {
         let name = sys::nftnl_expr_get_str(expression, sys::NFTNL_EXPR_NAME as u16);
         sys::nftnl_expr_snprintf(
             buffer.as_mut_ptr().cast::<c_char>(),
@@ -368,17 +382,17 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
             sys::NFTNL_OUTPUT_DEFAULT,
             0,
         );
-        (
-            CStr::from_ptr(name),
-            CStr::from_bytes_until_nul(&buffer).unwrap_or_default(),
-        )
+        CStr::from_ptr(name)
     };
     if name == c"counter" {
         return "counter".into();
     }
+
+    let text = CStr::from_bytes_until_nul(&buffer).unwrap_or_default();
     let mut words = vec![name.to_string_lossy().into_owned()];
     words.extend(text.to_string_lossy().split_whitespace().map(str::to_owned));
     let text = words.join(" ");
+
     // Some kernels add this where no timeout was set.
     text.strip_suffix(" timeout 0ms")
         .map(str::to_owned)
@@ -386,8 +400,8 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
 }
 
 /// Builds a set object that only identifies the set, for use in a request.
-pub(crate) fn set_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nftnl_set>, Error> {
-    let mut object = set_selector(home)?;
+pub(crate) fn set_named(table_id: TableId<'_>, name: &str) -> Result<Owned<sys::nftnl_set>, Error> {
+    let mut object = set_selector(table_id)?;
     let name = c_string(name)?;
     object.count_value(name.count_bytes());
 
@@ -397,8 +411,8 @@ pub(crate) fn set_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nftn
 }
 
 /// Builds a set object that selects all sets of a table, for use in a request.
-pub(crate) fn set_selector(home: TableId<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
-    let table = c_string(home.table)?;
+pub(crate) fn set_selector(table_id: TableId<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
+    let table = c_string(table_id.table)?;
     let mut object = empty_set();
     object.count_value(table.count_bytes());
 
@@ -407,7 +421,7 @@ pub(crate) fn set_selector(home: TableId<'_>) -> Result<Owned<sys::nftnl_set>, E
         sys::nftnl_set_set_u32(
             object.as_ptr(),
             sys::NFTNL_SET_FAMILY as u16,
-            home.family_number().into(),
+            table_id.family_number().into(),
         );
         sys::nftnl_set_set_str(object.as_ptr(), sys::NFTNL_SET_TABLE as u16, table.as_ptr());
     }
@@ -415,31 +429,37 @@ pub(crate) fn set_selector(home: TableId<'_>) -> Result<Owned<sys::nftnl_set>, E
 }
 
 /// Builds a set object without its elements. `id` must be unique within the transaction.
-pub(crate) fn set(home: TableId<'_>, set: &Set, id: u32) -> Result<Owned<sys::nftnl_set>, Error> {
-    let mut object = set_named(home, &set.name)?;
+pub(crate) fn set(
+    table_id: TableId<'_>,
+    set: &Set,
+    id: u32,
+) -> Result<Owned<sys::nftnl_set>, Error> {
+    let mut object = set_named(table_id, &set.name)?;
     let userdata = set.userdata();
     object.count_value(userdata.len());
 
-    let s = object.as_ptr();
+    let raw = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies the data.
     unsafe {
-        sys::nftnl_set_set_u32(s, sys::NFTNL_SET_ID as u16, id);
-        sys::nftnl_set_set_u32(s, sys::NFTNL_SET_FLAGS as u16, set.flags());
-        sys::nftnl_set_set_u32(s, sys::NFTNL_SET_KEY_TYPE as u16, set.key.number());
-        sys::nftnl_set_set_u32(s, sys::NFTNL_SET_KEY_LEN as u16, set.key.len());
+        sys::nftnl_set_set_u32(raw, sys::NFTNL_SET_ID as u16, id);
+        sys::nftnl_set_set_u32(raw, sys::NFTNL_SET_FLAGS as u16, set.flags());
+        sys::nftnl_set_set_u32(raw, sys::NFTNL_SET_KEY_TYPE as u16, set.key.number());
+        sys::nftnl_set_set_u32(raw, sys::NFTNL_SET_KEY_LEN as u16, set.key.len());
+
         if let Some(kind) = set.data {
             let (number, len) = kind.number_and_len();
-            sys::nftnl_set_set_u32(s, sys::NFTNL_SET_DATA_TYPE as u16, number);
-            sys::nftnl_set_set_u32(s, sys::NFTNL_SET_DATA_LEN as u16, len);
+            sys::nftnl_set_set_u32(raw, sys::NFTNL_SET_DATA_TYPE as u16, number);
+            sys::nftnl_set_set_u32(raw, sys::NFTNL_SET_DATA_LEN as u16, len);
         }
         if let Timeout::All(after) = set.timeout {
-            sys::nftnl_set_set_u64(s, sys::NFTNL_SET_TIMEOUT as u16, after.as_millis() as u64);
+            sys::nftnl_set_set_u64(raw, sys::NFTNL_SET_TIMEOUT as u16, after.as_millis() as u64);
         }
         if let Some(size) = set.size {
-            sys::nftnl_set_set_u32(s, sys::NFTNL_SET_DESC_SIZE as u16, size);
+            sys::nftnl_set_set_u32(raw, sys::NFTNL_SET_DESC_SIZE as u16, size);
         }
+
         sys::nftnl_set_set_data(
-            s,
+            raw,
             sys::NFTNL_SET_USERDATA as u16,
             userdata.as_ptr().cast(),
             userdata.len() as u32,
@@ -459,11 +479,11 @@ pub(crate) struct RawElement {
 /// Builds a list of elements to add to or remove from a set. An empty list refers to all elements
 /// of the set.
 pub(crate) fn elements(
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     set: &str,
     elements: &[RawElement],
 ) -> Result<Owned<sys::nftnl_set>, Error> {
-    let mut object = set_named(home, set)?;
+    let mut object = set_named(table_id, set)?;
     object.build = Some(|header, set| {
         // SAFETY: called with two valid pointers.
         unsafe { sys::nftnl_set_elems_nlmsg_build_payload(header, set) }

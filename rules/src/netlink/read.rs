@@ -78,22 +78,29 @@ pub(crate) struct FoundRule {
 const DUMP: i32 = libc::NLM_F_DUMP;
 
 /// Reads a table and its contents. Returns `None` if it does not exist.
-pub(crate) fn table(socket: &mut Socket, home: TableId<'_>) -> Result<Option<FoundTable>, Error> {
-    let Some(userdata) = table_userdata(socket, home)? else {
+pub(crate) fn table(
+    socket: &mut Socket,
+    table_id: TableId<'_>,
+) -> Result<Option<FoundTable>, Error> {
+    let Some(userdata) = table_userdata(socket, table_id)? else {
         return Ok(None);
     };
     let mut found = FoundTable {
         userdata,
-        sets: sets(socket, home)?,
-        chains: chains(socket, home)?,
+        sets: sets(socket, table_id)?,
+        chains: chains(socket, table_id)?,
     };
-    // Skip maps that are populated by packets. Their elements are not compared and may be numerous.
-    let by_packets =
-        |set: &FoundSet| set.data_type.is_some() && set.flags & libc::NFT_SET_EVAL as u32 != 0;
-    for set in found.sets.iter_mut().filter(|set| !by_packets(set)) {
-        set.elements = elements(socket, home, &set.name)?;
+
+    for set in &mut found.sets {
+        // Skip maps that are populated by packets. Their elements are not compared and may be
+        // numerous.
+        let is_dynamic_map = set.data_type.is_some() && set.flags & libc::NFT_SET_EVAL as u32 != 0;
+        if !is_dynamic_map {
+            set.elements = elements(socket, table_id, &set.name)?;
+        }
     }
-    let mut rules = rules(socket, home)?;
+
+    let mut rules = rules(socket, table_id)?;
     for chain in &mut found.chains {
         chain.rules = rules.remove(&chain.name).unwrap_or_default();
     }
@@ -103,28 +110,29 @@ pub(crate) fn table(socket: &mut Socket, home: TableId<'_>) -> Result<Option<Fou
 /// Returns the names of all tables in a family.
 pub(crate) fn tables(socket: &mut Socket, family: Family) -> Result<Vec<String>, Error> {
     let what = format!("list the tables of the family {}", family.name());
+    let table_id = TableId { family, table: "" };
+
     let mut names = Vec::new();
-    let mut each = |message: *const libc::nlmsghdr| {
-        let object = object::empty_table();
-        // SAFETY: the message is complete and the object is valid. The name is copied.
-        unsafe {
-            if sys::nftnl_table_nlmsg_parse(message, object.as_ptr()) < 0 {
-                return false;
-            }
-            names.push(text(sys::nftnl_table_get_str(
-                object.as_ptr(),
-                sys::NFTNL_TABLE_NAME as u16,
-            )));
-        }
-        true
-    };
     socket.query(
         &what,
         libc::NFT_MSG_GETTABLE,
-        TableId { family, table: "" },
+        table_id,
         DUMP,
         |_| {},
-        &mut each,
+        &mut |message| {
+            let object = object::empty_table();
+            // SAFETY: the message is complete and the object is valid. The name is copied.
+            unsafe {
+                if sys::nftnl_table_nlmsg_parse(message, object.as_ptr()) < 0 {
+                    return false;
+                }
+                names.push(text(sys::nftnl_table_get_str(
+                    object.as_ptr(),
+                    sys::NFTNL_TABLE_NAME as u16,
+                )));
+            }
+            true
+        },
     )?;
     Ok(names)
 }
@@ -132,17 +140,18 @@ pub(crate) fn tables(socket: &mut Socket, family: Family) -> Result<Vec<String>,
 /// Returns the table's user data (its comment), or `None` if the table does not exist.
 pub(crate) fn table_userdata(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table_id: TableId<'_>,
 ) -> Result<Option<Vec<u8>>, Error> {
-    let what = format!("read table {home}");
-    let named = object::table(home, &[])?;
+    let what = format!("read table {table_id}");
+    let selector = object::table(table_id, &[])?;
+
     let mut userdata = Vec::new();
-    let there = socket.query(
+    let exists = socket.query(
         &what,
         libc::NFT_MSG_GETTABLE,
-        home,
+        table_id,
         0,
-        |request| named.write(request),
+        |request| selector.write(request),
         &mut |message| {
             let object = object::empty_table();
             // SAFETY: the message is complete and the object is valid. The data is copied before
@@ -151,6 +160,7 @@ pub(crate) fn table_userdata(
                 if sys::nftnl_table_nlmsg_parse(message, object.as_ptr()) < 0 {
                     return false;
                 }
+
                 let mut len = 0;
                 let data = sys::nftnl_table_get_data(
                     object.as_ptr(),
@@ -162,45 +172,31 @@ pub(crate) fn table_userdata(
             true
         },
     )?;
-    Ok(there.then_some(userdata))
+    Ok(exists.then_some(userdata))
 }
 
 /// Returns the sets of a table, without their elements.
-pub(crate) fn sets(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<FoundSet>, Error> {
-    let what = format!("list the sets of table {home}");
-    let named = object::set_selector(home)?;
+pub(crate) fn sets(socket: &mut Socket, table_id: TableId<'_>) -> Result<Vec<FoundSet>, Error> {
+    let what = format!("list the sets of table {table_id}");
+    let selector = object::set_selector(table_id)?;
+
     let mut found = Vec::new();
     socket.query(
         &what,
         libc::NFT_MSG_GETSET,
-        home,
+        table_id,
         DUMP,
-        |request| named.write(request),
+        |request| selector.write(request),
         &mut |message| {
             let object = object::empty_set();
-            let s = object.as_ptr();
+            let set = object.as_ptr();
             // SAFETY: the message is complete and the object is valid. The data is copied before
             // either is freed.
             unsafe {
-                if sys::nftnl_set_nlmsg_parse(message, s) < 0 {
+                if sys::nftnl_set_nlmsg_parse(message, set) < 0 {
                     return false;
                 }
-                let mut len = 0;
-                let data = sys::nftnl_set_get_data(s, sys::NFTNL_SET_USERDATA as u16, &mut len);
-                found.push(FoundSet {
-                    name: text(sys::nftnl_set_get_str(s, sys::NFTNL_SET_NAME as u16)),
-                    flags: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_FLAGS as u16),
-                    key_type: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_KEY_TYPE as u16),
-                    key_len: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_KEY_LEN as u16),
-                    data_type: sys::nftnl_set_is_set(s, sys::NFTNL_SET_DATA_TYPE as u16)
-                        .then(|| sys::nftnl_set_get_u32(s, sys::NFTNL_SET_DATA_TYPE as u16)),
-                    timeout: sys::nftnl_set_is_set(s, sys::NFTNL_SET_TIMEOUT as u16)
-                        .then(|| sys::nftnl_set_get_u64(s, sys::NFTNL_SET_TIMEOUT as u16)),
-                    size: sys::nftnl_set_is_set(s, sys::NFTNL_SET_DESC_SIZE as u16)
-                        .then(|| sys::nftnl_set_get_u32(s, sys::NFTNL_SET_DESC_SIZE as u16)),
-                    userdata: bytes(data.cast(), len),
-                    elements: BTreeMap::new(),
-                });
+                found.push(copy_set(set));
             }
             true
         },
@@ -208,60 +204,96 @@ pub(crate) fn sets(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<FoundSe
     Ok(found)
 }
 
+/// Copies the declaration of a set.
+///
+/// # Safety
+/// `set` must be valid.
+unsafe fn copy_set(set: *mut sys::nftnl_set) -> FoundSet {
+    // SAFETY: the set is valid; strings and data are copied.
+    unsafe {
+        let mut len = 0;
+        let data = sys::nftnl_set_get_data(set, sys::NFTNL_SET_USERDATA as u16, &mut len);
+
+        FoundSet {
+            name: text(sys::nftnl_set_get_str(set, sys::NFTNL_SET_NAME as u16)),
+            flags: sys::nftnl_set_get_u32(set, sys::NFTNL_SET_FLAGS as u16),
+            key_type: sys::nftnl_set_get_u32(set, sys::NFTNL_SET_KEY_TYPE as u16),
+            key_len: sys::nftnl_set_get_u32(set, sys::NFTNL_SET_KEY_LEN as u16),
+            data_type: sys::nftnl_set_is_set(set, sys::NFTNL_SET_DATA_TYPE as u16)
+                .then(|| sys::nftnl_set_get_u32(set, sys::NFTNL_SET_DATA_TYPE as u16)),
+            timeout: sys::nftnl_set_is_set(set, sys::NFTNL_SET_TIMEOUT as u16)
+                .then(|| sys::nftnl_set_get_u64(set, sys::NFTNL_SET_TIMEOUT as u16)),
+            size: sys::nftnl_set_is_set(set, sys::NFTNL_SET_DESC_SIZE as u16)
+                .then(|| sys::nftnl_set_get_u32(set, sys::NFTNL_SET_DESC_SIZE as u16)),
+            userdata: bytes(data.cast(), len),
+            elements: BTreeMap::new(),
+        }
+    }
+}
+
 /// Returns the elements of a set, indexed by key.
 pub(crate) fn elements(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     set: &str,
 ) -> Result<BTreeMap<Vec<u8>, FoundElement>, Error> {
     let mut found = BTreeMap::new();
-    each_element(socket, home, set, &mut |element| {
+    each_element(socket, table_id, set, &mut |element| {
         // SAFETY: the element is valid until this returns; strings and data are copied.
-        unsafe {
-            let mut len = 0;
-            let key = sys::nftnl_set_elem_get(element, sys::NFTNL_SET_ELEM_KEY as u16, &mut len);
-            let key = bytes(key.cast(), len);
-            let expires = sys::NFTNL_SET_ELEM_EXPIRATION as u16;
-            let left_ms = sys::nftnl_set_elem_is_set(element, expires)
-                .then(|| sys::nftnl_set_elem_get_u64(element, expires));
-            let number = sys::NFTNL_SET_ELEM_VERDICT as u16;
-            let chain = sys::NFTNL_SET_ELEM_CHAIN as u16;
-            let verdict = sys::nftnl_set_elem_is_set(element, number).then(|| {
-                let number = sys::nftnl_set_elem_get_u32(element, number);
-                let chain = if sys::nftnl_set_elem_is_set(element, chain) {
-                    text(sys::nftnl_set_elem_get_str(element, chain))
-                } else {
-                    String::new()
-                };
-                (number, chain)
-            });
-            let data = sys::NFTNL_SET_ELEM_DATA as u16;
-            let data = sys::nftnl_set_elem_is_set(element, data).then(|| {
-                let pointer = sys::nftnl_set_elem_get(element, data, &mut len);
-                bytes(pointer.cast(), len)
-            });
-            found.insert(
-                key,
-                FoundElement {
-                    left_ms,
-                    verdict,
-                    data,
-                },
-            );
-        }
+        let (key, value) = unsafe { copy_element(element) };
+        found.insert(key, value);
     })?;
     Ok(found)
+}
+
+/// Copies the key and the value of an element.
+///
+/// # Safety
+/// `element` must be valid.
+unsafe fn copy_element(element: *mut sys::nftnl_set_elem) -> (Vec<u8>, FoundElement) {
+    const EXPIRATION: u16 = sys::NFTNL_SET_ELEM_EXPIRATION as u16;
+    const VERDICT: u16 = sys::NFTNL_SET_ELEM_VERDICT as u16;
+    const CHAIN: u16 = sys::NFTNL_SET_ELEM_CHAIN as u16;
+    const DATA: u16 = sys::NFTNL_SET_ELEM_DATA as u16;
+
+    // SAFETY: the element is valid; strings and data are copied.
+    unsafe {
+        let mut len = 0;
+        let key = sys::nftnl_set_elem_get(element, sys::NFTNL_SET_ELEM_KEY as u16, &mut len);
+        let key = bytes(key.cast(), len);
+
+        let mut found = FoundElement::default();
+        if sys::nftnl_set_elem_is_set(element, EXPIRATION) {
+            found.left_ms = Some(sys::nftnl_set_elem_get_u64(element, EXPIRATION));
+        }
+
+        if sys::nftnl_set_elem_is_set(element, VERDICT) {
+            let number = sys::nftnl_set_elem_get_u32(element, VERDICT);
+            let chain = if sys::nftnl_set_elem_is_set(element, CHAIN) {
+                text(sys::nftnl_set_elem_get_str(element, CHAIN))
+            } else {
+                String::new()
+            };
+            found.verdict = Some((number, chain));
+        }
+
+        if sys::nftnl_set_elem_is_set(element, DATA) {
+            let data = sys::nftnl_set_elem_get(element, DATA, &mut len);
+            found.data = Some(bytes(data.cast(), len));
+        }
+        (key, found)
+    }
 }
 
 /// Returns the remaining time in milliseconds of each element that has a timeout, indexed by its
 /// 8-byte integer key.
 pub(crate) fn remaining_timeouts(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     set: &str,
 ) -> Result<BTreeMap<u64, u64>, Error> {
     let mut found = BTreeMap::new();
-    each_element(socket, home, set, &mut |element| {
+    each_element(socket, table_id, set, &mut |element| {
         // SAFETY: the element is valid until this closure returns. The key is read only if it is
         // eight bytes long.
         unsafe {
@@ -280,76 +312,106 @@ pub(crate) fn remaining_timeouts(
 /// Calls `each` for every element of a set. The element is valid until `each` returns.
 pub(crate) fn each_element(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     set: &str,
     each: &mut dyn FnMut(*mut sys::nftnl_set_elem),
 ) -> Result<(), Error> {
-    let what = format!("list the elements of set {home} {set}");
-    let named = object::elements(home, set, &[])?;
-    let mut of_message = |message: *const libc::nlmsghdr| {
-        let object = object::empty_set();
-        // SAFETY: the message is complete and the object is valid. The iterator is freed in this
-        // block.
-        unsafe {
-            if sys::nftnl_set_elems_nlmsg_parse(message, object.as_ptr()) < 0 {
-                return false;
-            }
-            let iterator = sys::nftnl_set_elems_iter_create(object.as_ptr());
-            if iterator.is_null() {
-                return false;
-            }
-            while let Some(element) = NonNull::new(sys::nftnl_set_elems_iter_next(iterator)) {
-                each(element.as_ptr());
-            }
-            sys::nftnl_set_elems_iter_destroy(iterator);
-        }
-        true
-    };
+    let what = format!("list the elements of set {table_id} {set}");
+    let selector = object::elements(table_id, set, &[])?;
+
     socket.query(
         &what,
         libc::NFT_MSG_GETSETELEM,
-        home,
+        table_id,
         DUMP,
-        |request| named.write(request),
-        &mut of_message,
+        |request| selector.write(request),
+        &mut |message| {
+            let object = object::empty_set();
+            // SAFETY: the message is complete and the object is valid. The iterator is freed in
+            // this block.
+            unsafe {
+                if sys::nftnl_set_elems_nlmsg_parse(message, object.as_ptr()) < 0 {
+                    return false;
+                }
+
+                let iterator = sys::nftnl_set_elems_iter_create(object.as_ptr());
+                if iterator.is_null() {
+                    return false;
+                }
+                while let Some(element) = NonNull::new(sys::nftnl_set_elems_iter_next(iterator)) {
+                    each(element.as_ptr());
+                }
+                sys::nftnl_set_elems_iter_destroy(iterator);
+            }
+            true
+        },
     )?;
     Ok(())
 }
 
-pub(crate) fn chains(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<FoundChain>, Error> {
-    let what = format!("list the chains of table {home}");
+pub(crate) fn chains(socket: &mut Socket, table_id: TableId<'_>) -> Result<Vec<FoundChain>, Error> {
+    let what = format!("list the chains of table {table_id}");
+
     let mut found = Vec::new();
-    // The kernel lists the chains of all tables in the family, so filter out those of other tables.
-    let mut each = |message: *const libc::nlmsghdr| {
-        let object = object::empty_chain();
-        let c = object.as_ptr();
-        // SAFETY: the message is complete and the object is valid. Strings and data are copied
-        // before either is freed.
-        unsafe {
-            if sys::nftnl_chain_nlmsg_parse(message, c) < 0 {
-                return false;
+    socket.query(
+        &what,
+        libc::NFT_MSG_GETCHAIN,
+        table_id,
+        DUMP,
+        |_| {},
+        &mut |message| {
+            let object = object::empty_chain();
+            let chain = object.as_ptr();
+            // SAFETY: the message is complete and the object is valid. Strings and data are
+            // copied before either is freed.
+            unsafe {
+                if sys::nftnl_chain_nlmsg_parse(message, chain) < 0 {
+                    return false;
+                }
+
+                // The kernel lists the chains of all tables in the family.
+                let table = text(sys::nftnl_chain_get_str(
+                    chain,
+                    sys::NFTNL_CHAIN_TABLE as u16,
+                ));
+                if table == table_id.table {
+                    found.push(copy_chain(chain));
+                }
             }
-            if text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_TABLE as u16)) != home.table {
-                return true;
-            }
-            let hook =
-                sys::nftnl_chain_is_set(c, sys::NFTNL_CHAIN_HOOKNUM as u16).then(|| FoundHook {
-                    kind: text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_TYPE as u16)),
-                    number: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_HOOKNUM as u16),
-                    device: interfaces(c),
-                    priority: sys::nftnl_chain_get_s32(c, sys::NFTNL_CHAIN_PRIO as u16),
-                    policy: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_POLICY as u16),
-                });
-            found.push(FoundChain {
-                name: text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_NAME as u16)),
-                hook,
-                rules: Vec::new(),
-            });
-        }
-        true
-    };
-    socket.query(&what, libc::NFT_MSG_GETCHAIN, home, DUMP, |_| {}, &mut each)?;
+            true
+        },
+    )?;
     Ok(found)
+}
+
+/// Copies the name and the hook of a chain.
+///
+/// # Safety
+/// The chain must be valid.
+unsafe fn copy_chain(chain: *mut sys::nftnl_chain) -> FoundChain {
+    // SAFETY: the chain is valid; strings are copied.
+    unsafe {
+        let is_base_chain = sys::nftnl_chain_is_set(chain, sys::NFTNL_CHAIN_HOOKNUM as u16);
+        let hook = is_base_chain.then(|| FoundHook {
+            kind: text(sys::nftnl_chain_get_str(
+                chain,
+                sys::NFTNL_CHAIN_TYPE as u16,
+            )),
+            number: sys::nftnl_chain_get_u32(chain, sys::NFTNL_CHAIN_HOOKNUM as u16),
+            device: interfaces(chain),
+            priority: sys::nftnl_chain_get_s32(chain, sys::NFTNL_CHAIN_PRIO as u16),
+            policy: sys::nftnl_chain_get_u32(chain, sys::NFTNL_CHAIN_POLICY as u16),
+        });
+
+        FoundChain {
+            name: text(sys::nftnl_chain_get_str(
+                chain,
+                sys::NFTNL_CHAIN_NAME as u16,
+            )),
+            hook,
+            rules: Vec::new(),
+        }
+    }
 }
 
 /// Returns the interface of a base chain, or a comma-separated list if it has several.
@@ -365,6 +427,7 @@ unsafe fn interfaces(chain: *const sys::nftnl_chain) -> String {
         if !sys::nftnl_chain_is_set(chain, sys::NFTNL_CHAIN_DEVICES as u16) {
             return String::new();
         }
+
         let mut names = Vec::new();
         let mut next = sys::nftnl_chain_get_array(chain, sys::NFTNL_CHAIN_DEVICES as u16);
         while !next.is_null() && !(*next).is_null() {
@@ -378,10 +441,10 @@ unsafe fn interfaces(chain: *const sys::nftnl_chain) -> String {
 /// Returns the rules of a table in order, grouped by chain.
 fn rules(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table_id: TableId<'_>,
 ) -> Result<BTreeMap<String, Vec<FoundRule>>, Error> {
     let mut found: BTreeMap<String, Vec<FoundRule>> = BTreeMap::new();
-    each_rule(socket, home, None, &mut |rule, expressions| {
+    each_rule(socket, table_id, None, &mut |rule, expressions| {
         let mut len = 0;
         // SAFETY: rule and expressions are valid until this returns; strings and data are copied.
         unsafe {
@@ -391,6 +454,7 @@ fn rules(
                 .iter()
                 .map(|expression| object::print(*expression))
                 .collect();
+
             let chain = text(sys::nftnl_rule_get_str(rule, sys::NFTNL_RULE_CHAIN as u16));
             found
                 .entry(chain)
@@ -404,20 +468,16 @@ fn rules(
 /// Returns the first 8-byte constant that a rule in the chain compares against.
 pub(crate) fn first_cmp_constant(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     chain: &str,
 ) -> Result<Option<[u8; 8]>, Error> {
     let mut found = None;
-    each_rule(socket, home, Some(chain), &mut |_, expressions| {
+    each_rule(socket, table_id, Some(chain), &mut |_, expressions| {
         for expression in expressions {
             let mut len = 0;
             // SAFETY: the expression is valid until this returns; the data is copied.
             unsafe {
-                if text(sys::nftnl_expr_get_str(
-                    *expression,
-                    sys::NFTNL_EXPR_NAME as u16,
-                )) == "cmp"
-                {
+                if expression_text(*expression, sys::NFTNL_EXPR_NAME) == "cmp" {
                     let data =
                         sys::nftnl_expr_get(*expression, sys::NFTNL_EXPR_CMP_DATA as u16, &mut len);
                     found = found.or(bytes(data.cast(), len).try_into().ok());
@@ -432,42 +492,60 @@ pub(crate) fn first_cmp_constant(
 /// references, and the counter.
 pub(crate) fn each_counter(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     each: &mut dyn FnMut(&str, &[String], Counter),
 ) -> Result<(), Error> {
-    each_rule(socket, home, None, &mut |rule, expressions| {
-        let (mut names, mut counter) = (Vec::new(), None);
+    each_rule(socket, table_id, None, &mut |rule, expressions| {
+        let mut names = Vec::new();
+        let mut counter = None;
+
         // SAFETY: the rule and its expressions are valid until this closure returns. A missing
         // attribute is returned as null.
         let chain = unsafe {
             for &expression in expressions {
-                let string =
-                    |attribute: u32| text(sys::nftnl_expr_get_str(expression, attribute as u16));
-                match string(sys::NFTNL_EXPR_NAME).as_str() {
-                    "lookup" => names.push(string(sys::NFTNL_EXPR_LOOKUP_SET)),
-                    "immediate" => names.push(string(sys::NFTNL_EXPR_IMM_CHAIN)),
-                    "counter" => {
-                        let value = |what| sys::nftnl_expr_get_u64(expression, what as u16);
-                        counter = Some(Counter {
-                            packets: value(sys::NFTNL_EXPR_CTR_PACKETS),
-                            bytes: value(sys::NFTNL_EXPR_CTR_BYTES),
-                        });
+                match expression_text(expression, sys::NFTNL_EXPR_NAME).as_str() {
+                    "lookup" => names.push(expression_text(expression, sys::NFTNL_EXPR_LOOKUP_SET)),
+                    "immediate" => {
+                        names.push(expression_text(expression, sys::NFTNL_EXPR_IMM_CHAIN));
                     }
+                    "counter" => counter = Some(copy_counter(expression)),
                     _ => {}
                 }
             }
             text(sys::nftnl_rule_get_str(rule, sys::NFTNL_RULE_CHAIN as u16))
         };
+
         if let Some(counter) = counter {
             each(&chain, &names, counter);
         }
     })
 }
 
+/// Returns a string attribute of an expression, which is empty if it is not set.
+///
+/// # Safety
+/// `expression` must be valid, and `attribute` must be a string in its kind of expression.
+unsafe fn expression_text(expression: *const sys::nftnl_expr, attribute: u32) -> String {
+    // SAFETY: guaranteed by the caller.
+    unsafe { text(sys::nftnl_expr_get_str(expression, attribute as u16)) }
+}
+
+/// # Safety
+/// `expression` must be a valid counter.
+unsafe fn copy_counter(expression: *const sys::nftnl_expr) -> Counter {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        Counter {
+            packets: sys::nftnl_expr_get_u64(expression, sys::NFTNL_EXPR_CTR_PACKETS as u16),
+            bytes: sys::nftnl_expr_get_u64(expression, sys::NFTNL_EXPR_CTR_BYTES as u16),
+        }
+    }
+}
+
 /// Returns the rule counters of a table, grouped by chain.
-pub(crate) fn counters(socket: &mut Socket, home: TableId<'_>) -> Result<Counters, Error> {
+pub(crate) fn counters(socket: &mut Socket, table_id: TableId<'_>) -> Result<Counters, Error> {
     let mut found = Counters::new();
-    each_counter(socket, home, &mut |chain, _, counter| {
+    each_counter(socket, table_id, &mut |chain, _, counter| {
         found.entry(chain.to_owned()).or_default().push(counter);
     })?;
     Ok(found)
@@ -477,21 +555,22 @@ pub(crate) fn counters(socket: &mut Socket, home: TableId<'_>) -> Result<Counter
 /// The pointers are valid until `each` returns.
 pub(crate) fn each_rule(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table_id: TableId<'_>,
     chain: Option<&str>,
     each: &mut dyn FnMut(*const sys::nftnl_rule, &[*const sys::nftnl_expr]),
 ) -> Result<(), Error> {
     let what = match chain {
-        None => format!("list the rules of table {home}"),
-        Some(chain) => format!("list the rules of chain {home} {chain}"),
+        None => format!("list the rules of table {table_id}"),
+        Some(chain) => format!("list the rules of chain {table_id} {chain}"),
     };
-    let named = object::rule_selector(home, chain)?;
+    let selector = object::rule_selector(table_id, chain)?;
+
     socket.query(
         &what,
         libc::NFT_MSG_GETRULE,
-        home,
+        table_id,
         DUMP,
-        |request| named.write(request),
+        |request| selector.write(request),
         &mut |message| {
             let object = object::empty_rule();
             let mut expressions = Vec::new();
@@ -501,6 +580,7 @@ pub(crate) fn each_rule(
                 if sys::nftnl_rule_nlmsg_parse(message, object.as_ptr()) < 0 {
                     return false;
                 }
+
                 let iterator = sys::nftnl_expr_iter_create(object.as_ptr());
                 if iterator.is_null() {
                     return false;
@@ -510,6 +590,7 @@ pub(crate) fn each_rule(
                 }
                 sys::nftnl_expr_iter_destroy(iterator);
             }
+
             each(object.as_ptr(), &expressions);
             true
         },
@@ -520,14 +601,15 @@ pub(crate) fn each_rule(
 /// Returns the number of transactions committed in the network namespace.
 pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
     let mut generation = None;
-    let home = TableId {
+    let table_id = TableId {
         family: Family::Netdev,
         table: "",
     };
+
     socket.query(
         "read the generation of the ruleset",
         libc::NFT_MSG_GETGEN,
-        home,
+        table_id,
         0,
         |_| {},
         &mut |message| {
@@ -537,6 +619,7 @@ pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
                 if object.is_null() {
                     return false;
                 }
+
                 let parsed = sys::nftnl_gen_nlmsg_parse(message, object) >= 0;
                 if parsed {
                     generation = Some(sys::nftnl_gen_get_u32(object, sys::NFTNL_GEN_ID as u16));
@@ -546,6 +629,7 @@ pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
             }
         },
     )?;
+
     generation.ok_or_else(|| Error::MalformedReply {
         what: "read the generation of the ruleset".into(),
     })

@@ -10,7 +10,7 @@ use super::{
     Error, compare,
     keys::raw_elements,
     object::{RawElement, TableId},
-    read::{FoundElement, FoundTable},
+    read::FoundTable,
     transaction::Transaction,
 };
 use crate::model::*;
@@ -36,8 +36,8 @@ pub(super) trait ExistingTable {
     /// Updates the elements of an existing set.
     fn repair_elements(
         &self,
-        to: &mut Transaction,
-        home: TableId<'_>,
+        transaction: &mut Transaction,
+        table_id: TableId<'_>,
         wanted: &Set,
     ) -> Result<(), Error>;
 }
@@ -49,7 +49,7 @@ pub(super) fn repair(
     wanted: &Table,
     present: &impl ExistingTable,
 ) -> Result<(), Error> {
-    let home = TableId::from(wanted);
+    let table_id = TableId::from(wanted);
     let chains: BTreeSet<&str> = present.chains().collect();
     let resized: Vec<&str> = wanted
         .sets
@@ -57,17 +57,44 @@ pub(super) fn repair(
         .filter(|set| present.needs_resizing(set))
         .map(|set| set.name.as_str())
         .collect();
-    let sets: BTreeSet<&str> = present
-        .sets()
-        .filter(|name| !resized.contains(name))
+    let surplus_chains: Vec<&str> = present
+        .chains()
+        .filter(|name| wanted.chain(name).is_none())
         .collect();
-    for chain in wanted
-        .chains
-        .iter()
-        .filter(|c| !chains.contains(c.name.as_str()))
-    {
-        transaction.chain(home, chain)?;
+
+    for chain in &wanted.chains {
+        if !chains.contains(chain.name.as_str()) {
+            transaction.chain(table_id, chain)?;
+        }
     }
+
+    let changed = chains_to_rewrite(wanted, present, &resized)?;
+    for chain in &changed {
+        if chains.contains(chain.name.as_str()) {
+            transaction.flush_chain(table_id, &chain.name)?;
+        }
+    }
+    for name in &surplus_chains {
+        transaction.flush_chain(table_id, name)?;
+    }
+
+    repair_sets(transaction, wanted, present, &resized)?;
+
+    for name in surplus_chains {
+        transaction.delete_chain(table_id, name)?;
+    }
+    for chain in changed {
+        transaction.add_rules(table_id, &chain.name, &chain.rules)?;
+    }
+    Ok(())
+}
+
+/// Returns the chains whose rules differ, or refer to a set that has to be recreated.
+fn chains_to_rewrite<'a>(
+    wanted: &'a Table,
+    present: &impl ExistingTable,
+    resized: &[&str],
+) -> Result<Vec<&'a Chain>, Error> {
     let mut changed = Vec::new();
     for chain in &wanted.chains {
         let mut used = chain
@@ -79,33 +106,36 @@ pub(super) fn repair(
             changed.push(chain);
         }
     }
-    let surplus = || present.chains().filter(|name| wanted.chain(name).is_none());
-    let flushed = changed
-        .iter()
-        .map(|c| c.name.as_str())
-        .filter(|name| chains.contains(name));
-    for name in flushed.chain(surplus()) {
-        transaction.flush_chain(home, name)?;
+    Ok(changed)
+}
+
+/// Creates, updates and deletes sets. Those in `resized` are recreated.
+fn repair_sets(
+    transaction: &mut Transaction,
+    wanted: &Table,
+    present: &impl ExistingTable,
+    resized: &[&str],
+) -> Result<(), Error> {
+    let table_id = TableId::from(wanted);
+    for name in resized {
+        transaction.delete_set(table_id, name)?;
     }
-    for name in &resized {
-        transaction.delete_set(home, name)?;
-    }
+
+    let kept: BTreeSet<&str> = present
+        .sets()
+        .filter(|name| !resized.contains(name))
+        .collect();
     for set in &wanted.sets {
-        if sets.contains(set.name.as_str()) {
-            present.repair_elements(transaction, home, set)?;
+        if kept.contains(set.name.as_str()) {
+            present.repair_elements(transaction, table_id, set)?;
         } else {
-            transaction.set(home, set)?;
-            transaction.add_elements(home, set.key, &set.name, &set.elements)?;
+            transaction.set(table_id, set)?;
+            transaction.add_elements(table_id, set.key, &set.name, &set.elements)?;
         }
     }
+
     for name in present.sets().filter(|name| wanted.set(name).is_none()) {
-        transaction.delete_set(home, name)?;
-    }
-    for name in surplus() {
-        transaction.delete_chain(home, name)?;
-    }
-    for chain in changed {
-        transaction.add_rules(home, &chain.name, &chain.rules)?;
+        transaction.delete_set(table_id, name)?;
     }
     Ok(())
 }
@@ -120,33 +150,32 @@ impl ExistingTable for FoundTable {
     }
 
     fn is_compatible_with(&self, wanted: &Table) -> bool {
-        let set_fits = |set: &Set| match self.sets.iter().find(|f| f.name == set.name) {
-            Some(found) => compare::has_same_declaration(set, found),
-            None => true,
-        };
-        let chain_fits = |chain: &Chain| match self.chains.iter().find(|f| f.name == chain.name) {
-            Some(found) => compare::hook(chain) == compare::found_hook(found),
-            None => true,
-        };
+        let sets_match = wanted.sets.iter().all(|set| {
+            let found = self.sets.iter().find(|found| found.name == set.name);
+            found.is_none_or(|found| compare::has_same_declaration(set, found))
+        });
+        let hooks_match = wanted.chains.iter().all(|chain| {
+            let found = self.chains.iter().find(|found| found.name == chain.name);
+            found.is_none_or(|found| compare::hook(chain) == compare::found_hook(found))
+        });
+
         // A table without any comment was made by another program, and `rules_missing` would keep
         // reporting it.
-        !self.userdata.is_empty()
-            && wanted.sets.iter().all(set_fits)
-            && wanted.chains.iter().all(chain_fits)
+        !self.userdata.is_empty() && sets_match && hooks_match
     }
 
     fn has_rules(&self, family: Family, wanted: &Chain) -> Result<bool, Error> {
         compare::has_rules(
             family,
             wanted,
-            self.chains.iter().find(|f| f.name == wanted.name),
+            self.chains.iter().find(|found| found.name == wanted.name),
         )
     }
 
     fn repair_elements(
         &self,
-        to: &mut Transaction,
-        home: TableId<'_>,
+        transaction: &mut Transaction,
+        table_id: TableId<'_>,
         wanted: &Set,
     ) -> Result<(), Error> {
         if wanted.filled == ElementSource::ByPackets {
@@ -155,34 +184,42 @@ impl ExistingTable for FoundTable {
         if wanted.timeout != Timeout::Never {
             // Flush the set, because the timeouts must restart and expired elements cannot be
             // removed individually.
-            to.flush_set(home, &wanted.name)?;
-            return to.add_elements(home, wanted.key, &wanted.name, &wanted.elements);
+            transaction.flush_set(table_id, &wanted.name)?;
+            return transaction.add_elements(table_id, wanted.key, &wanted.name, &wanted.elements);
         }
-        let none = BTreeMap::new();
+
+        let no_elements = BTreeMap::new();
         let found = self
             .sets
             .iter()
-            .find(|f| f.name == wanted.name)
-            .map_or(&none, |found| &found.elements);
-        let raw = raw_elements(&wanted.elements, wanted.key);
-        let stays = |element: &RawElement, there: &BTreeMap<Vec<u8>, FoundElement>| {
-            there
+            .find(|found| found.name == wanted.name)
+            .map_or(&no_elements, |found| &found.elements);
+
+        let mut kept_keys = BTreeSet::new();
+        let mut to_add = Vec::new();
+        for element in raw_elements(&wanted.elements, wanted.key) {
+            let is_correct = found
                 .get(&element.key)
-                .is_some_and(|found| compare::has_same_data(element.data.as_ref(), found))
-        };
-        let (staying, into): (Vec<_>, Vec<_>) = raw.into_iter().partition(|e| stays(e, found));
-        let staying: BTreeSet<Vec<u8>> = staying.into_iter().map(|element| element.key).collect();
-        let out: Vec<RawElement> = found
+                .is_some_and(|found| compare::has_same_data(element.data.as_ref(), found));
+            if is_correct {
+                kept_keys.insert(element.key);
+            } else {
+                to_add.push(element);
+            }
+        }
+
+        let to_remove: Vec<RawElement> = found
             .keys()
-            .filter(|key| !staying.contains(*key))
+            .filter(|key| !kept_keys.contains(*key))
             .map(|key| RawElement {
                 key: key.clone(),
                 timeout_ms: None,
                 data: None,
             })
             .collect();
-        to.remove_raw(home, &wanted.name, &out)?;
-        to.add_raw(home, &wanted.name, &into)
+
+        transaction.remove_raw(table_id, &wanted.name, &to_remove)?;
+        transaction.add_raw(table_id, &wanted.name, &to_add)
     }
 }
 
@@ -196,27 +233,15 @@ impl ExistingTable for Table {
     }
 
     fn is_compatible_with(&self, wanted: &Table) -> bool {
-        let declared = |set: &Set| {
-            // A set can be resized if all of its elements are known.
-            let size = set.size.filter(|_| set.filled != ElementSource::ByCommits);
-            (
-                set.key,
-                size,
-                set.timeout,
-                set.data,
-                set.filled,
-                set.declaration(),
-            )
-        };
-        let set_fits = |set: &Set| {
+        let sets_match = wanted.sets.iter().all(|set| {
             self.set(&set.name)
-                .is_none_or(|present| declared(present) == declared(set))
-        };
-        let chain_fits = |chain: &Chain| {
+                .is_none_or(|present| is_compatible_set(present, set))
+        });
+        let hooks_match = wanted.chains.iter().all(|chain| {
             self.chain(&chain.name)
                 .is_none_or(|present| present.hook == chain.hook)
-        };
-        wanted.sets.iter().all(set_fits) && wanted.chains.iter().all(chain_fits)
+        });
+        sets_match && hooks_match
     }
 
     fn needs_resizing(&self, wanted: &Set) -> bool {
@@ -234,24 +259,45 @@ impl ExistingTable for Table {
     /// Leaves sets alone if packets also add to them, because their elements are not known here.
     fn repair_elements(
         &self,
-        to: &mut Transaction,
-        home: TableId<'_>,
+        transaction: &mut Transaction,
+        table_id: TableId<'_>,
         wanted: &Set,
     ) -> Result<(), Error> {
-        let Some(present) = self.set(&wanted.name).filter(|present| {
-            wanted.filled == ElementSource::ByCommits && present.elements != wanted.elements
-        }) else {
+        let Some(present) = self.set(&wanted.name) else {
             return Ok(());
         };
-        let missing = |of: &Set, from: &Set| {
-            let known: BTreeMap<_, _> = from.elements.iter().map(|e| (&e.key, &e.data)).collect();
-            let new = of
-                .elements
-                .iter()
-                .filter(|e| known.get(&e.key) != Some(&&e.data));
-            new.cloned().collect::<Vec<Element>>()
-        };
-        to.remove_elements(home, wanted.key, &wanted.name, &missing(present, wanted))?;
-        to.add_elements(home, wanted.key, &wanted.name, &missing(wanted, present))
+        if wanted.filled != ElementSource::ByCommits || present.elements == wanted.elements {
+            return Ok(());
+        }
+
+        let to_remove = elements_not_in(present, wanted);
+        let to_add = elements_not_in(wanted, present);
+        transaction.remove_elements(table_id, wanted.key, &wanted.name, &to_remove)?;
+        transaction.add_elements(table_id, wanted.key, &wanted.name, &to_add)
     }
+}
+
+fn is_compatible_set(present: &Set, wanted: &Set) -> bool {
+    // A set can be resized if all of its elements are known.
+    let can_resize = wanted.filled == ElementSource::ByCommits;
+    present.key == wanted.key
+        && (can_resize || present.size == wanted.size)
+        && present.timeout == wanted.timeout
+        && present.data == wanted.data
+        && present.filled == wanted.filled
+        && present.declaration() == wanted.declaration()
+}
+
+/// Returns the elements of `set` that `other` lacks, or has with different data.
+fn elements_not_in(set: &Set, other: &Set) -> Vec<Element> {
+    let known: BTreeMap<_, _> = other
+        .elements
+        .iter()
+        .map(|element| (&element.key, &element.data))
+        .collect();
+    set.elements
+        .iter()
+        .filter(|element| known.get(&element.key) != Some(&&element.data))
+        .cloned()
+        .collect()
 }

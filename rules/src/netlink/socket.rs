@@ -49,6 +49,13 @@ enum Dump {
     Interrupted,
 }
 
+/// How many messages the kernel sends in reply to a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Replies {
+    One,
+    UntilDone,
+}
+
 impl Socket {
     pub(super) fn open() -> Result<Self, Error> {
         let socket = mnl::Socket::new(mnl::Bus::Netfilter).map_err(Error::Open)?;
@@ -60,17 +67,20 @@ impl Socket {
             send_buffer: 0,
             send_limit: None,
         };
-        let failed = |option| move |errno| Error::SocketOption { option, errno };
-        fcntl(this.fd(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(failed("O_NONBLOCK"))?;
+
+        fcntl(this.fd(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK))
+            .map_err(option_error("O_NONBLOCK"))?;
         // libmnl does not set close-on-exec, so child processes would inherit the socket.
-        fcntl(this.fd(), FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).map_err(failed("FD_CLOEXEC"))?;
+        fcntl(this.fd(), FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))
+            .map_err(option_error("FD_CLOEXEC"))?;
         // By default, error replies include a full copy of the rejected message.
         this.cap_acknowledgements()
-            .map_err(failed("NETLINK_CAP_ACK"))?;
+            .map_err(option_error("NETLINK_CAP_ACK"))?;
+
         this.grow_send_buffer(256 * 1024)?;
         setsockopt(&this.fd(), sockopt::RcvBufForce, &RECEIVE_BUFFER)
             .or_else(|_| setsockopt(&this.fd(), sockopt::RcvBuf, &RECEIVE_BUFFER))
-            .map_err(failed("SO_RCVBUF"))?;
+            .map_err(option_error("SO_RCVBUF"))?;
         Ok(this)
     }
 
@@ -102,18 +112,17 @@ impl Socket {
         if wanted <= self.send_buffer {
             return Ok(());
         }
-        let failed = |errno| Error::SocketOption {
-            option: "SO_SNDBUF",
-            errno,
-        };
+
         // Root in an unprivileged container may change nftables, but may not exceed
         // `net.core.wmem_max`.
         let is_limited = setsockopt(&self.fd(), sockopt::SndBufForce, &wanted).is_err();
         if is_limited {
             setsockopt(&self.fd(), sockopt::SndBuf, &(libc::c_int::MAX as usize))
-                .map_err(failed)?;
+                .map_err(option_error("SO_SNDBUF"))?;
         }
-        self.send_buffer = getsockopt(&self.fd(), sockopt::SndBuf).map_err(failed)?;
+
+        self.send_buffer =
+            getsockopt(&self.fd(), sockopt::SndBuf).map_err(option_error("SO_SNDBUF"))?;
         self.send_limit = is_limited.then_some(self.send_buffer);
         Ok(())
     }
@@ -154,27 +163,33 @@ impl Socket {
         self.sequence = transaction.sequences().end;
         self.grow_send_buffer(transaction.buffer.len())?;
         self.send(&transaction.buffer, what)?;
+        self.read_commit_result(transaction, what)
+    }
+
+    /// Reads all replies to a transaction, and returns the error of its first rejected message.
+    fn read_commit_result(
+        &mut self,
+        transaction: &FinishedTransaction,
+        what: &str,
+    ) -> Result<(), Error> {
         let mut acknowledged = false;
-        let mut refused: Vec<(u32, Errno)> = Vec::new();
+        let mut rejected: Vec<(u32, Errno)> = Vec::new();
         let mut lost = false;
         loop {
             let outcome = receive(&self.socket, &mut self.buffer, |message| {
-                let Message {
-                    kind,
-                    sequence,
-                    payload,
-                    ..
-                } = message;
-                if i32::from(kind) != libc::NLMSG_ERROR
-                    || !transaction.sequences().contains(&sequence)
-                {
+                let sequence = message.sequence;
+                // An acknowledgement is an error message with the code 0.
+                let is_status = i32::from(message.kind) == libc::NLMSG_ERROR;
+                if !is_status || !transaction.sequences().contains(&sequence) {
                     return;
                 }
-                match error_in(payload) {
+
+                match error_in(message.payload) {
                     None => acknowledged |= sequence == transaction.acknowledged,
-                    Some(errno) => refused.push((sequence, errno)),
+                    Some(errno) => rejected.push((sequence, errno)),
                 }
             });
+
             match outcome {
                 Ok(()) => {}
                 Err(Errno::EAGAIN) => break,
@@ -182,7 +197,8 @@ impl Socket {
                 Err(errno) => return Err(receive_error(what, errno)),
             }
         }
-        match refused.iter().min_by_key(|(sequence, _)| *sequence) {
+
+        match rejected.iter().min_by_key(|(sequence, _)| *sequence) {
             Some((sequence, errno)) => Err(transaction.error_for(*sequence, *errno)),
             None if acknowledged => Ok(()),
             None if lost => Err(Error::RepliesLost { what: what.into() }),
@@ -197,23 +213,29 @@ impl Socket {
         &mut self,
         what: &str,
         kind: i32,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         flags: i32,
         fill: impl Fn(&mut Scratch),
         each: &mut dyn FnMut(*const libc::nlmsghdr) -> bool,
     ) -> Result<bool, Error> {
         self.sequence = self.next_sequence();
         self.scratch
-            .start_message(kind, home.family_number(), flags, self.sequence);
+            .start_message(kind, table_id.family_number(), flags, self.sequence);
         fill(&mut self.scratch);
         self.send(self.scratch.message(), what)?;
-        let dump = flags & libc::NLM_F_DUMP == libc::NLM_F_DUMP;
+
+        let is_dump = flags & libc::NLM_F_DUMP == libc::NLM_F_DUMP;
+        let replies = if is_dump {
+            Replies::UntilDone
+        } else {
+            Replies::One
+        };
         let mut readable = true;
-        let there = self.read_replies(what, Object::Batch, dump, &mut |message| {
-            readable &= each(message.start)
+        let exists = self.read_replies(what, Object::Batch, replies, &mut |message| {
+            readable &= each(message.start);
         })?;
         if readable {
-            Ok(there)
+            Ok(exists)
         } else {
             Err(Error::MalformedReply { what: what.into() })
         }
@@ -230,8 +252,10 @@ impl Socket {
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
         self.send_plain(what, kind, libc::NLM_F_DUMP, payload)?;
-        self.read_replies(what, object, true, &mut |message| each(message.payload))
-            .map(drop)
+        self.read_replies(what, object, Replies::UntilDone, &mut |message| {
+            each(message.payload);
+        })?;
+        Ok(())
     }
 
     /// Sends a command to the kernel. Returns whether the object it refers to existed.
@@ -243,7 +267,7 @@ impl Socket {
         payload: &[u8],
     ) -> Result<bool, Error> {
         self.send_plain(what, kind, libc::NLM_F_ACK, payload)?;
-        self.read_replies(what, object, false, &mut |_| {})
+        self.read_replies(what, object, Replies::One, &mut |_| {})
     }
 
     fn send_plain(
@@ -274,39 +298,43 @@ impl Socket {
         &mut self,
         what: &str,
         object: Object,
-        dump: bool,
+        replies: Replies,
         each: &mut dyn FnMut(&Message<'_>),
     ) -> Result<bool, Error> {
-        let mine = self.sequence;
+        let sequence = self.sequence;
         let mut done = false;
         let mut state = Dump::Consistent;
-        let mut refused = None;
+        let mut rejected = None;
+
         while !done {
             let outcome = receive(&self.socket, &mut self.buffer, |message| {
-                if message.sequence != mine {
+                if message.sequence != sequence {
                     return;
                 }
                 if message.flags & NLM_F_DUMP_INTR != 0 {
                     state = Dump::Interrupted;
                 }
+
                 match i32::from(message.kind) {
                     libc::NLMSG_DONE | libc::NLMSG_ERROR => {
                         done = true;
-                        refused = error_in(message.payload);
+                        rejected = error_in(message.payload);
                     }
                     _ => {
                         each(&message);
-                        done |= !dump;
+                        done |= replies == Replies::One;
                     }
                 }
             });
+
             match outcome {
                 Ok(()) => {}
                 Err(Errno::EAGAIN) => return Err(Error::NoReply { what: what.into() }),
                 Err(errno) => return Err(receive_error(what, errno)),
             }
         }
-        match (refused, state) {
+
+        match (rejected, state) {
             (Some(Errno::ENOENT), _) => Ok(false),
             (Some(Errno::EINTR), _) | (None, Dump::Interrupted) => {
                 Err(receive_error(what, Errno::EINTR))
@@ -359,16 +387,16 @@ fn receive(
 ) -> Result<(), Errno> {
     // SAFETY: it is always valid to read and write integers as bytes.
     let (_, bytes, _) = unsafe { buffer.align_to_mut::<u8>() };
-    let errno = |e: io::Error| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO));
     let messages = loop {
         match socket.recv_raw(bytes) {
             Ok(len) => break mnl::NlMessages::new(&bytes[..len]),
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            Err(e) => return Err(errno(e)),
+            Err(e) => return Err(errno_of(e)),
         }
     };
+
     for message in messages {
-        let message = message.map_err(errno)?;
+        let message = message.map_err(errno_of)?;
         let start = message.as_ptr().cast::<libc::nlmsghdr>();
         // SAFETY: the iterator has checked the length and the alignment of the header.
         let header = unsafe { start.read() };
@@ -390,6 +418,14 @@ fn error_in(payload: &[u8]) -> Option<Errno> {
         .first_chunk()
         .map_or(-libc::EBADMSG, |bytes| i32::from_ne_bytes(*bytes));
     (number < 0).then(|| Errno::from_raw(-number))
+}
+
+fn errno_of(error: io::Error) -> Errno {
+    Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO))
+}
+
+fn option_error(option: &'static str) -> impl Fn(Errno) -> Error {
+    move |errno| Error::SocketOption { option, errno }
 }
 
 fn receive_error(what: &str, errno: Errno) -> Error {

@@ -42,119 +42,104 @@ impl Transaction {
             first_sequence,
             sets: 0,
         };
-        this.frame("start an nf_tables transaction", sys::nftnl_batch_begin);
+        this.batch_delimiter("start an nf_tables transaction", sys::nftnl_batch_begin);
         this
     }
 
     /// Recreates the table, discarding its old contents.
     pub(crate) fn replace(&mut self, table: &Table) -> Result<(), Error> {
-        let home = TableId::from(table);
-        let name = format!("table {home}");
+        let table_id = TableId::from(table);
+
         // Add the table first, so that deleting it cannot fail.
-        self.table(
-            home,
-            &[],
-            libc::NFT_MSG_NEWTABLE,
-            libc::NLM_F_CREATE,
-            format!("add {name}"),
-        )?;
-        self.table(
-            home,
-            &[],
-            libc::NFT_MSG_DELTABLE,
-            0,
-            format!("delete {name}"),
-        )?;
-        self.table(
-            home,
-            &table.userdata(),
-            libc::NFT_MSG_NEWTABLE,
-            libc::NLM_F_CREATE,
-            format!("add {name}"),
-        )?;
+        self.add_table(table_id, &[])?;
+        self.delete(table_id)?;
+        self.add_table(table_id, &table.userdata())?;
+
         // Add all chains first, because rules and maps may refer to a later chain.
         for chain in &table.chains {
-            self.chain(home, chain)?;
+            self.chain(table_id, chain)?;
         }
         for set in &table.sets {
-            self.set(home, set)?;
+            self.set(table_id, set)?;
         }
+
         for set in &table.sets {
-            self.add_elements(home, set.key, &set.name, &set.elements)?;
+            self.add_elements(table_id, set.key, &set.name, &set.elements)?;
         }
         for chain in &table.chains {
-            self.add_rules(home, &chain.name, &chain.rules)?;
+            self.add_rules(table_id, &chain.name, &chain.rules)?;
         }
         Ok(())
     }
 
     /// Deletes the table.
-    pub(crate) fn delete(&mut self, home: TableId<'_>) -> Result<(), Error> {
-        let what = format!("delete table {home}");
-        self.table(home, &[], libc::NFT_MSG_DELTABLE, 0, what)
-    }
-
-    fn table(
-        &mut self,
-        home: TableId<'_>,
-        userdata: &[u8],
-        kind: i32,
-        flags: i32,
-        what: String,
-    ) -> Result<(), Error> {
+    pub(crate) fn delete(&mut self, table_id: TableId<'_>) -> Result<(), Error> {
+        let what = format!("delete table {table_id}");
         self.message(
             Object::Table,
             what,
-            kind,
-            home,
-            flags,
-            object::table(home, userdata),
+            libc::NFT_MSG_DELTABLE,
+            table_id,
+            0,
+            object::table(table_id, &[]),
+        )
+    }
+
+    fn add_table(&mut self, table_id: TableId<'_>, userdata: &[u8]) -> Result<(), Error> {
+        let what = format!("add table {table_id}");
+        self.message(
+            Object::Table,
+            what,
+            libc::NFT_MSG_NEWTABLE,
+            table_id,
+            libc::NLM_F_CREATE,
+            object::table(table_id, userdata),
         )
     }
 
     /// Adds a set without its elements.
-    pub(crate) fn set(&mut self, home: TableId<'_>, set: &Set) -> Result<(), Error> {
+    pub(crate) fn set(&mut self, table_id: TableId<'_>, set: &Set) -> Result<(), Error> {
         self.sets += 1;
-        let what = format!("add set {home} {}", set.name);
+        let what = format!("add set {table_id} {}", set.name);
         self.message(
             Object::Set,
             what,
             libc::NFT_MSG_NEWSET,
-            home,
+            table_id,
             libc::NLM_F_CREATE,
-            object::set(home, set, self.sets),
+            object::set(table_id, set, self.sets),
         )
     }
 
     /// Deletes a set and its elements.
-    pub(crate) fn delete_set(&mut self, home: TableId<'_>, set: &str) -> Result<(), Error> {
-        let what = format!("delete set {home} {set}");
+    pub(crate) fn delete_set(&mut self, table_id: TableId<'_>, set: &str) -> Result<(), Error> {
+        let what = format!("delete set {table_id} {set}");
         self.message(
             Object::Set,
             what,
             libc::NFT_MSG_DELSET,
-            home,
+            table_id,
             0,
-            object::set_named(home, set),
+            object::set_named(table_id, set),
         )
     }
 
     /// Deletes a chain, which must be empty.
-    pub(crate) fn delete_chain(&mut self, home: TableId<'_>, chain: &str) -> Result<(), Error> {
-        let what = format!("delete chain {home} {chain}");
+    pub(crate) fn delete_chain(&mut self, table_id: TableId<'_>, chain: &str) -> Result<(), Error> {
+        let what = format!("delete chain {table_id} {chain}");
         self.message(
             Object::Chain,
             what,
             libc::NFT_MSG_DELCHAIN,
-            home,
+            table_id,
             0,
-            object::chain_named(home, chain),
+            object::chain_named(table_id, chain),
         )
     }
 
     /// Adds a chain without its rules.
-    pub(crate) fn chain(&mut self, home: TableId<'_>, chain: &Chain) -> Result<(), Error> {
-        let mut what = format!("add chain {home} {}", chain.name);
+    pub(crate) fn chain(&mut self, table_id: TableId<'_>, chain: &Chain) -> Result<(), Error> {
+        let mut what = format!("add chain {table_id} {}", chain.name);
         let mut kind = Object::Chain;
         if let Some(hook) = &chain.hook {
             what += &format!(" ({})", hook.place.to_nft());
@@ -164,108 +149,115 @@ impl Transaction {
                 _ => Object::InetChain,
             };
         }
+
         self.message(
             kind,
             what,
             libc::NFT_MSG_NEWCHAIN,
-            home,
+            table_id,
             libc::NLM_F_CREATE,
-            object::chain(home, chain),
+            object::chain(table_id, chain),
         )
     }
 
     /// Appends rules to a chain.
     pub(crate) fn add_rules(
         &mut self,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         chain: &str,
         rules: &[Rule],
     ) -> Result<(), Error> {
+        let flags = libc::NLM_F_CREATE | libc::NLM_F_APPEND;
+        let kind = match table_id.family {
+            Family::Netdev => Object::Rules,
+            _ => Object::InetRules,
+        };
+
         for (number, rule) in (1..).zip(rules) {
             let what = format!(
-                "add rule {number} of chain {home} {chain}: {}",
+                "add rule {number} of chain {table_id} {chain}: {}",
                 rule.to_nft()
             );
-            let flags = libc::NLM_F_CREATE | libc::NLM_F_APPEND;
-            let kind = match home.family {
-                Family::Netdev => Object::Rules,
-                _ => Object::InetRules,
-            };
             self.message(
                 kind,
                 what,
                 libc::NFT_MSG_NEWRULE,
-                home,
+                table_id,
                 flags,
-                object::rule(home, chain, rule),
+                object::rule(table_id, chain, rule),
             )?;
         }
         Ok(())
     }
 
     /// Removes all rules from a chain.
-    pub(crate) fn flush_chain(&mut self, home: TableId<'_>, chain: &str) -> Result<(), Error> {
-        let what = format!("flush chain {home} {chain}");
+    pub(crate) fn flush_chain(&mut self, table_id: TableId<'_>, chain: &str) -> Result<(), Error> {
+        let what = format!("flush chain {table_id} {chain}");
         self.message(
             Object::ChainContents,
             what,
             libc::NFT_MSG_DELRULE,
-            home,
+            table_id,
             0,
-            object::rule_selector(home, Some(chain)),
+            object::rule_selector(table_id, Some(chain)),
         )
     }
 
     /// Adds or removes a chain, with its rules.
-    pub(crate) fn edit_chain(&mut self, home: TableId<'_>, edit: &ChainEdit) -> Result<(), Error> {
+    pub(crate) fn edit_chain(
+        &mut self,
+        table_id: TableId<'_>,
+        edit: &ChainEdit,
+    ) -> Result<(), Error> {
         match edit {
             ChainEdit::Add(chain) => {
-                self.chain(home, chain)?;
-                self.add_rules(home, &chain.name, &chain.rules)
+                self.chain(table_id, chain)?;
+                self.add_rules(table_id, &chain.name, &chain.rules)
             }
             ChainEdit::Remove(chain) => {
-                self.flush_chain(home, chain)?;
-                self.delete_chain(home, chain)
+                self.flush_chain(table_id, chain)?;
+                self.delete_chain(table_id, chain)
             }
         }
     }
 
     /// Changes a set or map.
-    pub(crate) fn edit(&mut self, home: TableId<'_>, edit: &Edit) -> Result<(), Error> {
+    pub(crate) fn edit(&mut self, table_id: TableId<'_>, edit: &Edit) -> Result<(), Error> {
         if edit.flush {
-            self.flush_set(home, &edit.set)?;
+            self.flush_set(table_id, &edit.set)?;
         }
-        self.remove_elements(home, edit.key, &edit.set, &edit.out)?;
-        self.add_elements(home, edit.key, &edit.set, &edit.into)
+        self.remove_elements(table_id, edit.key, &edit.set, &edit.out)?;
+        self.add_elements(table_id, edit.key, &edit.set, &edit.into)
     }
 
     /// Removes all elements from a set. Unlike deleting by key, this does not fail for expired
     /// elements.
-    pub(crate) fn flush_set(&mut self, home: TableId<'_>, set: &str) -> Result<(), Error> {
-        self.element_message(home, set, "flush", libc::NFT_MSG_DELSETELEM, 0, &[])
+    pub(crate) fn flush_set(&mut self, table_id: TableId<'_>, set: &str) -> Result<(), Error> {
+        self.element_message(table_id, set, "flush", libc::NFT_MSG_DELSETELEM, 0, &[])
     }
 
     /// Adds elements to a set. Elements that already exist are left unchanged.
     pub(crate) fn add_elements(
         &mut self,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         key: KeyType,
         set: &str,
         elements: &[Element],
     ) -> Result<(), Error> {
-        self.add_raw(home, set, &raw_elements(elements, key))
+        self.add_raw(table_id, set, &raw_elements(elements, key))
     }
 
     /// Like `add_elements`, but for raw elements.
     pub(crate) fn add_raw(
         &mut self,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         set: &str,
         raw: &[RawElement],
     ) -> Result<(), Error> {
         for chunk in raw.chunks(ELEMENTS_PER_MESSAGE) {
-            let (kind, flags) = (libc::NFT_MSG_NEWSETELEM, libc::NLM_F_CREATE);
-            self.element_message(home, set, "add elements to", kind, flags, chunk)?;
+            let kind = libc::NFT_MSG_NEWSETELEM;
+            let flags = libc::NLM_F_CREATE;
+            self.element_message(table_id, set, "add elements to", kind, flags, chunk)?;
         }
         Ok(())
     }
@@ -273,48 +265,50 @@ impl Transaction {
     /// Removes elements from a set by key. The transaction fails if any of them does not exist.
     pub(crate) fn remove_elements(
         &mut self,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         key: KeyType,
         set: &str,
         elements: &[Element],
     ) -> Result<(), Error> {
         let mut raw = raw_elements(elements, key);
-        raw.iter_mut()
-            .for_each(|element| (element.timeout_ms, element.data) = (None, None));
-        self.remove_raw(home, set, &raw)
+        for element in &mut raw {
+            element.timeout_ms = None;
+            element.data = None;
+        }
+        self.remove_raw(table_id, set, &raw)
     }
 
     /// Like `remove_elements`, but for raw elements, which must contain only keys.
     pub(crate) fn remove_raw(
         &mut self,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         set: &str,
         raw: &[RawElement],
     ) -> Result<(), Error> {
         for chunk in raw.chunks(ELEMENTS_PER_MESSAGE) {
             let kind = libc::NFT_MSG_DELSETELEM;
-            self.element_message(home, set, "remove elements from", kind, 0, chunk)?;
+            self.element_message(table_id, set, "remove elements from", kind, 0, chunk)?;
         }
         Ok(())
     }
 
     fn element_message(
         &mut self,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         set: &str,
         verb: &str,
         kind: i32,
         flags: i32,
         elements: &[RawElement],
     ) -> Result<(), Error> {
-        let what = format!("{verb} set {home} {set}");
+        let what = format!("{verb} set {table_id} {set}");
         self.message(
             Object::Elements,
             what,
             kind,
-            home,
+            table_id,
             flags,
-            object::elements(home, set, elements),
+            object::elements(table_id, set, elements),
         )
     }
 
@@ -328,11 +322,12 @@ impl Transaction {
     /// Only the last change requests an acknowledgement, because acknowledging every change would
     /// overflow the receive buffer at about 400 messages. Errors are always reported.
     pub(crate) fn finish(mut self) -> FinishedTransaction {
-        if self.steps.len() > 1 {
+        if !self.is_empty() {
             set_flag(&mut self.buffer[self.last..], libc::NLM_F_ACK);
         }
         let acknowledged = self.next_sequence().wrapping_sub(1);
-        self.frame("end the nf_tables transaction", sys::nftnl_batch_end);
+
+        self.batch_delimiter("end the nf_tables transaction", sys::nftnl_batch_end);
         FinishedTransaction {
             buffer: self.buffer,
             steps: self.steps,
@@ -345,7 +340,7 @@ impl Transaction {
         self.first_sequence.wrapping_add(self.steps.len() as u32)
     }
 
-    fn frame(
+    fn batch_delimiter(
         &mut self,
         what: &str,
         write: unsafe extern "C" fn(*mut c_char, u32) -> *mut libc::nlmsghdr,
@@ -354,7 +349,7 @@ impl Transaction {
         // SAFETY: the scratch buffer has room for any message, and this one is only about two dozen
         // bytes.
         unsafe { write(self.scratch.start(), sequence) };
-        self.keep(Object::Batch, what.into());
+        self.push_message(Object::Batch, what.into());
     }
 
     fn message<T>(
@@ -362,20 +357,20 @@ impl Transaction {
         about: Object,
         what: String,
         kind: i32,
-        home: TableId<'_>,
+        table_id: TableId<'_>,
         flags: i32,
         object: Result<Owned<T>, Error>,
     ) -> Result<(), Error> {
         let object = object?;
         let sequence = self.next_sequence();
         self.scratch
-            .start_message(kind, home.family_number(), flags, sequence);
+            .start_message(kind, table_id.family_number(), flags, sequence);
         object.write(&mut self.scratch);
-        self.keep(about, what);
+        self.push_message(about, what);
         Ok(())
     }
 
-    fn keep(&mut self, object: Object, what: String) {
+    fn push_message(&mut self, object: Object, what: String) {
         self.last = self.buffer.len();
         self.buffer.extend_from_slice(self.scratch.message());
         self.steps.push((object, what));
@@ -414,11 +409,8 @@ pub(crate) struct Scratch(Vec<u32>);
 
 impl Scratch {
     pub(crate) fn new() -> Self {
-        Self(vec![
-            0;
-            nftnl::nft_nlmsg_maxsize() as usize / size_of::<u32>()
-                + 1
-        ])
+        let words = nftnl::nft_nlmsg_maxsize() as usize / size_of::<u32>() + 1;
+        Self(vec![0; words])
     }
 
     fn start(&mut self) -> *mut c_char {
