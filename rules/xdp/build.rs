@@ -13,6 +13,7 @@ fn main() {
     println!("cargo::rustc-check-cfg=cfg(has_program)");
     println!("cargo::rerun-if-changed={SOURCE}");
     println!("cargo::rerun-if-env-changed=CLANG");
+
     let out = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default()).join("reject.o");
     match clang() {
         Some(clang) if compiles(&clang, &out) => println!("cargo::rustc-cfg=has_program"),
@@ -34,16 +35,18 @@ fn main() {
 /// Returns `CLANG`, or else the first of the usual clang binary names that can be run.
 fn clang() -> Option<String> {
     let versions = (14..=22).rev().map(|version| format!("clang-{version}"));
-    let names = env::var("CLANG")
+    let mut names = env::var("CLANG")
         .into_iter()
         .chain(["clang".to_owned()])
         .chain(versions);
-    names.into_iter().find(|name| {
-        Command::new(name)
-            .arg("--version")
-            .output()
-            .is_ok_and(|o| o.status.success())
-    })
+    names.find(|name| can_run(name))
+}
+
+fn can_run(name: &str) -> bool {
+    Command::new(name)
+        .arg("--version")
+        .output()
+        .is_ok_and(|output| output.status.success())
 }
 
 fn compiles(clang: &str, out: &Path) -> bool {
@@ -52,10 +55,11 @@ fn compiles(clang: &str, out: &Path) -> bool {
         "-O2", "-mcpu=v3", "-g", "-target", "bpf", "-Wall", "-Wextra", "-Werror", "-c", SOURCE,
         "-o",
     ];
+
     match Command::new(clang).args(flags).arg(out).output() {
-        Ok(done) if done.status.success() => true,
-        Ok(done) => {
-            let stderr = String::from_utf8_lossy(&done.stderr);
+        Ok(output) if output.status.success() => true,
+        Ok(output) => {
+            let stderr = String::from_utf8_lossy(&output.stderr);
             println!(
                 "cargo::warning={clang} cannot compile {SOURCE}: {}",
                 stderr.lines().next().unwrap_or_default()

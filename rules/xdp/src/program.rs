@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use aya::Ebpf;
-use aya::maps::{Array, HashMap, MapData, PerCpuArray};
+use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray};
 use aya::programs::{ProgramError, Xdp, loaded_programs};
 use nix::time::{ClockId, clock_gettime};
 use onemac_rules::DesiredState;
@@ -39,14 +39,15 @@ impl Program {
     /// # Errors
     /// Returns an error if the map cannot be read.
     pub fn dropped(&self) -> Result<u64> {
-        let of_all = (0..self.dropped.len()).map(|service| self.dropped.get(&service, 0));
-        let sum = of_all
-            .map(|counts| counts.map(|counts| counts.iter().sum::<u64>()))
-            .sum::<std::result::Result<_, _>>();
-        sum.map_err(|why| Error::Map {
-            what: "read the counters",
-            why: root_cause(&why),
-        })
+        let mut total = 0;
+        for service in 0..self.dropped.len() {
+            let per_cpu = self
+                .dropped
+                .get(&service, 0)
+                .map_err(map_error("read the counters"))?;
+            total += per_cpu.iter().sum::<u64>();
+        }
+        Ok(total)
     }
 }
 
@@ -57,7 +58,7 @@ pub struct XdpFilter {
     vips: HashMap<MapData, Address, u8>,
     ports: Array<MapData, Port>,
     services: Array<MapData, Slices>,
-    held: Table,
+    installed: Table,
     /// Deadline on the kernel's monotonic clock, after which all packets pass.
     until_ns: u64,
 }
@@ -68,30 +69,20 @@ impl XdpFilter {
     /// # Errors
     /// Returns an error if this build does not include the program, or if the kernel rejects it.
     pub fn load() -> Result<(Self, Program)> {
-        let refused = |why: &dyn std::fmt::Display| Error::Load(why.to_string());
-        let mut bpf = Ebpf::load(OBJECT.ok_or(Error::NotBuilt)?).map_err(|e| refused(&e))?;
-        let (fd, id) = load_one(&mut bpf).map_err(|e| refused(&root_cause(&e)))?;
-        let mut map = |name| {
-            bpf.take_map(name)
-                .ok_or_else(|| Error::Load(format!("it has no map {name}")))
-        };
-        let typed = |e: aya::maps::MapError| Error::Load(e.to_string());
-        let reject = XdpFilter {
-            settings: map("settings")?.try_into().map_err(typed)?,
-            vips: map("vips")?.try_into().map_err(typed)?,
-            ports: map("ports")?.try_into().map_err(typed)?,
-            services: map("services")?.try_into().map_err(typed)?,
-            held: Table::default(),
+        let object = OBJECT.ok_or(Error::NotBuilt)?;
+        let mut bpf = Ebpf::load(object).map_err(|error| Error::Load(error.to_string()))?;
+        let (fd, id) = load_variant(&mut bpf).map_err(|error| Error::Load(root_cause(&error)))?;
+
+        let filter = XdpFilter {
+            settings: take_map(&mut bpf, "settings")?,
+            vips: take_map(&mut bpf, "vips")?,
+            ports: take_map(&mut bpf, "ports")?,
+            services: take_map(&mut bpf, "services")?,
+            installed: Table::default(),
             until_ns: 0,
         };
-        Ok((
-            reject,
-            Program {
-                fd,
-                id,
-                dropped: map("dropped")?.try_into().map_err(typed)?,
-            },
-        ))
+        let dropped = take_map(&mut bpf, "dropped")?;
+        Ok((filter, Program { fd, id, dropped }))
     }
 
     /// Lets through all packets that the rules for `wanted` may accept. Call this before changing
@@ -101,10 +92,11 @@ impl XdpFilter {
     /// Returns an error if a map cannot be written. The program may then drop packets that the new
     /// rules would accept.
     pub fn prepare(&mut self, wanted: &DesiredState) -> Result<()> {
-        let to = Table::new(wanted);
-        if self.held.differs_only_in_slices(&to) {
-            return self.write_slices(self.held.intersection(&to).services);
+        let table = Table::new(wanted);
+        if self.installed.differs_only_in_slices(&table) {
+            return self.write_slices(self.installed.intersection(&table).services);
         }
+
         // The VIPs or services are changing, so pass everything until the new rules are installed.
         self.write_settings(Settings::default())
     }
@@ -115,33 +107,22 @@ impl XdpFilter {
     /// # Errors
     /// Returns an error if a map cannot be written.
     pub fn commit(&mut self, wanted: &DesiredState) -> Result<()> {
-        let to = Table::new(wanted);
-        if self.held.differs_only_in_slices(&to) {
-            return self.write_slices(to.services);
+        let table = Table::new(wanted);
+        if self.installed.differs_only_in_slices(&table) {
+            return self.write_slices(table.services);
         }
-        let failed = |why| Error::Map {
-            what: "write the addresses and ports",
-            why: root_cause(&why),
-        };
-        for removed in self.held.vips.difference(&to.vips) {
-            self.vips.remove(removed).map_err(failed)?;
-        }
-        for vip in &to.vips {
-            self.vips.insert(vip, 1, 0).map_err(failed)?;
-        }
-        for port in self.held.ports.keys().chain(to.ports.keys()) {
-            let having = to.ports.get(port).copied().unwrap_or_default();
-            self.ports
-                .set(u32::from(*port), having, 0)
-                .map_err(failed)?;
-        }
-        self.held = Table {
+
+        self.write_vips_and_ports(&table)
+            .map_err(map_error("write the addresses and ports"))?;
+
+        // The slices and the settings are recorded once they have been written.
+        self.installed = Table {
             services: Vec::new(),
             settings: Settings::default(),
-            ..to.clone()
+            ..table.clone()
         };
-        self.write_slices(to.services)?;
-        self.write_settings(to.settings)
+        self.write_slices(table.services)?;
+        self.write_settings(table.settings)
     }
 
     /// Extends the deadline for dropping packets to `time` from now.
@@ -153,43 +134,69 @@ impl XdpFilter {
             .map(Duration::from)
             .unwrap_or_default();
         self.until_ns = u64::try_from((now + time).as_nanos()).unwrap_or(u64::MAX);
-        self.write_settings(self.held.settings)
+        self.write_settings(self.installed.settings)
+    }
+
+    fn write_vips_and_ports(&mut self, table: &Table) -> std::result::Result<(), MapError> {
+        for removed in self.installed.vips.difference(&table.vips) {
+            self.vips.remove(removed)?;
+        }
+        for vip in &table.vips {
+            self.vips.insert(vip, 1, 0)?;
+        }
+
+        for port in self.installed.ports.keys().chain(table.ports.keys()) {
+            let services = table.ports.get(port).copied().unwrap_or_default();
+            self.ports.set(u32::from(*port), services, 0)?;
+        }
+        Ok(())
     }
 
     fn write_settings(&mut self, settings: Settings) -> Result<()> {
-        let failed = |why| Error::Map {
-            what: "write the settings",
-            why: root_cause(&why),
-        };
         self.settings
             .set(0, settings.with_deadline(self.until_ns), 0)
-            .map_err(failed)?;
-        self.held.settings = settings;
+            .map_err(map_error("write the settings"))?;
+        self.installed.settings = settings;
         Ok(())
     }
 
     fn write_slices(&mut self, services: Vec<Slices>) -> Result<()> {
-        let failed = |why| Error::Map {
-            what: "write the slices",
-            why: root_cause(&why),
-        };
         for (number, slices) in (0..).zip(&services) {
-            if self.held.services.get(number as usize) != Some(slices) {
-                self.services.set(number, *slices, 0).map_err(failed)?;
+            if self.installed.services.get(number as usize) != Some(slices) {
+                self.services
+                    .set(number, *slices, 0)
+                    .map_err(map_error("write the slices"))?;
             }
         }
-        self.held.services = services;
+
+        self.installed.services = services;
         Ok(())
     }
 }
 
-fn load_one(bpf: &mut Ebpf) -> std::result::Result<(OwnedFd, u32), ProgramError> {
-    let mut last = None;
+fn take_map<T: TryFrom<Map, Error = MapError>>(bpf: &mut Ebpf, name: &str) -> Result<T> {
+    let map = bpf
+        .take_map(name)
+        .ok_or_else(|| Error::Load(format!("it has no map {name}")))?;
+    T::try_from(map).map_err(|error| Error::Load(error.to_string()))
+}
+
+fn map_error(what: &'static str) -> impl Fn(MapError) -> Error {
+    move |error| Error::Map {
+        what,
+        why: root_cause(&error),
+    }
+}
+
+/// Loads the first variant that the kernel accepts, and returns its descriptor and ID.
+fn load_variant(bpf: &mut Ebpf) -> std::result::Result<(OwnedFd, u32), ProgramError> {
+    let mut last_error = None;
     for name in PROGRAMS {
         let Some(program) = bpf.program_mut(name) else {
             continue;
         };
         let program: &mut Xdp = program.try_into()?;
+
         match program.load() {
             Ok(()) => {
                 let fd = program
@@ -199,10 +206,10 @@ fn load_one(bpf: &mut Ebpf) -> std::result::Result<(OwnedFd, u32), ProgramError>
                     .map_err(ProgramError::IOError)?;
                 return Ok((fd, program.info()?.id()));
             }
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(last.unwrap_or(ProgramError::NotLoaded))
+    Err(last_error.unwrap_or(ProgramError::NotLoaded))
 }
 
 /// Whether the program with this ID was loaded by this agent or an earlier one.

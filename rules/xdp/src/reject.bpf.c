@@ -1,10 +1,11 @@
-// Drops, before the kernel has made anything of a frame, what the rules of table netdev onemac would drop for certain:
-// a plain packet for a shared address whose slice is another host's. All else passes, and the rules decide.
+// Drops, before the kernel processes them, the packets that table netdev onemac would certainly
+// drop: plain packets for a VIP whose slice belongs to another host. The rules decide the rest.
 //
-// So whatever is not understood here passes: VLAN tags, IPv4 options, IPv6 extension headers, ICMP, ARP. The order of the
-// looks is that of docs/internals/ruleset.md, and `tests/same_as_rules.rs` holds both to each other.
+// Whatever is not parsed here passes: VLAN tags, IPv4 options, IPv6 extension headers, ICMP and
+// ARP. The checks are in the order given in docs/internals/ruleset.md, and `tests/same_as_rules.rs`
+// compares the program with the rules.
 //
-// No header of the kernel or of a library is needed: the few types and helpers stand here.
+// The few types and helpers are declared here, so that no kernel or library headers are needed.
 
 typedef unsigned char u8;
 typedef unsigned short u16;
@@ -29,20 +30,20 @@ static u64 (*const coarse_ns)(void) = (void *)160;
 enum { ETH_HEADER = 14, ETH_P_IP = 0x0800, ETH_P_IPV6 = 0x86dd };
 enum { IPPROTO_ICMP = 1, IPPROTO_TCP = 6, IPPROTO_UDP = 17 };
 
-// What `src/table.rs` writes: both sides name these numbers and sizes alike.
+// These numbers and layouts must match those in `src/table.rs`.
 enum { MAX_SLICES = 4096, MAX_SERVICES = 66 };
 enum affinity { CLIENT, NETWORK, CLIENT_PORT };
-// In the map of ports: nothing is known about this port here.
+// The service number of a port whose packets are left to the rules.
 enum { UNKNOWN = 0xff };
 
 struct settings {
-    // Everything passes from then on, by the clock that bpf_ktime_get_coarse_ns reads.
+    // Deadline on the clock of bpf_ktime_get_coarse_ns, after which all packets pass.
     u64 until_ns;
     u32 slices, seed;
-    // The only shared address of each family; if there are several, `many4` and `many6`, and the map has them.
+    // The VIP of each family. If there are several, `many4` or `many6` is set and `vips` is used.
     u32 vip4, vip6[4];
     u8 has4, has6, many4, many6;
-    // Ports count: there are services by port, or the rest goes by client and port.
+    // Whether any service has ports, or the catch-all service hashes the client port.
     u8 by_port;
     u8 padding[3];
     // The last four bytes of the cluster MAC.
@@ -55,12 +56,12 @@ struct service {
     u32 foreign[MAX_SLICES / 32];
 };
 
-// Which service has a port; 0 is the service that takes the rest.
+// The services of a port. 0 is the catch-all service.
 struct port {
     u8 udp, tcp;
 };
 
-// Map definitions as BTF, the way of libbpf: what matters are the types.
+// Map definitions in libbpf's BTF format, where only the types matter.
 #define KIND(name, value) int (*name)[value]
 
 struct {
@@ -101,7 +102,7 @@ struct {
     u64 *value;
 } dropped SECTION(".maps");
 
-// The kernel's jhash over whole words (include/linux/jhash.h), as rules/src/jhash.rs has it for any bytes.
+// The kernel's jhash (include/linux/jhash.h) for whole words. rules/src/jhash.rs handles any bytes.
 INLINE u32 rol(u32 word, int by) { return (word << by) | (word >> (32 - by)); }
 
 INLINE u32 jhash(const u32 *key, int words, u32 seed) {
@@ -117,11 +118,13 @@ INLINE u32 jhash(const u32 *key, int words, u32 seed) {
         c -= b, c ^= rol(b, 4), b += a;
         key += 3, words -= 3;
     }
+
     a += key[0];
     if (words > 1)
         b += key[1];
     if (words > 2)
         c += key[2];
+
     c ^= b, c -= rol(b, 14);
     a ^= c, a -= rol(c, 11);
     b ^= a, b -= rol(a, 25);
@@ -132,40 +135,46 @@ INLINE u32 jhash(const u32 *key, int words, u32 seed) {
     return c;
 }
 
-INLINE int is_shared(const u32 *address, int words) {
+INLINE int is_vip(const u32 *address, int words) {
     struct address key = {};
     for (int i = 0; i < words; i++)
         key.words[i] = address[i];
     return map_lookup(&vips, &key) != 0;
 }
 
-// By the client's words and its port (as on the wire, 0 if the port does not count) to the verdict.
-INLINE int judge(const struct settings *set, u32 number, const u32 *client, int words, u32 port, int has_port) {
+// Drops the packet if its slice belongs to another host. `port` is the client port in network byte
+// order, or 0 if it is not hashed.
+INLINE int slice_verdict(const struct settings *config, u32 number, const u32 *client, int words,
+                         u32 port, int has_port) {
     struct service *service = map_lookup(&services, &number);
     if (!service)
         return XDP_PASS;
+
     u32 hash, key[5];
     for (int i = 0; i < words; i++)
         key[i] = client[i];
     key[words] = port;
     if (service->affinity == CLIENT_PORT && has_port) {
-        hash = jhash(key, words + 1, set->seed);
+        hash = jhash(key, words + 1, config->seed);
     } else if (service->affinity == NETWORK && words == 1) {
-        // Without the last byte, which comes last on the wire and so stands highest here.
+        // Clear the last byte of the address, which is the most significant one here.
         key[0] &= 0x00ffffff;
-        hash = jhash(key, 1, set->seed);
+        hash = jhash(key, 1, config->seed);
     } else if (service->affinity == NETWORK) {
-        hash = jhash(key, 2, set->seed);
+        hash = jhash(key, 2, config->seed);
     } else {
-        hash = jhash(key, words, set->seed);
+        hash = jhash(key, words, config->seed);
     }
-    // There are at most so many; the verifier wants to see it.
-    u32 slice = (((u64)hash * set->slices) >> 32) % MAX_SLICES;
+
+    // The modulo changes nothing, but proves the bound to the verifier.
+    u32 slice = (((u64)hash * config->slices) >> 32) % MAX_SLICES;
     if (!(service->foreign[slice / 32] & (1u << (slice % 32))))
         return XDP_PASS;
-    // An agent that has ended renews nothing: the rules alone decide then.
-    if (coarse_ns() >= set->until_ns)
+
+    // A stopped agent no longer renews the deadline, and then only the rules decide.
+    if (coarse_ns() >= config->until_ns)
         return XDP_PASS;
+
     u64 *count = map_lookup(&dropped, &number);
     if (count)
         *count += 1;
@@ -174,66 +183,74 @@ INLINE int judge(const struct settings *set, u32 number, const u32 *client, int 
 
 // The service of a packet with ports; UNKNOWN if that cannot be told here.
 INLINE u32 service_of(u32 protocol, u32 port) {
-    struct port *having = map_lookup(&ports, &port);
-    if (!having)
+    struct port *entry = map_lookup(&ports, &port);
+    if (!entry)
         return UNKNOWN;
-    return protocol == IPPROTO_TCP ? having->tcp : having->udp;
+    return protocol == IPPROTO_TCP ? entry->tcp : entry->udp;
 }
 
-// The verdict on a packet for a shared address. `ports` are both of them, as on the wire.
-INLINE int by_service(const struct settings *set, const u32 *client, int words, u32 protocol, int unbroken, u32 ports) {
-    if (!set->by_port || !unbroken || (protocol != IPPROTO_TCP && protocol != IPPROTO_UDP))
-        return judge(set, 0, client, words, 0, 0);
+// Returns the verdict for a packet to a VIP. `ports` holds both ports in network byte order.
+INLINE int service_verdict(const struct settings *config, const u32 *client, int words,
+                           u32 protocol, int unfragmented, u32 ports) {
+    if (!config->by_port || !unfragmented || (protocol != IPPROTO_TCP && protocol != IPPROTO_UDP))
+        return slice_verdict(config, 0, client, words, 0, 0);
+
     u32 service = service_of(protocol, __builtin_bswap16(ports >> 16));
-    return service == UNKNOWN ? XDP_PASS : judge(set, service, client, words, ports & 0xffff, 1);
+    if (service == UNKNOWN)
+        return XDP_PASS;
+    return slice_verdict(config, service, client, words, ports & 0xffff, 1);
 }
 
-// Whether a frame has all of a packet, and the packet its ports. The rules look at no other either.
+// Whether the frame holds the whole packet, including its ports. The rules require that too.
 INLINE int is_whole(const u8 *ip, const u8 *end, u32 header, u32 length) {
     return length >= header + 4 && (u64)(end - ip) >= length;
 }
 
 INLINE int reject(struct xdp_md *ctx) {
     u8 *data = (u8 *)(long)ctx->data, *end = (u8 *)(long)ctx->data_end;
-    // The shortest packet that is judged is one of IPv4 with two ports.
+    // The shortest packet that can be dropped is an IPv4 header with two ports.
     if (data + ETH_HEADER + 24 > end)
         return XDP_PASS;
+
     u32 zero = 0;
-    struct settings *set = map_lookup(&settings, &zero);
-    if (!set)
+    struct settings *config = map_lookup(&settings, &zero);
+    if (!config)
         return XDP_PASS;
     // The rules relay misdirected packets.
-    if (*(u32 *)(data + 2) != set->mac_end)
+    if (*(u32 *)(data + 2) != config->mac_end)
         return XDP_PASS;
 
     const u8 *ip = data + ETH_HEADER;
     u16 type = *(u16 *)(data + 12);
     const u32 *word = (const u32 *)ip;
     if (type == __builtin_bswap16(ETH_P_IP)) {
-        if (!set->has4 || ip[0] != 0x45 || ip[9] == IPPROTO_ICMP)
+        if (!config->has4 || ip[0] != 0x45 || ip[9] == IPPROTO_ICMP)
             return XDP_PASS;
         if (!is_whole(ip, end, 20, __builtin_bswap16(*(u16 *)(ip + 2))))
             return XDP_PASS;
-        if (set->many4 ? !is_shared(word + 4, 1) : word[4] != set->vip4)
+        if (config->many4 ? !is_vip(word + 4, 1) : word[4] != config->vip4)
             return XDP_PASS;
+
         // Neither more fragments, nor an offset.
-        int unbroken = !(*(u16 *)(ip + 6) & __builtin_bswap16(0x3fff));
-        return by_service(set, word + 3, 1, ip[9], unbroken, word[5]);
+        int unfragmented = !(*(u16 *)(ip + 6) & __builtin_bswap16(0x3fff));
+        return service_verdict(config, word + 3, 1, ip[9], unfragmented, word[5]);
     }
+
     if (type == __builtin_bswap16(ETH_P_IPV6)) {
-        if (!set->has6 || data + ETH_HEADER + 44 > end)
+        if (!config->has6 || data + ETH_HEADER + 44 > end)
             return XDP_PASS;
+
         u32 protocol = ip[6];
         // Extension headers, ICMPv6 and all that is rare are left to the rules.
         if (protocol != IPPROTO_TCP && protocol != IPPROTO_UDP)
             return XDP_PASS;
         if (!is_whole(ip, end, 40, 40 + __builtin_bswap16(*(u16 *)(ip + 4))))
             return XDP_PASS;
-        if (set->many6 ? !is_shared(word + 6, 4)
-                       : word[6] != set->vip6[0] || word[7] != set->vip6[1] || word[8] != set->vip6[2] ||
-                             word[9] != set->vip6[3])
+        if (config->many6 ? !is_vip(word + 6, 4)
+                          : word[6] != config->vip6[0] || word[7] != config->vip6[1] ||
+                            word[8] != config->vip6[2] || word[9] != config->vip6[3])
             return XDP_PASS;
-        return by_service(set, word + 2, 4, protocol, 1, word[10]);
+        return service_verdict(config, word + 2, 4, protocol, 1, word[10]);
     }
     return XDP_PASS;
 }

@@ -84,7 +84,7 @@ pub(crate) struct Table {
 impl Table {
     /// Builds the table that drops the same packets as the rules for `wanted`.
     pub fn new(wanted: &DesiredState) -> Self {
-        let rest = wanted
+        let catch_all = wanted
             .services
             .iter()
             .find(|service| service.ports.is_none());
@@ -93,70 +93,49 @@ impl Table {
             .iter()
             .filter(|service| service.ports.is_some())
             .collect();
-        let mut ports: BTreeMap<u16, [Option<u8>; 2]> = BTreeMap::new();
-        for (number, service) in (1..).zip(&by_port) {
-            for (protocol, port) in service.ports.iter().flatten() {
-                let [udp, tcp] = ports.entry(*port).or_default();
-                let of = if *protocol == Protocol::Udp { udp } else { tcp };
-                // As in the rules, the first service that lists a port wins. If it uses only some
-                // VIPs, leave the decision to the rules, because the port may belong to another
-                // service on another VIP.
-                let known = number < MAX_SERVICES && service.vips.is_empty();
-                of.get_or_insert(if known { number as u8 } else { UNKNOWN });
-            }
-        }
-        let port = |[udp, tcp]: [Option<u8>; 2]| Port {
-            udp: udp.unwrap_or(0),
-            tcp: tcp.unwrap_or(0),
+        let uses_ports = !by_port.is_empty()
+            || catch_all.is_some_and(|service| service.affinity == Affinity::ClientPort);
+
+        // Service 0 must be the catch-all service. Without one, the program gets no services.
+        let services = match catch_all {
+            Some(catch_all) => std::iter::once(catch_all)
+                .chain(by_port.iter().copied())
+                .take(MAX_SERVICES)
+                .map(|service| Slices::new(service, wanted.slices))
+                .collect(),
+            None => Vec::new(),
         };
-        let services = rest
-            .into_iter()
-            .chain(by_port.iter().copied())
-            .take(MAX_SERVICES);
+
         Table {
-            settings: settings(
-                wanted,
-                !by_port.is_empty() || rest.is_some_and(|r| r.affinity == Affinity::ClientPort),
-            ),
+            settings: settings(wanted, uses_ports),
             vips: filtered_vips(wanted)
                 .map(|vip| Address(words(vip)))
                 .collect(),
-            ports: ports
-                .into_iter()
-                .map(|(number, having)| (number, port(having)))
-                .collect(),
-            // Service 0 must be the catch-all service. Without one, the program gets no services.
-            services: if rest.is_none() {
-                Vec::new()
-            } else {
-                services.map(|s| Slices::new(s, wanted.slices)).collect()
-            },
+            ports: port_map(&by_port),
+            services,
         }
     }
 
     /// Whether the tables differ only in their slices, so that the maps can be updated while
     /// packets are arriving.
     pub fn differs_only_in_slices(&self, other: &Self) -> bool {
-        let affinities = |table: &Self| {
-            table
-                .services
-                .iter()
-                .map(|s| s.affinity)
-                .collect::<Vec<_>>()
-        };
-        (&self.settings, &self.vips, &self.ports) == (&other.settings, &other.vips, &other.ports)
-            && affinities(self) == affinities(other)
+        self.settings == other.settings
+            && self.vips == other.vips
+            && self.ports == other.ports
+            && self.affinities().eq(other.affinities())
+    }
+
+    fn affinities(&self) -> impl Iterator<Item = u32> {
+        self.services.iter().map(|service| service.affinity)
     }
 
     /// Returns a table that drops only the packets that both tables drop.
     pub fn intersection(&self, other: &Self) -> Self {
         let mut both = self.clone();
         for (slices, others) in both.services.iter_mut().zip(&other.services) {
-            slices
-                .foreign
-                .iter_mut()
-                .zip(others.foreign)
-                .for_each(|(bits, other)| *bits &= other);
+            for (bits, other_bits) in slices.foreign.iter_mut().zip(others.foreign) {
+                *bits &= other_bits;
+            }
         }
         both
     }
@@ -168,6 +147,7 @@ impl Slices {
         for slice in (0..count.min(MAX_SLICES as u32)).filter(|slice| service.rejects(*slice)) {
             foreign[slice as usize / 32] |= 1 << (slice % 32);
         }
+
         let affinity = match service.affinity {
             Affinity::Client => 0,
             Affinity::Network => 1,
@@ -177,29 +157,46 @@ impl Slices {
     }
 }
 
+/// Maps each port to its services, which are numbered from 1.
+fn port_map(services: &[&Service]) -> BTreeMap<u16, Port> {
+    const CATCH_ALL: u8 = 0;
+
+    let mut ports: BTreeMap<u16, Port> = BTreeMap::new();
+    for (number, service) in (1..).zip(services) {
+        // If a service uses only some VIPs, leave the decision to the rules, because the port may
+        // belong to another service on another VIP.
+        let is_known = number < MAX_SERVICES && service.vips.is_empty();
+        let number = if is_known { number as u8 } else { UNKNOWN };
+
+        for (protocol, port) in service.ports.iter().flatten() {
+            let Port { udp, tcp } = ports.entry(*port).or_default();
+            let owner = if *protocol == Protocol::Udp { udp } else { tcp };
+            // As in the rules, the first service that lists a port wins.
+            if *owner == CATCH_ALL {
+                *owner = number;
+            }
+        }
+    }
+    ports
+}
+
 fn settings(wanted: &DesiredState, by_port: bool) -> Settings {
-    let of = |v4: bool| {
-        let vips: BTreeSet<IpAddr> = filtered_vips(wanted)
-            .filter(|vip| vip.is_ipv4() == v4)
-            .collect();
-        let first = vips.first().map(|vip| words(*vip)).unwrap_or_default();
-        (first, u8::from(!vips.is_empty()), u8::from(vips.len() > 1))
-    };
-    let ((vip4, has4, many4), (vip6, has6, many6)) = (of(true), of(false));
-    let (slices, seed, by_port) = (wanted.slices, wanted.seed, u8::from(by_port));
+    let (ipv4, ipv6): (BTreeSet<_>, BTreeSet<_>) = filtered_vips(wanted).partition(IpAddr::is_ipv4);
+    let [vip4, ..] = ipv4.first().copied().map(words).unwrap_or_default();
+    let vip6 = ipv6.first().copied().map(words).unwrap_or_default();
     let [_, _, mac_end @ ..] = wanted.cluster_mac.0;
-    let (vip4, mac_end) = (vip4[0], u32::from_ne_bytes(mac_end));
+
     Settings {
-        slices,
-        seed,
+        slices: wanted.slices,
+        seed: wanted.seed,
         vip4,
         vip6,
-        has4,
-        has6,
-        many4,
-        many6,
-        by_port,
-        mac_end,
+        has4: u8::from(!ipv4.is_empty()),
+        has6: u8::from(!ipv6.is_empty()),
+        many4: u8::from(ipv4.len() > 1),
+        many6: u8::from(ipv6.len() > 1),
+        by_port: u8::from(by_port),
+        mac_end: u32::from_ne_bytes(mac_end),
         ..Settings::default()
     }
 }
@@ -207,14 +204,19 @@ fn settings(wanted: &DesiredState, by_port: bool) -> Settings {
 /// Returns the VIPs whose packets the program filters. VIPs that have a dedicated service for all
 /// ports are left to the rules.
 fn filtered_vips(wanted: &DesiredState) -> impl Iterator<Item = IpAddr> {
-    let is_left = |vip: &IpAddr| {
-        let mut whole = wanted
-            .services
-            .iter()
-            .filter(|service| service.matches_all_ports());
-        whole.any(|service| service.vips.is_empty() || service.vips.contains(vip))
-    };
-    wanted.vips.iter().copied().filter(move |vip| !is_left(vip))
+    wanted
+        .vips
+        .iter()
+        .copied()
+        .filter(|vip| !has_all_ports_service(wanted, vip))
+}
+
+fn has_all_ports_service(wanted: &DesiredState, vip: &IpAddr) -> bool {
+    wanted
+        .services
+        .iter()
+        .filter(|service| service.matches_all_ports())
+        .any(|service| service.vips.is_empty() || service.vips.contains(vip))
 }
 
 fn words(address: IpAddr) -> [u32; 4] {
@@ -223,6 +225,7 @@ fn words(address: IpAddr) -> [u32; 4] {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     };
+
     for (word, bytes) in words.iter_mut().zip(octets.chunks_exact(4)) {
         *word = u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
     }
