@@ -6,12 +6,12 @@ PATH=$PATH:/usr/sbin:/sbin
 
 # options ARGUMENT...
 # Answers --help with the comment at the head of the script, and refuses options that are not named there. Neither
-# needs root, packages or a compiler.
+# needs root, packages or a compiler. A script can set SCRIPT_HELP to use that text instead.
 options() {
     local script=$0 head argument
     # The script has changed from the caller's directory to the root of the checkout.
     [[ $script == /* ]] || script=$OLDPWD/$script
-    head=$(sed -En '2,/^set /s/^#( |$)//p' "$script")
+    head=${SCRIPT_HELP:-$(sed -En '2,/^set /s/^#( |$)//p' "$script")}
     for argument; do
         case $argument in
         --help | -h) printf '%s\n' "$head" && exit ;;
@@ -39,7 +39,9 @@ run_lab() {
     need_kernel
     need_cargo
     compile --profile "$profile" -p onemac -p onemac-test-env --bin onemac --bin onemac-lab
-    PATH=$(declared_path "${LAB_PACKAGES[@]}") exec "${CARGO_TARGET_DIR:-target}/$dir/onemac-lab" "$@"
+    # guest-pause keeps the whole PATH, because test-env/vm installs packages and downloads a kernel.
+    [ "$1" = guest-pause ] || PATH=$(declared_path "${LAB_PACKAGES[@]}")
+    exec "${CARGO_TARGET_DIR:-target}/$dir/onemac-lab" "$@"
 }
 
 # need_packages PACKAGE...

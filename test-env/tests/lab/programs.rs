@@ -34,10 +34,8 @@ fn scripts_document_their_options() {
     for script in scripts() {
         let help = checked_help(&script, &[]);
         let text = fs::read_to_string(&script).unwrap();
-        if let Some(subcommand) = text
-            .lines()
-            .find_map(|line| line.strip_prefix("run_lab ")?.split(' ').next())
-        {
+        if text.contains("\nrun_lab ") {
+            let subcommand = script.file_name().unwrap().to_str().unwrap();
             let expected = checked_help(Path::new(LAB), &[subcommand]);
             assert_eq!(options(&help), options(&expected), "{}", script.display());
             wrappers += 1;
