@@ -25,9 +25,36 @@ fn answered_after(log: &Log, time: Instant) -> usize {
         .count()
 }
 
-/// A failover takes just over one lease. The bound leaves room for a busy machine, but not for a
-/// second timeout.
+/// A failover takes one expiry. A busy machine can delay a single failover, but a delay in the
+/// agent would show in all of them, so the best of a few is held to a tight bound.
 fn fails_over_in_time(plan: &Plan) -> Result<()> {
+    const TRIES: usize = 4;
+    const HEARTBEAT: Duration = Duration::from_millis(100);
+
+    // After the expiry, the hosts get two heartbeats to agree, and a client has to ask again.
+    let expiry = LAB_LEASE + LAB_LEASE / 16 + Duration::from_millis(20);
+    let bound = expiry + HEARTBEAT * 2 + EVERY;
+
+    let mut plan = plan.clone();
+    plan.config.heartbeat = Some(format!("{}ms", HEARTBEAT.as_millis()));
+
+    let mut best = Duration::MAX;
+    for _ in 0..TRIES {
+        best = best.min(failover_time(&plan)?);
+        if best <= bound {
+            break;
+        }
+    }
+
+    ensure_on_time!(
+        best <= bound,
+        "the best of {TRIES} failovers took {best:?}, with an expiry of {expiry:?}"
+    );
+    Ok(())
+}
+
+/// Measures one failover. Its bound leaves room for a busy machine, but not for a second timeout.
+fn failover_time(plan: &Plan) -> Result<Duration> {
     let lab = Lab::start(plan)?;
     let watch = Prober::new(lab.clients(), 20, 20).watch(EVERY)?;
     sleep(EVERY * 3);
@@ -45,7 +72,7 @@ fn fails_over_in_time(plan: &Plan) -> Result<()> {
         time < LAB_LEASE * 3 / 2,
         "the failover took {time:?}, with a lease of {LAB_LEASE:?}"
     );
-    Ok(())
+    Ok(time)
 }
 
 #[test]
