@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
+use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::numbered::{self, Clients};
 use onemac_test_env::tcp::{ConnectionPool, Load};
-use onemac_test_env::{CommandOutput, Host, Lab, Plan, owned_slices, run};
+use onemac_test_env::{CommandOutput, Host, Lab, Plan, ensure_on_time, owned_slices, run};
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -180,6 +181,10 @@ fn hosts_with_different_secrets_never_serve_together() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rotation_does_not_affect_clients() -> Result<()> {
+    retry_on_disturbance(rotate_under_load)
+}
+
+fn rotate_under_load() -> Result<()> {
     let lab = Lab::build(&plan_with_long_lease(4))?;
     lab.start_responders()?;
     lab.start_echo_servers()?;
@@ -293,10 +298,8 @@ fn rotation_does_not_affect_clients() -> Result<()> {
     );
     let results = clients.stop()?;
     results.ensure_no_duplicates("a change of the secret")?;
-    // Tolerate one lost request in ten thousand. A loss was seen once in about twenty runs, while
-    // another lab was running, and its cause is unknown.
-    ensure!(
-        results.lost() * 10_000 <= results.sent(),
+    ensure_on_time!(
+        results.lost() == 0,
         "{} of {} numbers were lost",
         results.lost(),
         results.sent()
