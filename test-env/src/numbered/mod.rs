@@ -34,7 +34,7 @@ pub fn set_realtime_priority(priority: i32) {
 }
 
 /// The port that the responders listen on at the VIPs.
-const PORT: u16 = 7007;
+pub const PORT: u16 = 7007;
 
 /// The payload of a datagram: the client number, the sequence number and, in a reply, the host
 /// number.

@@ -16,6 +16,7 @@ mod health;
 mod hostile;
 mod idle;
 mod listing;
+mod load;
 mod pair;
 mod pause;
 mod queries;
@@ -50,6 +51,7 @@ enum Command {
     Hostile(hostile::Options),
     Idle(idle::Options),
     Listing(listing::Options),
+    Load(load::Options),
     Pair(pair::Options),
     Pause(pause::Options),
     Queries(queries::Options),
@@ -85,6 +87,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Hostile(options) => hostile::run(options),
         Command::Idle(options) => idle::run(options).map(success),
         Command::Listing(options) => listing::run(options).map(success),
+        Command::Load(options) => load::run(&options).map(success),
         Command::Pair(options) => pair::run(options).map(success),
         Command::Pause(options) => pause::run(options),
         Command::Queries(options) => queries::run(options).map(success),

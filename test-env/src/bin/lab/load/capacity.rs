@@ -1,0 +1,68 @@
+//! Measures what the servers can deliver, by keeping each busy at its own address.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use onemac_test_env::Lab;
+
+use super::clients::TIMEOUT;
+use super::servers::{Server, replying_host};
+use super::side_by_side;
+
+const DURATION: Duration = Duration::from_secs(6);
+/// Requests that are sent together. They keep a server busy without overflowing its queue.
+const BATCH: usize = 16;
+/// While one sender prepares its next batch, the server works on those of the others.
+const SENDERS: usize = 3;
+
+/// Returns the replies per second of all servers together.
+pub fn measure(lab: &Lab, server: Server) -> Result<f64> {
+    let senders = lab.hosts().iter().flat_map(|host| [host; SENDERS]);
+    let replies = side_by_side(senders, |host| {
+        let address = SocketAddr::from((host.v4(), server.port()));
+        lab.clients().within(|| saturate(server, address))
+    })?;
+
+    ensure!(!replies.contains(&0), "a server has sent no valid reply");
+    Ok(replies.iter().sum::<usize>() as f64 / DURATION.as_secs_f64())
+}
+
+/// Returns the number of valid replies that arrived within [`DURATION`].
+fn saturate(server: Server, address: SocketAddr) -> Result<usize> {
+    let request = server.request()?;
+    let end = Instant::now() + DURATION;
+
+    let mut replies = 0;
+    while Instant::now() < end {
+        let mut batch = Vec::new();
+        for _ in 0..BATCH {
+            batch.push(send(server, address, &request)?);
+        }
+
+        for mut socket in batch {
+            let mut reply = [0; 8192];
+            let length = socket.read(&mut reply)?;
+            if Instant::now() < end && replying_host(&reply[..length]).is_some() {
+                replies += 1;
+            }
+        }
+    }
+    Ok(replies)
+}
+
+fn send(server: Server, address: SocketAddr, request: &[u8]) -> Result<socket2::Socket> {
+    let mut socket: socket2::Socket = match server {
+        Server::Web => TcpStream::connect_timeout(&address, TIMEOUT)?.into(),
+        Server::Dns => {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            socket.connect(address)?;
+            socket.into()
+        }
+    };
+
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.write_all(request)?;
+    Ok(socket)
+}

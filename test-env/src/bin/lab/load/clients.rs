@@ -1,0 +1,210 @@
+//! Clients that send requests at a given rate, whether or not they get replies.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use onemac_test_env::Rng;
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, UdpSocket};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use super::servers::{Server, replying_host};
+
+/// A later reply counts as lost. This is the default of the C library's resolver.
+pub const TIMEOUT: Duration = Duration::from_secs(5);
+const SEND_INTERVAL: Duration = Duration::from_millis(10);
+
+/// What to send during one phase.
+pub struct Demand {
+    pub duration: Duration,
+    pub per_second: f64,
+}
+
+/// What happened during one phase.
+#[derive(Clone, Default)]
+pub struct Tally {
+    pub sent: u32,
+    /// Requests of this phase that got a reply in time.
+    pub answered: u32,
+    /// Those of them whose reply arrived before the phase ended.
+    pub delivered: u32,
+    pub duplicates: u32,
+    /// Clients that were answered by another host than before.
+    pub moved: BTreeSet<IpAddr>,
+}
+
+struct Request {
+    phase: usize,
+    phase_end: Instant,
+    sent_at: Instant,
+    answered_at: Option<Instant>,
+    /// The host that sent each reply.
+    hosts: Vec<u8>,
+}
+
+struct Client {
+    address: IpAddr,
+    socket: UdpSocket,
+    requests: Mutex<Vec<Request>>,
+}
+
+/// Goes through the phases in the current thread's network namespace.
+pub fn run(
+    server: Server,
+    target: SocketAddr,
+    addresses: &[IpAddr],
+    phases: &[Demand],
+) -> Result<Vec<Tally>> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let clients = runtime.block_on(async {
+        let mut clients = Vec::new();
+        for address in addresses {
+            clients.push(Client::start(*address).await?);
+        }
+
+        send_requests(server, target, &clients, phases).await?;
+        sleep(TIMEOUT).await;
+        anyhow::Ok(clients)
+    })?;
+
+    let mut tallies = vec![Tally::default(); phases.len()];
+    for client in clients {
+        client.add_to(&mut tallies);
+    }
+    Ok(tallies)
+}
+
+async fn send_requests(
+    server: Server,
+    target: SocketAddr,
+    clients: &[Arc<Client>],
+    phases: &[Demand],
+) -> Result<()> {
+    let message = server.request()?;
+    let mut rng = Rng::new(1);
+
+    // Catching up after a stall of the machine would be a surge of its own.
+    let mut ticks = interval(SEND_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
+    for (phase, demand) in phases.iter().enumerate() {
+        let phase_end = Instant::now() + demand.duration;
+        let mut due = 0.0;
+        while ticks.tick().await < phase_end {
+            due += demand.per_second * SEND_INTERVAL.as_secs_f64();
+            while due >= 1.0 {
+                let client = &clients[rng.below(clients.len())];
+                let index = client.record_request(phase, phase_end);
+                match server {
+                    Server::Dns => client.query(target, message.clone(), index).await?,
+                    Server::Web => client.start_download(target, message.clone(), index)?,
+                }
+                due -= 1.0;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Client {
+    async fn start(address: IpAddr) -> Result<Arc<Self>> {
+        let client = Arc::new(Self {
+            address,
+            socket: UdpSocket::bind((address, 0)).await?,
+            requests: Mutex::default(),
+        });
+        tokio::spawn(Arc::clone(&client).receive_dns_replies());
+        Ok(client)
+    }
+
+    /// Sends a DNS query whose ID is the low 16 bits of `index`.
+    async fn query(&self, target: SocketAddr, mut message: Vec<u8>, index: usize) -> Result<()> {
+        message[..2].copy_from_slice(&(index as u16).to_be_bytes());
+        self.socket.send_to(&message, target).await?;
+        Ok(())
+    }
+
+    async fn receive_dns_replies(self: Arc<Self>) {
+        let mut reply = [0; 1500];
+        while let Ok(length) = self.socket.recv(&mut reply).await {
+            let id = u16::from_be_bytes([reply[0], reply[1]]);
+            let sent = self.requests.lock().len();
+            if let Some(index) = (0..sent).rfind(|index| *index as u16 == id) {
+                self.record_reply(index, &reply[..length]);
+            }
+        }
+    }
+
+    fn start_download(
+        self: &Arc<Self>,
+        target: SocketAddr,
+        message: Vec<u8>,
+        index: usize,
+    ) -> Result<()> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((self.address, 0).into())?;
+
+        let client = Arc::clone(self);
+        tokio::spawn(timeout(TIMEOUT, async move {
+            let mut stream = socket.connect(target).await?;
+            stream.write_all(&message).await?;
+
+            let mut reply = Vec::with_capacity(4096);
+            stream.read_to_end(&mut reply).await?;
+            client.record_reply(index, &reply);
+            io::Result::Ok(())
+        }));
+        Ok(())
+    }
+
+    /// Returns the index of the new request.
+    fn record_request(&self, phase: usize, phase_end: Instant) -> usize {
+        let mut requests = self.requests.lock();
+        requests.push(Request {
+            phase,
+            phase_end,
+            sent_at: Instant::now(),
+            answered_at: None,
+            hosts: Vec::new(),
+        });
+        requests.len() - 1
+    }
+
+    fn record_reply(&self, index: usize, reply: &[u8]) {
+        if let Some(host) = replying_host(reply) {
+            let request = &mut self.requests.lock()[index];
+            request.answered_at.get_or_insert_with(Instant::now);
+            request.hosts.push(host);
+        }
+    }
+
+    fn add_to(&self, tallies: &mut [Tally]) {
+        let mut previous_host = None;
+        for request in self.requests.lock().iter() {
+            let tally = &mut tallies[request.phase];
+            tally.sent += 1;
+            let Some(answered_at) = request.answered_at else {
+                continue;
+            };
+
+            if answered_at <= request.sent_at + TIMEOUT {
+                tally.answered += 1;
+                tally.delivered += u32::from(answered_at <= request.phase_end);
+            }
+            tally.duplicates += u32::from(request.hosts.len() > 1);
+
+            let host = request.hosts[0];
+            if previous_host.is_some_and(|previous| previous != host) {
+                tally.moved.insert(self.address);
+            }
+            previous_host = Some(host);
+        }
+    }
+}
