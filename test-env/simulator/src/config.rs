@@ -133,7 +133,7 @@ impl Config {
     }
 
     /// Returns the protocol version whose report fields a host exchanges. In one out of 25 runs,
-    /// every second host has that of one of the two previous releases.
+    /// every second host has that of one of the three previous releases.
     pub fn protocol(&self, host: usize) -> u8 {
         if self.is_earlier_release(host) {
             VERSION
@@ -141,7 +141,7 @@ impl Config {
             && self.seed % 25 == 13
             && host as u64 % 2 == self.seed / 25 % 2
         {
-            PROTOCOL_VERSION - 1 - u8::from((self.seed / 50).is_multiple_of(3))
+            PROTOCOL_VERSION - 3 + (self.seed / 50 % 3) as u8
         } else {
             PROTOCOL_VERSION
         }

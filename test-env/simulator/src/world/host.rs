@@ -6,7 +6,7 @@ use std::sync::Arc;
 use onemac_config::ClusterConfig;
 use onemac_core::connection_lists::ConnectionLists;
 use onemac_core::node::{Checkpoint, Input, Mutation, Node, StartParams};
-use onemac_core::report::{HostState, PROTOCOL_VERSION, Report, Stamp};
+use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::configs::{Configs, HashedConfig, History, SavedState};
@@ -27,6 +27,8 @@ use crate::mask::Mask;
 use crate::name::{mac, name};
 use crate::network::{Datagram, Impairment, NewestConnection};
 use crate::rng::SimRng;
+
+const FIRST_PROTOCOL_WITH_PROMISES: u8 = 11;
 
 /// Delay before a failed checkpoint write is retried.
 const CHECKPOINT_RETRY_DELAY: SimTime = 1000 * MS;
@@ -302,7 +304,7 @@ impl World {
         };
         let mut node = Node::start(start, now);
         let earlier_behaviour =
-            (c.protocol(host) < PROTOCOL_VERSION).then_some(Mutation::NoPromise);
+            (c.protocol(host) < FIRST_PROTOCOL_WITH_PROMISES).then_some(Mutation::NoPromise);
         if let Some(rule) = c.mutation.or(earlier_behaviour) {
             node.disable_rule(rule);
         }
