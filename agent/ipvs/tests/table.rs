@@ -116,7 +116,7 @@ fn services() -> Vec<Service> {
                     port: 53,
                 },
                 "rr",
-                { vec![server(address("2001:db8::1"), 53, Method::Masquerade, 1)] },
+                vec![server(address("2001:db8::1"), 53, Method::Masquerade, 1)],
             )
         },
         Service {
