@@ -118,7 +118,7 @@ pub struct Report {
     /// A joining host that sets this is out of the view, and has yet to start its listening period.
     /// A serving host keeps its slices.
     #[serde(rename = "deaf")]
-    pub isolated: bool,
+    pub has_promised: bool,
     /// Whether the host is joining and only has to finish listening before it serves, or may soon
     /// take over without a majority.
     pub candidate: bool,
@@ -159,14 +159,9 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns whether the host promises to declare no peer down without notice.
-    pub fn has_promised(&self) -> bool {
-        self.isolated
-    }
-
     /// Returns whether the host is out of the view, holds no slices and has yet to start listening.
     pub(crate) fn is_out_of_view(&self) -> bool {
-        self.has_promised() && self.state == HostState::Joining
+        self.has_promised && self.state == HostState::Joining
     }
 
     /// Returns the host's serving role.

@@ -187,7 +187,7 @@ impl Node {
                 Some(old) if !report.state.is_serving() => old.served_at,
                 _ => now,
             },
-            lost: report.has_promised() && old.is_some_and(|old| old.lost),
+            lost: report.has_promised && old.is_some_and(|old| old.lost),
             report,
             stamp,
             ..Peer::default()
@@ -334,7 +334,7 @@ impl Node {
         let joins_our_view = our_view.is_some_and(|view| report.view == Some(view.id))
             && old.report.view != report.view;
         let was_away = self.last_step.since(old.heard) > self.timing.heartbeat * 2;
-        let begins_promise = report.has_promised() && !old.report.has_promised();
+        let begins_promise = report.has_promised && !old.report.has_promised;
 
         joins_our_view || was_away || begins_promise
     }

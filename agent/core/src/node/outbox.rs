@@ -149,7 +149,7 @@ impl Node {
             mac: self.mac,
             state: self.state(),
             weight: self.weight,
-            isolated: has_promised,
+            has_promised,
             candidate: self.joining.candidate_since.is_some() || self.may_take_over_alone(),
             view: self.vote(),
             drained: self.drained.clone(),

@@ -170,7 +170,7 @@ mod tests {
         let mut step = |at_ms, acked_ms| {
             peer(&mut node, "a").basis = Some(NOW + ms(acked_ms));
             node.handle(NOW + ms(at_ms), Input::Tick);
-            (node.report().isolated, node.checkpoint().is_some())
+            (node.report().has_promised, node.checkpoint().is_some())
         };
         assert_eq!(step(100, 0), (false, true));
         assert_eq!(step(400, 0), (true, false), "after a pause");

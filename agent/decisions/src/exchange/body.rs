@@ -41,7 +41,7 @@ const STATES: [HostState; 5] = [
     HostState::Left,
 ];
 const STATE: u8 = 0b111;
-const ISOLATED: u8 = 1 << 3;
+const HAS_PROMISED: u8 = 1 << 3;
 const CANDIDATE: u8 = 1 << 4;
 const HAS_VIEW: u8 = 1 << 5;
 const OTHER_VIEW: u8 = 1 << 6;
@@ -163,8 +163,8 @@ impl Body {
 
         let other_view = report.view.filter(|view| Some(*view) != self.view);
         let mut flags = STATES.iter().position(|state| *state == report.state)? as u8;
-        if report.isolated {
-            flags |= ISOLATED;
+        if report.has_promised {
+            flags |= HAS_PROMISED;
         }
         if report.candidate {
             flags |= CANDIDATE;
@@ -200,7 +200,7 @@ impl Body {
 
         let (&flags, mut acks) = changes.split_first()?;
         let state = *STATES.get(usize::from(flags & STATE))?;
-        let isolated = flags & ISOLATED != 0;
+        let has_promised = flags & HAS_PROMISED != 0;
         let candidate = flags & CANDIDATE != 0;
         let view = if flags & OTHER_VIEW != 0 {
             let (other, rest) = acks.split_first_chunk()?;
@@ -227,14 +227,14 @@ impl Body {
 
         let old = &self.report;
         let has_changed = old.state != state
-            || old.isolated != isolated
+            || old.has_promised != has_promised
             || old.candidate != candidate
             || old.view != view;
         if has_changed {
             let before = Report::clone(&self.report);
             self.report = Arc::new(Report {
                 state,
-                isolated,
+                has_promised,
                 candidate,
                 view,
                 ..before
@@ -327,7 +327,7 @@ fn has_same_body(a: &Report, b: &Report) -> bool {
         mac,
         state: _,
         weight,
-        isolated: _,
+        has_promised: _,
         candidate: _,
         view: _,
         drained,

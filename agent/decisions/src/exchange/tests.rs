@@ -332,10 +332,14 @@ fn state_view_and_incarnation_changes_need_no_new_body() {
         (HostState::Leaving, false, false, Some(ViewId([8; 16]))),
         (HostState::Serving, false, false, None),
     ];
-    for (n, (state, isolated, candidate, view)) in stands.into_iter().enumerate() {
+    for (n, (state, has_promised, candidate, view)) in stands.into_iter().enumerate() {
         let report = &mut net.reports[0];
-        (report.state, report.isolated, report.candidate, report.view) =
-            (state, isolated, candidate, view);
+        (
+            report.state,
+            report.has_promised,
+            report.candidate,
+            report.view,
+        ) = (state, has_promised, candidate, view);
         // Host 1 starts a new incarnation within the same agent run.
         let stamp = Stamp {
             incarnation: 1001 + n as u64 * 300,
@@ -347,14 +351,14 @@ fn state_view_and_incarnation_changes_need_no_new_body() {
             let (heard, _) = &net.heard[at][&name(0)];
             let Report {
                 state: is,
-                isolated: is_isolated,
+                has_promised: heard_promise,
                 candidate: is_one,
                 view: has,
                 ..
             } = *heard.report;
             assert_eq!(
-                (is, is_isolated, is_one, has),
-                (state, isolated, candidate, view)
+                (is, heard_promise, is_one, has),
+                (state, has_promised, candidate, view)
             );
             assert_eq!(heard.stamp, net.reports[0].stamp);
         }

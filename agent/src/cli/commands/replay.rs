@@ -347,7 +347,7 @@ fn summarize_report(report: &Report, stamp: Stamp) -> String {
         .view
         .map_or_else(|| "no view".into(), |id| format!("view {id}"));
     let slices = total(&report.claims);
-    let promise = if report.isolated {
+    let promise = if report.has_promised {
         ", will not take over"
     } else {
         ""

@@ -33,7 +33,7 @@ fn lease_expires_before_any_peer_can_take_over() {
         ),
         (
             "deaf",
-            |p| (p.basis, Arc::make_mut(&mut p.report).isolated) = (Some(NOW - ms(500)), true),
+            |p| (p.basis, Arc::make_mut(&mut p.report).has_promised) = (Some(NOW - ms(500)), true),
             800,
         ),
         (

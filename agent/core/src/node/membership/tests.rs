@@ -144,9 +144,11 @@ fn report_updates_ack_state() {
 fn acks_sent_while_held_down_do_not_shorten_probation() {
     let mut node = host(&["a", "c"]);
     deliver_report(&mut node, "a", Some(stamp(7, 50)), |r| {
-        (r.isolated, r.state) = (true, HostState::Joining)
+        (r.has_promised, r.state) = (true, HostState::Joining)
     });
-    deliver_report(&mut node, "a", Some(stamp(7, 50)), |r| r.isolated = false);
+    deliver_report(&mut node, "a", Some(stamp(7, 50)), |r| {
+        r.has_promised = false
+    });
     assert_eq!(peer(&mut node, "a").constant_since, NOW);
 }
 
@@ -193,7 +195,7 @@ fn departed_or_isolated_joining_host_counts_as_down() {
             report(&mut node, "a").claims = claims(&[1]);
             (peer(&mut node, "a").alive, peer(&mut node, "a").lost) = (was_alive, was_lost);
             deliver_report(&mut node, "a", None, |r| {
-                (r.state, r.isolated) = (state, deaf)
+                (r.state, r.has_promised) = (state, deaf)
             });
             let a = peer(&mut node, "a");
             assert_eq!(
@@ -373,7 +375,8 @@ fn isolated_host_with_two_live_peers_ends_incarnation() {
         );
         // A joining host also reports that it is isolated.
         let joins = matches!(node.phase, Phase::Joining { .. });
-        let says_so = |a: &Action| matches!(a, Action::Publish { report, .. } if report.isolated);
+        let says_so =
+            |a: &Action| matches!(a, Action::Publish { report, .. } if report.has_promised);
         assert_eq!(actions(&mut node).iter().any(says_so), *ends || joins);
     }
 }
