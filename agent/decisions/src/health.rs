@@ -139,7 +139,7 @@ impl HealthTracker {
                 Some(checks) => Some(failure(checks).is_none()),
                 None => unhealthy.map(|unhealthy| !unhealthy.contains(name)),
             };
-            let checks = match known {
+            let mut checks = match known {
                 Some(known) => reconfigure(known, &service.check, new_is_healthy, now),
                 None => service
                     .check
@@ -147,6 +147,9 @@ impl HealthTracker {
                     .map(|check| CheckState::new(check, was_healthy, now))
                     .collect(),
             };
+            for check in &mut checks {
+                check.preempts = service.preempt;
+            }
 
             match (was_healthy, failure(&checks)) {
                 (None | Some(true), Some(reason)) => inputs.push(unhealthy_input(name, reason)),
@@ -338,7 +341,7 @@ impl HealthTracker {
         self.checked
             .get(service)?
             .iter()
-            .filter_map(|check| check.health.held_down_until())
+            .filter_map(CheckState::held_down_until)
             .max()
     }
 }

@@ -8,6 +8,10 @@
 //! 2. Starting: failures are ignored, until the first success or the end of `start_period`.
 //! 3. Running: results count, as those of every other check do. The check returns to standby when
 //!    the host stops being active.
+//!
+//! With `preempt`, the end of the hold-down takes the service from a working host. If the server
+//! never came up, each retry would cost the clients a whole `start_period`, so that hold-down only
+//! ends when no other host can serve.
 
 use onemac_config::Check;
 use onemac_core::health::{Change, Health, Rules};
@@ -32,7 +36,11 @@ enum Phase {
 pub(super) struct CheckState {
     pub(super) check: Check,
     pub(super) health: Health,
+    /// Whether the service has `preempt`.
+    pub(super) preempts: bool,
     phase: Phase,
+    /// Whether the check has passed since this host last became active.
+    has_passed: bool,
     /// Last error of the check.
     error: Unhealthy,
     /// Whether the reason last reported to the core is the hold-down rather than the last error.
@@ -65,6 +73,8 @@ impl CheckState {
             } else {
                 Phase::Running
             },
+            preempts: false,
+            has_passed: false,
             error: Unhealthy::Pending,
             held_down: false,
             outdated: !health.is_healthy(),
@@ -87,11 +97,28 @@ impl CheckState {
     pub(super) fn failure(&self) -> Option<Unhealthy> {
         if self.health.is_healthy() {
             None
+        } else if self.awaits_operator() {
+            let why = format!("did not start (restart the agent to retry): {}", self.error);
+            Some(Unhealthy::Failed(why))
         } else if self.held_down {
             Some(Unhealthy::Flapping)
         } else {
             Some(self.error.clone())
         }
+    }
+
+    /// Whether the server failed to start, and a retry would take the service from another host.
+    fn awaits_operator(&self) -> bool {
+        let has_lost_role = self.phase == Phase::Standby && !self.health.is_healthy();
+        self.preempts && has_lost_role && !self.has_passed
+    }
+
+    /// Returns when the hold-down ends by itself.
+    pub(super) fn held_down_until(&self) -> Option<Time> {
+        if self.awaits_operator() {
+            return None;
+        }
+        self.health.held_down_until()
     }
 
     /// Whether the check has to be run.
@@ -107,6 +134,7 @@ impl CheckState {
             Phase::Running => {}
         }
 
+        self.has_passed |= result.is_ok();
         let change = self.health.record_check(at, result.is_ok());
         if let Err(error) = result {
             self.error = if self.check.role {
@@ -145,7 +173,7 @@ impl CheckState {
     /// Returns the time at which [`Self::tick`] is due.
     pub(super) fn next_deadline(&self) -> Option<Time> {
         match self.phase {
-            Phase::Standby => self.health.held_down_until(),
+            Phase::Standby => self.held_down_until(),
             Phase::Starting { until } => Some(until),
             Phase::Running => self.health.next_deadline(),
         }
@@ -177,6 +205,7 @@ impl CheckState {
         }
 
         if is_active {
+            self.has_passed = false;
             self.phase = Phase::Starting {
                 until: now + self.check.start_period,
             };
@@ -187,7 +216,7 @@ impl CheckState {
         if !self.health.is_healthy() {
             self.health.restart_hold_down(now);
         }
-        None
+        self.awaits_operator().then_some(Update::Reason)
     }
 
     /// Whether only flap damping keeps the service unhealthy.

@@ -154,3 +154,29 @@ fn server_that_never_starts_is_held_down_longer_each_time() {
         [4, 8, 16]
     );
 }
+
+/// Returns a preempting host that lost the role at 200 s. Its server ran for `uptime_s` seconds.
+fn failed_preferred_host(uptime_s: u64) -> HealthTracker {
+    let mut healths = tracker(&ACTIVE_ONLY.replace("single", "single, preempt: true"));
+    healths.follow_roles(at(0), |_| true);
+    for second in 0..200 {
+        record(&mut healths, second, 0, second < uptime_s);
+    }
+    healths.follow_roles(at(200), |_| false);
+    healths
+}
+
+#[test]
+fn server_that_never_started_does_not_preempt_again() {
+    let mut healths = failed_preferred_host(0);
+    assert_eq!(healths.next_deadline(), None);
+    assert_eq!(healths.tick(at(100_000)), []);
+
+    let reason = healths.unhealthy_reason("db").unwrap().to_string();
+    assert!(reason.contains("restart the agent"), "{reason}");
+}
+
+#[test]
+fn server_that_crashed_preempts_after_the_hold_down() {
+    assert_eq!(failed_preferred_host(190).tick(at(204)), [healthy()]);
+}
