@@ -200,6 +200,7 @@ impl Checker {
             }
             CheckKind::Dns {
                 query,
+                random_label: _,
                 record,
                 rcode,
                 answer,

@@ -30,7 +30,8 @@ pub(crate) fn invalid_gossip_reason(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-fn unusable(address: IpAddr) -> Option<&'static str> {
+/// Returns the reason why no machine can have this address.
+pub(crate) fn unusable(address: IpAddr) -> Option<&'static str> {
     if address.is_unspecified() {
         return Some("the unspecified address");
     }

@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::keywords::{Affinity, AllFailed, Engine, Flag, Link, Method, Mode, Xdp};
+use crate::keywords::{
+    Affinity, AllFailed, Balance, Engine, Flag, Link, Method, Mode, Protocol, Track, Xdp,
+};
 use crate::model::{
     Backends, CheckKind, ClusterConfig, ServerAddress, Service, ServiceAddress, counts_connections,
 };
@@ -132,6 +134,62 @@ const TABLE: &[Rule] = &[
         },
         message: "an earlier entry of `addresses` has the same address; list each address only \
                   once",
+    },
+    Rule {
+        keys: |config| {
+            service_keys(config, "routes", |service| {
+                !service.routes.is_empty() && service.mode != Mode::Single
+            })
+        },
+        message: "these routes move with the active host of an active/standby service; use \
+                  `mode: single`, or remove the key",
+    },
+    Rule {
+        keys: repeated_routes,
+        message: "an earlier entry of `routes` has the same destination, metric and table; remove \
+                  one of them, or give it another `metric`",
+    },
+    Rule {
+        keys: |config| share_keys(config, |service| service.follows.is_some()),
+        message: "a service with `follows` has the same shares as the service that it follows; \
+                  set the key on that service",
+    },
+    Rule {
+        keys: |config| {
+            share_keys(config, |service| {
+                service.follows.is_none() && service.mode == Mode::Single
+            })
+        },
+        message: "with `mode: single`, one host serves all clients, so there are no shares to \
+                  adjust; use `mode: shared`, or remove the key",
+    },
+    Rule {
+        keys: |config| share_keys(config, |service| service.backends.is_some()),
+        message: "it would adjust the shares of the directors, not those of the real servers; use \
+                  `slow_start` or a check with `feedback` under `backends` instead",
+    },
+    Rule {
+        keys: |config| share_keys(config, |service| moves_untracked_tcp(config, service)),
+        message: "every change of a share would break TCP connections, because this service or \
+                  one that follows it has `track: never`; remove one of the two keys",
+    },
+    Rule {
+        keys: |config| {
+            service_keys(config, "forwarded", |service| {
+                service.forwarded && service.backends.is_some()
+            })
+        },
+        message: "it leaves forwarding to another program, but `backends` makes onemac forward \
+                  the service; remove one of the two keys",
+    },
+    Rule {
+        keys: |config| {
+            service_keys(config, "track", |service| {
+                service.forwarded && service.track == Track::Never
+            })
+        },
+        message: "with `forwarded: true`, the other program needs conntrack for its NAT; remove \
+                  `track`",
     },
     Rule {
         keys: |config| {
@@ -717,4 +775,49 @@ fn service_keys(config: &ClusterConfig, key: &str, uses: fn(&Service) -> bool) -
         .filter(|(_, service)| uses(service))
         .map(|(i, _)| format!("services[{i}].{key}"))
         .collect()
+}
+
+/// Returns the paths of the keys that adjust the hosts' shares, in the services that `conflicts`
+/// selects.
+fn share_keys(config: &ClusterConfig, conflicts: impl Fn(&Service) -> bool) -> Vec<String> {
+    let mut keys = Vec::new();
+    for (i, service) in config.services.iter().enumerate() {
+        if service.slow_start.is_some() && conflicts(service) {
+            keys.push(format!("services[{i}].slow_start"));
+        }
+        if service.balance == Balance::Load && conflicts(service) {
+            keys.push(format!("services[{i}].balance"));
+        }
+    }
+    keys
+}
+
+/// Whether a service or one of its followers has TCP connections that cannot survive a move.
+fn moves_untracked_tcp(config: &ClusterConfig, leader: &Service) -> bool {
+    let services = config.services.iter();
+    let followers = services.filter(|service| service.follows.as_ref() == Some(&leader.name));
+    followers.chain([leader]).any(|service| {
+        let has_tcp = is_default(service) || service.protocols.contains(&Protocol::Tcp);
+        has_tcp && service.track == Track::Never
+    })
+}
+
+/// Finds routes that the kernel could not tell from an earlier one of any service.
+fn repeated_routes(config: &ClusterConfig) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let mut keys = Vec::new();
+    for (i, service) in config.services.iter().enumerate() {
+        for (j, route) in service.routes.iter().enumerate() {
+            let identity = (
+                route.to,
+                route.prefix_length,
+                route.effective_metric(),
+                route.effective_table(),
+            );
+            if !seen.insert(identity) {
+                keys.push(format!("services[{i}].routes[{j}].to"));
+            }
+        }
+    }
+    keys
 }

@@ -91,6 +91,14 @@ keywords! {
         Off = "off",
     }
 
+    /// What determines each host's share of a service's clients.
+    Balance {
+        /// The configured weights alone.
+        Fixed = "fixed",
+        /// A host that cannot keep up hands part of its clients to hosts that can.
+        Load = "load",
+    }
+
     /// Behaviour of a service when every eligible host is unhealthy.
     AllFailed {
         /// The eligible hosts keep serving, in case the health checks are wrong.
@@ -277,6 +285,18 @@ impl Portless {
             Self::Esp => 50,
             Self::Gre => 47,
             Self::L2tp => 115,
+        }
+    }
+}
+
+impl Rcode {
+    /// Returns the codes that a DNS check accepts by default. A random name need not exist.
+    #[must_use]
+    pub fn defaults(random_label: bool) -> Vec<Self> {
+        if random_label {
+            vec![Self::NoError, Self::NxDomain]
+        } else {
+            vec![Self::NoError]
         }
     }
 }

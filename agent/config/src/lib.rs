@@ -55,15 +55,15 @@ pub use decode::decode;
 pub use ineffective_keys::IneffectiveKey;
 pub use json_schema::json_schema;
 pub use keywords::{
-    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol,
-    Rcode, RecordType, Role, Scheduler, Track, TunnelType, Xdp,
+    Affinity, AllFailed, Balance, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless,
+    Protocol, Rcode, RecordType, Role, Scheduler, Track, TunnelType, Xdp,
 };
 pub use limits::*;
 pub use mac::{MacAddr, MacParseError};
 pub use model::{
     Backends, Check, CheckKind, ClientCertificate, ClusterConfig, ConnectionSync, Gateway, Host,
-    IpvsTimeouts, Metrics, Netmask, PortRange, Quorum, RoleHook, Server, ServerAddress, Service,
-    ServiceAddress, ServiceHost, SorryServer, Timing, TlsOptions, Tunnel,
+    IpvsTimeouts, LoadSignal, Metrics, Netmask, PortRange, Quorum, RoleHook, Server, ServerAddress,
+    Service, ServiceAddress, ServiceHost, ServiceRoute, SorryServer, Timing, TlsOptions, Tunnel,
 };
 pub use notes::Note;
 pub use print::services_to_yaml;

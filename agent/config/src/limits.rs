@@ -35,6 +35,10 @@ pub const MAX_ROLE_HOOKS: usize = 64;
 pub const MAX_TRACKED_INTERFACES: usize = 64;
 /// Maximum number of entries in a service's `addresses`.
 pub const MAX_SERVICE_ADDRESSES: usize = 64;
+/// Maximum number of entries in a service's `routes`.
+pub const MAX_SERVICE_ROUTES: usize = 64;
+/// Length of the label that a DNS check with `random_label` puts before its `query`.
+pub const RANDOM_LABEL_LENGTH: usize = 16;
 /// Maximum number of real servers per service.
 pub const MAX_SERVERS: usize = 256;
 /// The gossip port of generated configs. It is not 7946, which Docker Swarm and MetalLB use.

@@ -12,7 +12,7 @@ use std::time::Duration;
 pub use self::backends::*;
 pub use self::check::*;
 use crate::keywords::{
-    Affinity, AllFailed, Link, Mode, Partition, Portless, Protocol, Role, Track, Xdp,
+    Affinity, AllFailed, Balance, Link, Mode, Partition, Portless, Protocol, Role, Track, Xdp,
 };
 use crate::mac::MacAddr;
 
@@ -254,6 +254,15 @@ pub struct Service {
     pub affinity: Affinity,
     /// Which of the service's packets are tracked by conntrack.
     pub track: Track,
+    /// Whether another program on each host, such as kube-proxy, forwards the service. `track` is
+    /// then [`Track::Always`] or [`Track::Sessions`].
+    pub forwarded: bool,
+    /// The time over which a host that starts, recovers or is resumed takes its share, 1 s to 1 h.
+    pub slow_start: Option<Duration>,
+    /// Whether the hosts' shares follow their load.
+    pub balance: Balance,
+    /// The command that reports the server's load, or `None` for the built-in signal.
+    pub load_signal: Option<LoadSignal>,
     /// The service's VIPs in config order. An empty list means all VIPs.
     pub vips: Vec<IpAddr>,
     /// Behaviour when every eligible host is unhealthy.
@@ -265,6 +274,8 @@ pub struct Service {
     /// With [`Mode::Single`], the addresses on other interfaces that move with the active host, in
     /// file order.
     pub addresses: Vec<ServiceAddress>,
+    /// With [`Mode::Single`], the routes that only the active host has, in file order.
+    pub routes: Vec<ServiceRoute>,
     /// With [`Mode::Single`], the commands that a host runs when its role changes, in order.
     pub role_hooks: Vec<RoleHook>,
     /// Real servers in director mode.
@@ -346,11 +357,16 @@ impl Default for Service {
             cut_connections: false,
             affinity: Affinity::Client,
             track: Track::Auto,
+            forwarded: false,
+            slow_start: None,
+            balance: Balance::Fixed,
+            load_signal: None,
             vips: Vec::new(),
             all_failed: AllFailed::Serve,
             check: Vec::new(),
             track_interfaces: Vec::new(),
             addresses: Vec::new(),
+            routes: Vec::new(),
             role_hooks: Vec::new(),
             backends: None,
         }
@@ -367,6 +383,61 @@ pub struct ServiceAddress {
     pub prefix_length: u8,
     /// The interface, which has the same name on every host.
     pub interface: String,
+}
+
+/// A route that only a service's active host has. It has `via`, `interface` or both, and all of its
+/// addresses are of one IP version.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ServiceRoute {
+    /// The destination network, without host bits. It is unspecified for a default route.
+    pub to: IpAddr,
+    /// The destination's prefix length, which is 0 for a default route.
+    pub prefix_length: u8,
+    /// The next hop.
+    pub via: Option<IpAddr>,
+    /// The outgoing interface, which has the same name on every host.
+    pub interface: Option<String>,
+    /// The preferred source address.
+    pub source: Option<IpAddr>,
+    /// The metric, or `None` for the kernel's default.
+    pub metric: Option<u32>,
+    /// The routing table, or `None` for the main table.
+    pub table: Option<u32>,
+}
+
+impl ServiceRoute {
+    /// Returns the metric that the route has in the kernel.
+    #[must_use]
+    pub fn effective_metric(&self) -> u32 {
+        const IPV6_DEFAULT: u32 = 1024;
+        match self.metric.unwrap_or(0) {
+            0 if self.to.is_ipv6() => IPV6_DEFAULT,
+            metric => metric,
+        }
+    }
+
+    /// Returns the number of the route's table.
+    #[must_use]
+    pub fn effective_table(&self) -> u32 {
+        const MAIN: u32 = 254;
+        self.table.unwrap_or(MAIN)
+    }
+}
+
+/// A command that reports the load of a host's server.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct LoadSignal {
+    /// The command and its arguments; the first is an absolute path.
+    pub command: Vec<String>,
+    /// The user to run the command as, by name or UID, or `None` for the user of `exec` checks.
+    pub user: Option<String>,
+    /// Time after which the command is killed, 10 ms to 1 min.
+    pub timeout: Duration,
+}
+
+impl LoadSignal {
+    /// The default `timeout`.
+    pub const TIMEOUT: Duration = Duration::from_secs(1);
 }
 
 /// A command that a host runs when it takes on a role.

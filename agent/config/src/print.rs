@@ -8,11 +8,11 @@ use std::ops::RangeInclusive;
 use crate::address::bits;
 use crate::bytes::BytePattern;
 use crate::duration;
-use crate::keywords::{Affinity, AllFailed, Rcode, RecordType, Track, Xdp};
+use crate::keywords::{Affinity, AllFailed, Balance, Rcode, RecordType, Track, Xdp};
 use crate::model::{
-    Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, Netmask, Quorum,
-    RoleHook, Server, ServerAddress, Service, ServiceAddress, ServiceHost, SorryServer, Timing,
-    TlsOptions, Tunnel,
+    Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, LoadSignal, Netmask,
+    Quorum, RoleHook, Server, ServerAddress, Service, ServiceAddress, ServiceHost, ServiceRoute,
+    SorryServer, Timing, TlsOptions, Tunnel,
 };
 use crate::read::{ipv4_netmask, print_range};
 
@@ -155,10 +155,23 @@ impl Block {
         if service.track != Track::Auto {
             self.line(4, "track", service.track);
         }
+        if service.forwarded {
+            self.line(4, "forwarded", true);
+        }
         if !service.vips.is_empty() {
             let vips = service.vips.iter().copied().map(address);
             self.line(4, "vips", list(vips));
         }
+
+        self.optional(4, "slow_start", service.slow_start.map(duration::print));
+        if service.balance != Balance::Fixed {
+            self.line(4, "balance", service.balance);
+        }
+        self.optional(
+            4,
+            "load_signal",
+            service.load_signal.as_ref().map(load_signal),
+        );
 
         if service.all_failed != AllFailed::Serve {
             self.line(4, "all_failed", service.all_failed);
@@ -174,6 +187,9 @@ impl Block {
 
         if !service.addresses.is_empty() {
             self.entries("addresses", service.addresses.iter().map(service_address));
+        }
+        if !service.routes.is_empty() {
+            self.entries("routes", service.routes.iter().map(service_route));
         }
         if !service.role_hooks.is_empty() {
             self.entries("role_hooks", service.role_hooks.iter().map(role_hook));
@@ -296,6 +312,31 @@ fn service_address(entry: &ServiceAddress) -> String {
     )
 }
 
+fn service_route(route: &ServiceRoute) -> String {
+    let mut out = Flow::default();
+    // `default` takes its IP version from the next hop.
+    if route.prefix_length == 0 && route.via.is_some() {
+        out.key("to", "default");
+    } else {
+        out.key("to", vip(route.to, Some(route.prefix_length)));
+    }
+
+    out.optional("via", route.via.map(address));
+    out.optional("interface", route.interface.as_deref().map(text));
+    out.optional("source", route.source.map(address));
+    out.optional("metric", route.metric);
+    out.optional("table", route.table);
+    out.end()
+}
+
+fn load_signal(signal: &LoadSignal) -> String {
+    let mut out = Flow::default();
+    out.key("command", words(&signal.command));
+    out.optional("user", signal.user.as_deref().map(text));
+    out.key("timeout", duration::print(signal.timeout));
+    out.end()
+}
+
 fn role_hook(hook: &RoleHook) -> String {
     let mut out = Flow::default();
     out.key("when", list(hook.when.iter().map(ToString::to_string)));
@@ -364,16 +405,20 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
         }
         CheckKind::Dns {
             query,
+            random_label,
             record,
             rcode,
             answer,
         } => {
             out.key("type", "dns");
             out.key("query", quoted(query));
+            if *random_label {
+                out.key("random_label", true);
+            }
             if *record != RecordType::A {
                 out.key("record", record);
             }
-            if *rcode != [Rcode::NoError] {
+            if *rcode != Rcode::defaults(*random_label) {
                 out.optional("rcode", one_or_more(rcode, Rcode::to_string));
             }
             out.optional("answer", answer.as_deref().map(quoted));
@@ -488,6 +533,7 @@ fn sorry(sorry: &SorryServer) -> String {
 
 fn server(server: &Server) -> String {
     let mut out = Flow::default();
+    out.optional("name", server.name.as_deref().map(text));
     out.key("address", server_address(server.address));
     out.optional("port", server.port);
     out.key("weight", server.weight);

@@ -9,12 +9,12 @@ use self::Type::{
 pub(crate) use self::value::Type;
 use self::value::words;
 use crate::keywords::{
-    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol,
-    Rcode, RecordType, Role, Scheduler, Track, TunnelType, Xdp,
+    Affinity, AllFailed, Balance, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless,
+    Protocol, Rcode, RecordType, Role, Scheduler, Track, TunnelType, Xdp,
 };
 use crate::limits::{
-    MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICE_ADDRESSES, MAX_SERVICES,
-    MAX_SLICES, MAX_TRACKED_INTERFACES, MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
+    MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICE_ADDRESSES, MAX_SERVICE_ROUTES,
+    MAX_SERVICES, MAX_SLICES, MAX_TRACKED_INTERFACES, MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
 };
 use crate::read::CheckType;
 
@@ -91,7 +91,7 @@ impl Section {
 }
 
 /// All sections, used to find where a misplaced key belongs.
-pub(crate) const ALL: [&Section; 16] = [
+pub(crate) const ALL: [&Section; 18] = [
     &TOP,
     &TIMING,
     &HOST,
@@ -108,6 +108,8 @@ pub(crate) const ALL: [&Section; 16] = [
     &SORRY,
     &SERVER,
     &SERVICE_ADDRESS,
+    &SERVICE_ROUTE,
+    &LOAD_SIGNAL,
 ];
 
 pub(crate) static TOP: Section = Section {
@@ -405,6 +407,18 @@ pub(crate) static SERVICE: Section = Section {
             Keywords(words::<Track>),
             "`auto`, `always`, `sessions` or `never`",
         ),
+        optional("forwarded", Boolean, "`true` or `false`"),
+        optional(
+            "slow_start",
+            Millis(SECOND, HOUR),
+            "a duration from {min} to {max}",
+        ),
+        optional("balance", Keywords(words::<Balance>), "`fixed` or `load`"),
+        optional(
+            "load_signal",
+            Mapping(&LOAD_SIGNAL),
+            "a mapping with at least `command`",
+        ),
         optional(
             "vips",
             List(&Text, MAX_VIPS),
@@ -429,6 +443,11 @@ pub(crate) static SERVICE: Section = Section {
             "addresses",
             List(&Mapping(&SERVICE_ADDRESS), MAX_SERVICE_ADDRESSES),
             "a list of mappings with `address` and `interface`",
+        ),
+        optional(
+            "routes",
+            List(&Mapping(&SERVICE_ROUTE), MAX_SERVICE_ROUTES),
+            "a list of mappings with `to`, and with `via` or `interface`",
         ),
         optional(
             "role_hooks",
@@ -456,6 +475,8 @@ pub(crate) static SERVICE: Section = Section {
         ("members", "hosts"),
         ("eligible", "hosts"),
         ("virtual_ipaddress", "addresses"),
+        ("virtual_routes", "routes"),
+        ("warmup", "slow_start"),
         ("failback", "preempt"),
         ("with", "follows"),
         ("same_as", "follows"),
@@ -486,6 +507,60 @@ pub(crate) static SERVICE_ADDRESS: Section = Section {
         ("device", "interface"),
         ("iface", "interface"),
     ],
+};
+
+pub(crate) static SERVICE_ROUTE: Section = Section {
+    place: "in an entry of `routes`",
+    keys: &[
+        required(
+            "to",
+            Text,
+            "`default`, an IP address, or a network such as `198.51.100.0/24`",
+        ),
+        optional("via", Text, "the IP address of the next hop"),
+        optional(
+            "interface",
+            Text,
+            "the name of the outgoing interface, such as `eth1`",
+        ),
+        optional("source", Text, "an IP address that the active host has"),
+        optional(
+            "metric",
+            Integer(0, u32::MAX),
+            "an integer from {min} to {max}",
+        ),
+        optional(
+            "table",
+            Integer(1, u32::MAX),
+            "the number of a routing table, from {min} to {max}",
+        ),
+    ],
+    synonyms: &[
+        ("destination", "to"),
+        ("gateway", "via"),
+        ("gw", "via"),
+        ("dev", "interface"),
+        ("src", "source"),
+        ("from", "source"),
+    ],
+};
+
+pub(crate) static LOAD_SIGNAL: Section = Section {
+    place: "under `load_signal`",
+    keys: &[
+        required(
+            "command",
+            COMMAND,
+            "a list with the absolute path of an executable, followed by its arguments",
+        ),
+        optional("user", Text, "a user name or numeric user ID"),
+        optional(
+            "timeout",
+            Millis(10, MINUTE),
+            "a duration from {min} to {max}",
+        ),
+    ],
+    synonyms: &[("script", "command")],
 };
 
 pub(crate) static ROLE_HOOK: Section = Section {
@@ -567,6 +642,7 @@ pub(crate) static CHECK: Section = Section {
             "`any`, or the first bytes of the reply in hexadecimal, where `x` matches any digit",
         ),
         optional("query", Text, "the domain name to query"),
+        optional("random_label", Boolean, "`true` or `false`"),
         optional(
             "record",
             Keywords(words::<RecordType>),
@@ -839,6 +915,11 @@ pub(crate) static SORRY: Section = Section {
 pub(crate) static SERVER: Section = Section {
     place: "in an entry of `servers`",
     keys: &[
+        optional(
+            "name",
+            Text,
+            "a name of 1 to 63 letters, digits, `-` and `.`",
+        ),
         required(
             "address",
             Text,

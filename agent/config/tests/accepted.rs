@@ -46,6 +46,7 @@ fn check(kind: CheckKind, port: Option<u16>) -> Check {
 fn dns_check(query: &str) -> CheckKind {
     CheckKind::Dns {
         query: query.into(),
+        random_label: false,
         record: RecordType::A,
         rcode: vec![Rcode::NoError],
         answer: None,
@@ -182,6 +183,7 @@ fn parses_spec_example() {
 
 fn contract_backends() -> Backends {
     let server = |address| Server {
+        name: None,
         address,
         port: None,
         weight: 1,
@@ -699,6 +701,7 @@ fn parses_every_check_type() {
         read("{ type: dns, query: v6.example.org, record: AAAA, answer: \"2001:DB8:0::1\" }"),
         CheckKind::Dns {
             query: "v6.example.org".into(),
+            random_label: false,
             record: RecordType::Aaaa,
             rcode: vec![Rcode::NoError],
             answer: Some("2001:db8::1".into()),
@@ -708,6 +711,7 @@ fn parses_every_check_type() {
         read("{ type: dns, query: no.example.org, rcode: [NXDOMAIN, REFUSED] }"),
         CheckKind::Dns {
             query: "no.example.org".into(),
+            random_label: false,
             record: RecordType::A,
             rcode: vec![Rcode::NxDomain, Rcode::Refused],
             answer: None

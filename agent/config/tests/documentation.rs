@@ -157,7 +157,7 @@ fn documented_defaults_match_the_code() {
             "### `check`" => {
                 let kind = match key {
                     "path" | "feedback" => "type: http",
-                    "record" | "rcode" => "type: dns, query: a.example",
+                    "random_label" | "record" | "rcode" => "type: dns, query: a.example",
                     "verify" => "type: tls",
                     _ => "type: tcp",
                 };

@@ -36,7 +36,7 @@ services:
       slow_start: 30s
       inhibit_on_failure: true
       servers:
-        - { address: 10.0.0.1, port: 2525, weight: 2, u_threshold: 5000, l_threshold: 1, check: { type: smtp } }
+        - { name: mx1, address: 10.0.0.1, port: 2525, weight: 2, u_threshold: 5000, l_threshold: 1, check: { type: smtp } }
       check: { type: http, status: 200, feedback: true }
   - name: tunnel
     ports: [26]
@@ -51,6 +51,7 @@ services:
     check: { type: tcp, role: true }
     track_interfaces: [eth1]
     addresses: [{ address: 203.0.113.80/24, interface: eth2 }]
+    routes: [{ to: default, via: 203.0.113.1, interface: eth2, source: 203.0.113.80, metric: 10, table: 100 }]
     role_hooks:
       - { when: [standby, fault, stopped], command: [/usr/local/sbin/demote], user: postgres, timeout: 30s, repeat: false }
   - name: web
@@ -86,6 +87,13 @@ services:
     ports: [9000]
     mode: single
     check: [{ type: tcp, active_only: true, start_period: 1m }, { type: smtp }]
+  - name: resolver
+    ports: [5353]
+    slow_start: 1m
+    balance: load
+    load_signal: { command: [/usr/local/bin/load], user: nobody, timeout: 2s }
+    check: { type: dns, query: example.org, random_label: true }
+  - { name: ingress, ports: [8080], forwarded: true }
   - { name: dns, ports: [53], check: { type: dns, query: example.org, record: A, rcode: NOERROR, answer: 192.0.2.1 } }
   - { name: ntp, ports: [123], follows: default, check: { type: udp, send: 0aff, reply: any } }
   - { name: default, check: { type: exec, command: [/usr/bin/pgrep, nginx], user: nobody } }

@@ -12,5 +12,6 @@ mod notes;
 mod printed_form;
 mod roles;
 mod round_trip;
+mod service_keys;
 #[allow(clippy::unwrap_used)]
 mod validator;

@@ -17,6 +17,7 @@ fn check(answer: Option<&str>) -> CheckKind {
     let answer = answer.map(ToOwned::to_owned);
     CheckKind::Dns {
         query: "Example.org".to_owned(),
+        random_label: false,
         record: RecordType::A,
         rcode: vec![Rcode::NoError],
         answer,
@@ -156,6 +157,7 @@ async fn reports_unexpected_response_code() {
     );
     let accepting = |rcode: &[Rcode]| CheckKind::Dns {
         query: "example.org".to_owned(),
+        random_label: false,
         record: RecordType::Soa,
         rcode: rcode.into(),
         answer: None,
@@ -194,6 +196,7 @@ async fn international_name_matches_in_either_spelling() {
         let (query, answer) = ("example.org".to_owned(), Some(data.to_owned()));
         let check = CheckKind::Dns {
             query,
+            random_label: false,
             record: RecordType::Mx,
             rcode: vec![Rcode::NoError],
             answer,

@@ -37,6 +37,7 @@ fn http(tls: Option<TlsOptions>, body: Option<&str>) -> CheckKind {
 fn checks_expecting_response() -> [CheckKind; 5] {
     let dns = CheckKind::Dns {
         query: "example.org".to_owned(),
+        random_label: false,
         record: RecordType::A,
         rcode: vec![Rcode::NoError],
         answer: None,

@@ -171,6 +171,8 @@ pub struct SorryServer {
 /// A real server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Server {
+    /// The machine's name, which all of its entries may share. It is neither an address nor `local`.
+    pub name: Option<String>,
     /// Address of the server.
     pub address: ServerAddress,
     /// The server's port, if it differs from the service's. Only `nat` rewrites ports, and with any

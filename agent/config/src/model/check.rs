@@ -96,6 +96,8 @@ pub enum CheckKind {
     Dns {
         /// The name to query.
         query: String,
+        /// Whether each query puts a fresh random label before `query`, to bypass caches.
+        random_label: bool,
         /// The record type to query.
         record: RecordType,
         /// Response codes that count as healthy. There is at least one.

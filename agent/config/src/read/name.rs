@@ -10,6 +10,8 @@ const LABEL_MAX: usize = 32;
 const HOST_MAX: usize = 63;
 /// Maximum length of an interface name: IFNAMSIZ (16) minus the terminating NUL.
 const INTERFACE_MAX: usize = 15;
+/// Maximum length of a domain name without its final dot.
+pub(super) const DOMAIN_MAX: usize = 253;
 
 /// Reads a name of 1 to 32 characters from `[a-z0-9-]`.
 pub(super) fn label(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
@@ -141,7 +143,7 @@ pub(super) fn domain(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
 /// underscore is allowed for service names.
 pub(super) fn is_domain(text: &str) -> bool {
     let bare = text.strip_suffix('.').unwrap_or(text);
-    text == "." || (bare.len() <= 253 && bare.split('.').all(is_domain_label))
+    text == "." || (bare.len() <= DOMAIN_MAX && bare.split('.').all(is_domain_label))
 }
 
 fn is_domain_label(label: &str) -> bool {

@@ -10,6 +10,7 @@ use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::backends_context::Context;
 use crate::read::check::{self, CheckOwner};
+use crate::read::name;
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
@@ -78,6 +79,7 @@ fn server(
     context: &Context<'_>,
     sink: &mut Sink,
 ) -> Option<Server> {
+    let name = fields.optional("name", |slot| server_name(slot, sink));
     let address = fields.required("address", |slot| address(slot, context, sink));
     let port = fields.optional("port", |slot| slot.port(sink));
 
@@ -101,6 +103,7 @@ fn server(
 
     let check = fields.optional("check", |slot| check::read(slot, CheckOwner::Servers, sink));
     Some(Server {
+        name: name?,
         address: address?,
         port: port?,
         weight: weight?,
@@ -108,6 +111,20 @@ fn server(
         l_threshold: lower?,
         check: check?,
     })
+}
+
+/// Reads a server's name. Commands take a name or an address, so the two must not look alike.
+fn server_name(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
+    let text = slot.text(sink)?;
+    if text.eq_ignore_ascii_case(LOCAL) || text.parse::<IpAddr>().is_ok() {
+        slot.conflict(
+            sink,
+            format_args!("is `{text}`, which commands would take for an address"),
+        )
+        .hint("use a name such as `web1`, or remove the key");
+        return None;
+    }
+    name::host(slot, sink)
 }
 
 /// Reads `sorry`.

@@ -5,14 +5,15 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::fields::Fields;
-use crate::keywords::{Affinity, AllFailed, Keyword, Mode, Portless, Protocol, Track};
+use crate::keywords::{Affinity, AllFailed, Balance, Keyword, Mode, Portless, Protocol, Track};
 use crate::model::{Check, PortRange, Service};
 use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::check::CheckOwner;
 use crate::read::hosts::Hosts;
 use crate::read::{
-    addresses, backends, backends_context, check, follows, name, ports, roles, service_hosts,
+    addresses, backends, backends_context, check, follows, load_signal, name, ports, roles, routes,
+    service_hosts,
 };
 use crate::schema;
 use crate::slot::{Located, Slot};
@@ -184,7 +185,16 @@ fn service(
     if let Some(protocol) = protocols.portless.first() {
         reject_portless_conflicts(protocol, affinity, fields, sink);
     }
-    let track = fields.keyword_or("track", Track::Auto, sink);
+    let forwarded = fields.boolean_or("forwarded", false, sink);
+    let track = match fields.keyword_or("track", Track::Auto, sink) {
+        // The other program's NAT needs conntrack, also for UDP.
+        Some(Track::Auto) if forwarded == Some(true) => Some(Track::Always),
+        track => track,
+    };
+
+    let slow_start = fields.optional("slow_start", |slot| slot.duration(sink));
+    let balance = fields.keyword_or("balance", Balance::Fixed, sink);
+    let load_signal = fields.optional("load_signal", |slot| load_signal::read(slot, sink));
 
     let check_owner = if is_default {
         CheckOwner::DefaultService
@@ -200,6 +210,7 @@ fn service(
     });
 
     let addresses = fields.read_or("addresses", Vec::new(), |slot| addresses::read(slot, sink));
+    let routes = fields.read_or("routes", Vec::new(), |slot| routes::read(slot, sink));
     let role_hooks = fields.read_or("role_hooks", Vec::new(), |slot| roles::hooks(slot, sink));
 
     let director = backends_context::Context {
@@ -228,11 +239,16 @@ fn service(
         cut_connections: cut_connections?,
         affinity: affinity?,
         track: track?,
+        forwarded: forwarded?,
+        slow_start: slow_start?,
+        balance: balance?,
+        load_signal: load_signal?,
         vips: vips?,
         all_failed: all_failed?,
         check: check?,
         track_interfaces: track_interfaces?,
         addresses: addresses?,
+        routes: routes?,
         role_hooks: role_hooks?,
         backends: backends?,
     })

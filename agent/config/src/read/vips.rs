@@ -96,7 +96,7 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
     Some((vip, is_subnet.then_some(length)))
 }
 
-fn parse_prefix_length(text: &str, vip: IpAddr) -> Option<u8> {
+pub(super) fn parse_prefix_length(text: &str, vip: IpAddr) -> Option<u8> {
     if text.starts_with(['0', '+']) {
         return None;
     }

@@ -94,6 +94,8 @@ fn every_key_is_documented() {
         (&SORRY, "sorry"),
         (&SERVICE_HOST, "hosts"),
         (&SERVICE_ADDRESS, "addresses"),
+        (&SERVICE_ROUTE, "routes"),
+        (&LOAD_SIGNAL, "load_signal"),
     ] {
         let rows = || {
             page.lines()

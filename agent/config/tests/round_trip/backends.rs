@@ -35,6 +35,7 @@ fn servers() -> BoxedStrategy<Vec<Server>> {
                 |(address, (port, weight, u_threshold, lower, check)): (_, (_, _, u32, u32, _))| {
                     let l_threshold = lower.checked_rem(u_threshold).unwrap_or(0);
                     Server {
+                        name: None,
                         address,
                         port,
                         weight,

@@ -94,6 +94,7 @@ fn dns_check() -> BoxedStrategy<CheckKind> {
                     });
             CheckKind::Dns {
                 query,
+                random_label: false,
                 record,
                 rcode,
                 answer,

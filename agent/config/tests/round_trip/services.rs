@@ -145,6 +145,7 @@ pub fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                                 .take(if backends.is_some() { 1 } else { 3 })
                                 .collect(),
                             backends,
+                            ..Service::default()
                         }
                     },
                 )

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use onemac_config::{
     Backends, Check, CheckKind, ClientCertificate, ClusterConfig, ConnectionSync, Gateway, Host,
-    Metrics, RoleHook, Server, Service, ServiceAddress, ServiceHost, SorryServer, TlsOptions,
+    LoadSignal, Metrics, RoleHook, Server, Service, ServiceAddress, ServiceHost, ServiceRoute,
+    SorryServer, TlsOptions,
 };
 
 const ADVICE: &str = "For security, a host does not accept that from another host; copy the file \
@@ -43,6 +44,8 @@ pub fn ensure_nothing_new(active: &ClusterConfig, new: &ClusterConfig) -> Result
 enum Usage<'a> {
     /// As a health check, run by the given user or by the default unprivileged user.
     Check(Option<&'a String>),
+    /// As a load signal, run by the given user or by the default unprivileged user.
+    LoadSignal(Option<&'a String>),
     /// As the `on_event` hook, run by the agent's own user.
     Hook,
     /// As a role hook for these roles, run by the given user or by the agent's own.
@@ -111,6 +114,8 @@ impl<'a> LocalAccess<'a> {
             backends,
             hosts,
             addresses,
+            routes,
+            load_signal,
             name: _,
             ports: _,
             protocols: _,
@@ -122,6 +127,9 @@ impl<'a> LocalAccess<'a> {
             cut_connections: _,
             affinity: _,
             track: _,
+            forwarded: _,
+            slow_start: _,
+            balance: _,
             vips: _,
             all_failed: _,
             track_interfaces: _,
@@ -136,9 +144,28 @@ impl<'a> LocalAccess<'a> {
                 interface: _,
             } = address;
         }
+        for route in routes {
+            let ServiceRoute {
+                to: _,
+                prefix_length: _,
+                via: _,
+                interface: _,
+                source: _,
+                metric: _,
+                table: _,
+            } = route;
+        }
 
         for check in checks {
             self.add_check(check);
+        }
+        if let Some(LoadSignal {
+            command,
+            user,
+            timeout: _,
+        }) = load_signal
+        {
+            self.add_command(command, Usage::LoadSignal(user.as_ref()));
         }
         for hook in role_hooks {
             let RoleHook {
@@ -192,6 +219,7 @@ impl<'a> LocalAccess<'a> {
         for server in servers {
             let Server {
                 check,
+                name: _,
                 address: _,
                 port: _,
                 weight: _,
@@ -241,6 +269,7 @@ impl<'a> LocalAccess<'a> {
             | CheckKind::Smtp { host: _ }
             | CheckKind::Dns {
                 query: _,
+                random_label: _,
                 record: _,
                 rcode: _,
                 answer: _,
@@ -324,6 +353,19 @@ mod tests {
         ] {
             assert_eq!(ensure_nothing_new(&active, &new), Ok(()));
         }
+    }
+
+    #[test]
+    fn rejects_new_load_signal_in_config_from_peer() {
+        let signal = |keys: &str| {
+            parse(&format!(
+                "services: [{{ name: default, load_signal: {{ command: [/bin/load], {keys} }} }}]"
+            ))
+        };
+
+        assert!(ensure_nothing_new(&parse(""), &signal("")).is_err());
+        assert!(ensure_nothing_new(&signal(""), &signal("user: root")).is_err());
+        assert!(ensure_nothing_new(&signal(""), &signal("timeout: 2s")).is_ok());
     }
 
     #[test]

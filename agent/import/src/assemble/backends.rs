@@ -97,6 +97,7 @@ fn convert_servers(
 
         note_reduced_values(real, lost);
         let server = Server {
+            name: None,
             address,
             port: nat_port(service, real.port, method),
             weight: u16::try_from(real.weight).unwrap_or(u16::MAX),

@@ -281,6 +281,7 @@ impl Reader<'_> {
 
         Some(CheckKind::Dns {
             query: check.value_of("name").unwrap_or(".").to_owned(),
+            random_label: false,
             record,
             rcode: vec![Rcode::NoError],
             answer: None,

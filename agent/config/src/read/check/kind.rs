@@ -8,6 +8,7 @@ use super::one_or_more;
 use crate::bytes::BytePattern;
 use crate::fields::Fields;
 use crate::keywords::{Keyword, Rcode, RecordType};
+use crate::limits::RANDOM_LABEL_LENGTH;
 use crate::model::{CheckKind, ClientCertificate, TlsOptions};
 use crate::problem::Sink;
 use crate::read::{argv, name, path};
@@ -62,7 +63,7 @@ impl Type {
 }
 
 /// The type-specific keys, each with the check types that accept it.
-pub(crate) const TYPE_SPECIFIC_KEYS: [(&str, &[Type]); 20] = {
+pub(crate) const TYPE_SPECIFIC_KEYS: [(&str, &[Type]); 21] = {
     use Type::{Dns, Exec, Http, Https, Smtp, Tcp, Tls, Udp};
     [
         ("port", &[Tcp, Tls, Http, Https, Dns, Udp, Smtp]),
@@ -75,6 +76,7 @@ pub(crate) const TYPE_SPECIFIC_KEYS: [(&str, &[Type]); 20] = {
         ("send", &[Udp]),
         ("reply", &[Udp]),
         ("query", &[Dns]),
+        ("random_label", &[Dns]),
         ("record", &[Dns]),
         ("rcode", &[Dns]),
         ("answer", &[Dns]),
@@ -353,7 +355,12 @@ fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckK
             .did_you_mean(format_args!("{d}.{c}.{b}.{a}.in-addr.arpa"));
     }
 
-    let rcode = check.read_or("rcode", vec![Rcode::NoError], |slot| {
+    let random_label = check.read_or("random_label", false, |slot| {
+        random_label(slot, query.as_deref(), sink)
+    });
+
+    let default_rcodes = Rcode::defaults(random_label == Some(true));
+    let rcode = check.read_or("rcode", default_rcodes, |slot| {
         one_or_more(slot, RCODE_NAMES, |slot, sink| slot.keyword(sink), sink)
     });
     let answer = check.optional("answer", |slot| {
@@ -367,10 +374,22 @@ fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckK
 
     Some(CheckKind::Dns {
         query: query?,
+        random_label: random_label?,
         record: record?,
         rcode: rcode?,
         answer: answer?,
     })
+}
+
+fn random_label(slot: &Slot<'_>, query: Option<&str>, sink: &mut Sink) -> Option<bool> {
+    const QUERY_MAX: usize = name::DOMAIN_MAX - RANDOM_LABEL_LENGTH - ".".len();
+
+    let is_on = slot.boolean(sink)?;
+    if is_on && query.is_some_and(|query| query.trim_end_matches('.').len() > QUERY_MAX) {
+        slot.conflict(sink, "would make the name in `query` too long for DNS")
+            .hint(format!("use a name of at most {QUERY_MAX} characters"));
+    }
+    Some(is_on)
 }
 
 /// Reads the expected record data. Addresses are validated and converted to their canonical form.
