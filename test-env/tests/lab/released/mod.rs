@@ -2,10 +2,10 @@
 //! every release must still work.
 //!
 //! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324,
-//! 0.2.0 by 103584ba, 0.3.0 by 9df27780 and 0.4.0 by 1733909d. For a new release, add it to
-//! [`RELEASES`], create its directory, update `test-env/release-tests/released.txt`, and run
-//! `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then delete any keys
-//! that do not appear in every run.
+//! 0.2.0 by 103584ba, 0.3.0 by 9df27780, 0.4.0 by 1733909d and 0.5.0 by ddc7aaa8. For a new
+//! release, add it to [`RELEASES`], create its directory, update
+//! `test-env/release-tests/released.txt`, and run `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION
+//! test-env/test released::`. Then delete any keys that do not appear in every run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, binary};
 use serde_json::Value;
 
-const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
+const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 
 /// One line for each command, flag, key or metric.
 type Contract = BTreeSet<String>;
