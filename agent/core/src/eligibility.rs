@@ -51,7 +51,14 @@ impl Service {
                 _ => leader.weight(cluster, members, host),
             };
             if let Some(weight) = weight {
-                hosts.insert(host.clone(), Candidate { weight, eligible });
+                let member = members.get(host);
+                let percent = member.map_or(100, |member| member.share(&self.name).percent());
+                let candidate = Candidate {
+                    weight,
+                    percent,
+                    eligible,
+                };
+                hosts.insert(host.clone(), candidate);
             }
         }
 
@@ -84,6 +91,10 @@ impl Service {
         let is_unhealthy = |_: &str, member: &Member| member.unhealthy.contains(&self.name);
         if self.serve_when_all_unhealthy {
             hosts.avoid(Ineligible::Unhealthy, is_unhealthy);
+            // A server that fails its check may still answer some clients, but a stopped one cannot.
+            hosts.avoid(Ineligible::Unhealthy, |_, member| {
+                member.is_port_closed(&self.name)
+            });
         } else {
             hosts.exclude(Ineligible::Unhealthy, is_unhealthy);
         }
@@ -101,6 +112,11 @@ impl Service {
         hosts.avoid(Ineligible::LinkedService, |_, member| {
             cluster.linked_services(self).any(|linked| {
                 member.unhealthy.contains(&linked.name) || member.drained.contains(&linked.name)
+            })
+        });
+        hosts.avoid(Ineligible::LinkedService, |_, member| {
+            cluster.linked_services(self).any(|linked| {
+                linked.serve_when_all_unhealthy && member.is_port_closed(&linked.name)
             })
         });
         hosts.avoid(Ineligible::HeldDown, |_, member| member.is_held_down());
@@ -145,7 +161,7 @@ impl Service {
 
     /// Returns the service whose mode, hosts and scores apply: the service that this one follows,
     /// or else this service itself.
-    fn leader<'a>(&'a self, cluster: &'a Cluster) -> &'a Service {
+    pub(crate) fn leader<'a>(&'a self, cluster: &'a Cluster) -> &'a Service {
         match &self.mode {
             Mode::Follows(leader) => cluster.service(leader).unwrap_or(self),
             _ => self,

@@ -31,6 +31,7 @@ mod eligibility;
 pub mod generation;
 pub mod grade;
 pub mod health;
+pub mod load;
 pub mod node;
 pub mod ownership;
 pub mod probe_results;

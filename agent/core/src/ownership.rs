@@ -10,6 +10,7 @@
 //!    by score, among the eligible hosts that are below their quota.
 //!
 //! Because of step 3, the first failure in a complete cluster moves only the failed host's slices.
+//! A reduced percentage counts only in that step too, so the other hosts keep their home slices.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -54,6 +55,8 @@ pub struct Candidate {
     /// The host's share relative to the other hosts, in the range 0..=100. A host with weight 0
     /// owns no slices.
     pub weight: u8,
+    /// The percentage of its weight that the host currently asks for, in the range 1..=100.
+    pub percent: u8,
     /// Whether the host may currently own slices, meaning that it is alive, serving and healthy for
     /// this service.
     pub eligible: bool,
@@ -75,24 +78,43 @@ pub fn table(
         .map(|host| scores(cluster, service, host, slices))
         .collect();
     let weights: Vec<u64> = hosts.values().map(|c| u64::from(c.weight)).collect();
-    let eligible_weights: Vec<u64> = hosts
-        .values()
-        .map(|c| if c.eligible { u64::from(c.weight) } else { 0 })
-        .collect();
 
     let mut home = vec![NO_OWNER; slices as usize];
     let home_quotas = quotas(&weights, &vec![0; weights.len()], slices);
     assign_unowned(&mut home, &scores, home_quotas);
 
-    let owners = if weights == eligible_weights {
+    let all_have_full_weight = hosts
+        .values()
+        .all(|host| host.weight == 0 || (host.eligible && host.percent == 100));
+    let owners = if all_have_full_weight {
         home
     } else {
-        refill(&home, &scores, &eligible_weights, slices)
+        refill(&home, &scores, &current_weights(hosts, slices), slices)
     };
     Table {
         hosts: hosts.keys().cloned().collect(),
         owners,
     }
+}
+
+/// Returns each host's weight times its percentage, or 0 if it is not eligible.
+///
+/// A percentage never takes a host's last slice, because that would change its role and leave it
+/// without any load to measure.
+fn current_weights(hosts: &BTreeMap<String, Candidate>, slices: u32) -> Vec<u64> {
+    let eligible = hosts.values().filter(|host| host.eligible);
+    let total: u64 = eligible.map(|host| u64::from(host.weight) * 100).sum();
+    let one_slice = total.div_ceil(u64::from(slices.max(1)));
+
+    let weights = hosts.values().map(|host| {
+        if !host.eligible {
+            return 0;
+        }
+        let weight = u64::from(host.weight);
+        let reduced = weight * u64::from(host.percent);
+        reduced.max(one_slice).min(weight * 100)
+    });
+    weights.collect()
 }
 
 /// Lets eligible hosts keep their home slices, up to their quota, and distributes the rest.

@@ -14,6 +14,7 @@ use crate::compat::OLDEST_PROTOCOL;
 use crate::delivery::{Delivery, PerVersion};
 use crate::generation::Generation;
 use crate::grade::Grade;
+use crate::load::Loads;
 use crate::probe_results::ProbeResults;
 use crate::slices::SliceSet;
 use crate::unhealthy::Unhealthy;
@@ -221,6 +222,9 @@ pub struct Details {
     pub grade: Grade,
     /// The faults that affect the host's clients.
     pub faults: Vec<EncodedFault>,
+    /// The load on the host's services, and the shares that it asks for.
+    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    pub loads: Loads,
 }
 
 impl Details {
@@ -236,6 +240,7 @@ impl Details {
             serves_some_clients: false,
         },
         faults: Vec::new(),
+        loads: Loads::new(),
     };
 }
 

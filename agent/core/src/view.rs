@@ -2,6 +2,7 @@
 //! inputs to the ownership calculation.
 
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -9,6 +10,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::grade::Grade;
+use crate::load::Share;
 use crate::service::Service;
 
 /// The part of the config that is shared by all hosts in a cluster.
@@ -73,6 +75,10 @@ const LAST_RESORT: &str = "";
 /// names contain no spaces.
 const HELD_DOWN: &str = "held down";
 const SERVES_SOME_CLIENTS: &str = "some clients";
+/// Starts the marker `closed SERVICE`, for an unhealthy service on whose port nothing listens.
+const PORT_CLOSED: &str = "closed ";
+/// Starts the marker `share SERVICE SLOW_START BALANCE`, for a reduced [`Share`].
+const SHARE: &str = "share ";
 
 /// A host in a view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,6 +133,52 @@ impl Member {
     /// Returns whether the host's delivery failure affects all clients.
     pub fn serves_no_clients(&self) -> bool {
         self.no_delivery && !self.drained.contains(SERVES_SOME_CLIENTS)
+    }
+
+    /// Ranks the host last among those on which a service is unhealthy.
+    pub fn set_port_closed(&mut self, service: &str) {
+        self.drained.insert(format!("{PORT_CLOSED}{service}"));
+    }
+
+    /// Returns whether a service is unhealthy on the host, and nothing listens on its port.
+    pub fn is_port_closed(&self, service: &str) -> bool {
+        self.markers(PORT_CLOSED).any(|name| name == service)
+    }
+
+    /// Gives the host only a part of its weight for a service. Call this once per service.
+    pub fn set_share(&mut self, service: &str, share: Share) {
+        if share != Share::FULL {
+            let marker = format!("{SHARE}{service} {} {}", share.slow_start, share.balance);
+            self.drained.insert(marker);
+        }
+    }
+
+    /// Returns the part of its weight that the host has for a service.
+    pub fn share(&self, service: &str) -> Share {
+        let marked = self.markers(SHARE).find_map(|marker| {
+            let factors = marker.strip_prefix(service)?.strip_prefix(' ')?;
+            let (slow_start, balance) = factors.split_once(' ')?;
+            Some(Share {
+                slow_start: slow_start.parse().ok()?,
+                balance: balance.parse().ok()?,
+            })
+        });
+        marked.unwrap_or(Share::FULL)
+    }
+
+    /// Returns this member without the markers for its shares and closed ports.
+    pub fn without_loads(&self) -> Member {
+        let mut member = self.clone();
+        member
+            .drained
+            .retain(|entry| !entry.starts_with(SHARE) && !entry.starts_with(PORT_CLOSED));
+        member
+    }
+
+    /// Returns the rest of each marker that starts with `prefix`.
+    fn markers(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
+        let entries = self.drained.iter();
+        entries.filter_map(move |entry| entry.strip_prefix(prefix))
     }
 }
 

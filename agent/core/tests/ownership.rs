@@ -12,6 +12,7 @@ fn hosts(text: &str) -> BTreeMap<String, Candidate> {
         let (name, weight) = h.split_once('=').unwrap();
         let candidate = Candidate {
             weight: weight.trim_end_matches('*').parse().unwrap(),
+            percent: 100,
             eligible: !weight.ends_with('*'),
         };
         (name.to_string(), candidate)
@@ -63,7 +64,7 @@ proptest! {
         let hosts: BTreeMap<String, Candidate> = weights
             .iter()
             .enumerate()
-            .map(|(i, &(weight, eligible))| (format!("h{i}"), Candidate { weight, eligible }))
+            .map(|(i, &(weight, eligible))| (format!("h{i}"), Candidate { weight, percent: 100, eligible }))
             .collect();
         let total: u32 = hosts.values().filter(|c| c.eligible).map(|c| u32::from(c.weight)).sum();
         let table = table("c", "default", &hosts, slices);
@@ -84,10 +85,10 @@ proptest! {
         hosts in 2usize..=32, dead in 0usize..32, before in 0usize..16, cluster in "[a-z]{1,8}",
     ) {
         let mut all: BTreeMap<String, Candidate> =
-            (0..hosts).map(|i| (format!("ns{i}"), Candidate { weight: 1, eligible: true })).collect();
+            (0..hosts).map(|i| (format!("ns{i}"), Candidate { weight: 1, percent: 100, eligible: true })).collect();
         let dead = format!("ns{}", dead % hosts);
         let kill = |all: &mut BTreeMap<String, Candidate>, h: &str| {
-            all.insert(h.into(), Candidate { weight: 1, eligible: false });
+            all.insert(h.into(), Candidate { weight: 1, percent: 100, eligible: false });
         };
         let whole = table(&cluster, "default", &all, 1024);
         let mut one_less = all.clone();

@@ -1,6 +1,7 @@
 //! The decision logic of one agent. It combines the core with peer messaging, config handling and
 //! service health.
 
+mod load;
 mod probing;
 mod requests;
 

@@ -9,6 +9,7 @@ use super::Capability;
 use crate::delivery::PerVersion;
 use crate::generation::Generation;
 use crate::grade::Grade;
+use crate::load::Loads;
 use crate::probe_results::ProbeResults;
 use crate::report::{Details, EncodedFault};
 
@@ -23,6 +24,8 @@ pub struct Layout {
     pub faults: Vec<EncodedFault>,
     /// Since protocol 10.
     pub grade: Grade,
+    /// Since protocol 12.
+    pub loads: Loads,
 }
 
 /// The fields that protocol 8 added.
@@ -52,6 +55,7 @@ impl From<Details> for Layout {
             probe_results,
             grade,
             faults,
+            loads,
         } = details;
 
         let v9 = V9Fields {
@@ -69,6 +73,7 @@ impl From<Details> for Layout {
             v9,
             faults,
             grade,
+            loads,
         }
     }
 }
@@ -85,6 +90,7 @@ impl From<Layout> for Details {
             v9,
             faults,
             grade,
+            mut loads,
         } = layout;
 
         let grade = if Capability::Grades.is_in(protocol) {
@@ -92,6 +98,9 @@ impl From<Layout> for Details {
         } else {
             derive_grade(&probe_results, v9)
         };
+        if !Capability::Load.is_in(protocol) {
+            loads.clear();
+        }
 
         Details {
             protocol,
@@ -100,6 +109,7 @@ impl From<Layout> for Details {
             probe_results,
             grade,
             faults,
+            loads,
         }
     }
 }

@@ -46,6 +46,8 @@ pub enum Capability {
     PersistentDrain,
     /// Syncs an applied config to disk before it replies.
     DurableApply,
+    /// Sends its [`Loads`](crate::load::Loads), and applies shares and closed ports to ownership.
+    Load,
 }
 
 impl Capability {
@@ -65,6 +67,7 @@ impl Capability {
             | Self::DeliveryPerIpVersion
             | Self::MisdirectedRelay => 9,
             Self::Grades | Self::PersistentDrain | Self::DurableApply => 10,
+            Self::Load => 12,
         };
         protocol >= first
     }

@@ -5,6 +5,8 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 
+use serde::{Deserialize, Deserializer};
+
 use super::layout::Layout;
 use crate::node::Input;
 use crate::report::Details;
@@ -37,6 +39,16 @@ impl Upgrade {
             details: Box::new(layout.clone().into()),
         }
     }
+}
+
+/// Reads a field that was appended to [`Details`] after release 0.5.0. The details are the last part
+/// of a recording's entry, so an entry of that release simply ends before the field.
+pub(crate) fn appended<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -213,6 +213,8 @@ impl Node {
         self.drained = self.drained_after_switch(&staged);
         self.health_failures
             .retain(|service, _| staged.cluster.service(service).is_some());
+        self.loads
+            .retain(|service, _| staged.cluster.service(service).is_some());
         self.holds
             .retain(|service| staged.cluster.service(service).is_some());
 

@@ -90,6 +90,11 @@ impl Agreement {
 }
 
 impl Node {
+    /// Returns this host's current view.
+    pub fn view(&self) -> Option<&View> {
+        self.agreement.view.as_ref()
+    }
+
     /// Recomputes the view from the live hosts and switches to it if it has changed.
     ///
     /// A joining host is a member that owns no slices. It takes part in agreement so that its later
@@ -117,15 +122,21 @@ impl Node {
         members.insert(self.me.clone(), self.as_member());
         self.mark_last_resort(&mut members);
 
-        let all_compare_grades = members
-            .keys()
-            .all(|host| *host == self.me || self.supports(host, Capability::Grades));
-        if all_compare_grades {
+        if self.all_support(&members, Capability::Grades) {
             for (host, member) in &mut members {
                 member.set_grade(&self.grade_of(host));
             }
         }
+        if self.all_support(&members, Capability::Load) {
+            self.mark_loads(&mut members);
+        }
         members
+    }
+
+    /// Returns whether all members have a capability, so that an ownership rule may rely on it.
+    pub fn all_support(&self, members: &BTreeMap<String, Member>, capability: Capability) -> bool {
+        let mut peers = members.keys().filter(|host| **host != self.me);
+        peers.all(|peer| self.supports(peer, capability))
     }
 
     /// Switches to a view that the hosts have yet to agree on.

@@ -174,6 +174,7 @@ impl Node {
                 .collect();
             self.holds = me.holds.clone();
             self.delivery.has_failed = me.no_delivery;
+            self.restore_loads(me);
         }
     }
 
@@ -253,7 +254,7 @@ impl Node {
 
         Report {
             weight: member.weight,
-            drained: member.drained.clone(),
+            drained: member.without_loads().drained,
             health_failures,
             holds: member.holds.clone(),
             no_delivery: member.no_delivery,

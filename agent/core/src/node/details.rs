@@ -3,6 +3,7 @@
 use alloc::string::String;
 
 use super::Node;
+use super::loads::marks_differ;
 use crate::compat::Capability;
 use crate::report::{Details, PROTOCOL_VERSION};
 
@@ -15,6 +16,7 @@ impl Node {
             generation: self.generation,
             probe_results: self.probe_results.clone(),
             grade: self.own_grade(),
+            loads: self.loads.clone(),
             ..Details::UNKNOWN
         }
     }
@@ -32,8 +34,9 @@ impl Node {
 
     pub(super) fn set_details(&mut self, peer: String, details: Details) {
         let before = self.details_of(&peer);
-        self.agreement.stale |=
-            (before.protocol, before.grade) != (details.protocol, details.grade);
+        self.agreement.stale |= before.protocol != details.protocol
+            || before.grade != details.grade
+            || marks_differ(&before.loads, &details.loads);
         self.membership.details.insert(peer, details);
     }
 }

@@ -11,6 +11,7 @@ use crate::compat::layout::{V8Fields, V9Fields};
 use crate::delivery::Delivery;
 use crate::generation::Generation;
 use crate::grade::{Grade, ProbeState};
+use crate::load::ServiceLoad;
 use crate::probe_results::ProbeResults;
 use crate::report::{Claims, Details, ReceivedReport, Report, ServingRole, Stamp};
 use crate::slice_states::SliceStates;
@@ -192,6 +193,13 @@ pub enum Input {
     },
     /// The generation of this host's active config has changed.
     Generation(Option<Generation>),
+    /// The load on one of this host's services, or the share that it asks for, has changed.
+    Load {
+        /// The service.
+        service: String,
+        /// Its new state.
+        load: ServiceLoad,
+    },
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

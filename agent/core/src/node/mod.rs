@@ -36,6 +36,7 @@ mod joining;
 mod lease;
 mod lease_loss;
 mod leaving;
+mod loads;
 mod majority;
 mod membership;
 mod mutation;
@@ -95,6 +96,7 @@ use self::versions::OtherVersions;
 use self::yielding::Connectivity;
 pub use self::yielding::LOSSY_PEER_TIMEOUT;
 use crate::generation::Generation;
+use crate::load::Loads;
 use crate::probe_results::ProbeResults;
 use crate::report::Stamp;
 use crate::slices::SliceSet;
@@ -172,6 +174,8 @@ pub struct Node {
     health_failures: BTreeMap<String, Unhealthy>,
     /// The `mode: single` services without `preempt` that this host holds.
     holds: BTreeSet<String>,
+    /// The load on this host's services, and the shares that it asks for.
+    loads: Loads,
     /// This host's probe results for the service network.
     probe_results: ProbeResults,
     /// When this agent was last stalled.
@@ -374,6 +378,7 @@ impl Node {
             Input::ProbeResults(results) => self.set_probe_results(*results),
             Input::VipProbeReply { by } => self.joining.vip_responder = by,
             Input::Weight(weight) => self.change_weight(weight),
+            Input::Load { service, load } => self.set_load(service, load),
             Input::Stage(staged) => self.stage(*staged),
             Input::ConfigInstalled => self.handle_config_installed(),
             Input::Scanned(scan) => self.handle_scan(&scan),

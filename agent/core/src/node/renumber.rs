@@ -59,11 +59,6 @@ impl Node {
         }
     }
 
-    /// Returns this host's current view.
-    pub fn view(&self) -> Option<&View> {
-        self.agreement.view.as_ref()
-    }
-
     /// Returns whether the damper's hold-down was still running in the last step.
     pub fn is_damper_running(&self) -> bool {
         self.connectivity.damper.is_held_down(self.last_step)

@@ -51,11 +51,13 @@ pub fn decode(list: &[RunId]) -> Details {
     };
     let (v9, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     let (faults, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    let (grade, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     Layout {
         v8,
         v9,
         faults,
-        grade: postcard::from_bytes(rest).unwrap_or_default(),
+        grade,
+        loads: postcard::from_bytes(rest).unwrap_or_default(),
     }
     .into()
 }
@@ -63,6 +65,7 @@ pub fn decode(list: &[RunId]) -> Details {
 #[cfg(test)]
 mod tests {
     use onemac_core::grade::Grade;
+    use onemac_core::load::{ServiceLoad, Share};
 
     use super::*;
 
@@ -121,6 +124,35 @@ mod tests {
     }
 
     #[test]
+    fn loads_follow_the_grade() {
+        let load = ServiceLoad {
+            share: Share {
+                slow_start: 30,
+                balance: 40,
+            },
+            overload_per_mille: Some(7),
+            is_port_closed: true,
+        };
+        let details = Details {
+            protocol: 12,
+            loads: [("dns".into(), load)].into(),
+            ..Details::UNKNOWN
+        };
+
+        let list = append(Vec::new(), &details);
+        assert_eq!(list.concat()[25..35], *b"\x01\x03dns\x1e\x28\x01\x07\x01");
+        assert_eq!(decode(&list), details);
+        assert!(details.limited_to(11).loads.is_empty());
+    }
+
+    #[test]
+    fn recorded_details_may_end_before_the_loads() {
+        let recorded = postcard::to_stdvec(&Details::UNKNOWN).unwrap();
+        let without_loads = &recorded[..recorded.len() - 1];
+        assert_eq!(postcard::from_bytes(without_loads), Ok(Details::UNKNOWN));
+    }
+
+    #[test]
     fn grade_follows_the_v9_fields() {
         let probes = onemac_core::delivery::PerVersion {
             v4: Some(true),
@@ -141,7 +173,7 @@ mod tests {
                 }
             )
             .concat(),
-            b"onemac+8\x10\0\x0a\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
+            b"onemac+8\x11\0\x0a\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
         );
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use onemac_core::compat::recording::Upgrade;
 use onemac_core::generation::Generation;
 use onemac_core::grade::Answered;
+use onemac_core::load::ServiceLoad;
 use onemac_core::node::{Action, Input, Node, Recipients, StartParams};
 use onemac_core::report::{Claims, ReceivedReport, Report, ServingRole, Stamp};
 use onemac_core::slice_states::ServiceSlices;
@@ -295,6 +296,7 @@ fn describe(input: &Input) -> String {
             format!("{} answers ARP or NDP for a VIP", MacAddr(*mac))
         }
 
+        Input::Load { service, load } => describe_load(service, *load),
         Input::Generation(generation) => {
             format!("this host runs {}", describe_generation(*generation))
         }
@@ -310,6 +312,18 @@ fn describe(input: &Input) -> String {
             format!("part of a report from {host}")
         }
     }
+}
+
+fn describe_load(service: &str, load: ServiceLoad) -> String {
+    let percent = load.share.percent();
+    let mut text = format!("this host asks for {percent} % of its weight for {service}");
+    if load.is_overloaded() {
+        text += "; its server is overloaded";
+    }
+    if load.is_port_closed {
+        text += "; its port is closed";
+    }
+    text
 }
 
 fn describe_report(received: &ReceivedReport) -> String {
