@@ -83,6 +83,10 @@ pub enum ClientFault {
         is_relayed: bool,
     },
     ServiceAddress(AddressFault),
+    ServiceRoute {
+        route: String,
+        cause: String,
+    },
 }
 
 /// The reason why an interface cannot use IPv6.
@@ -117,6 +121,7 @@ impl ClientFault {
             Self::Misdirected { .. } => &network::MISDIRECTED_TRAFFIC,
             Self::ReversePathFilter { .. } => &network::REVERSE_PATH_FILTER,
             Self::ServiceAddress(_) => &service::SERVICE_ADDRESS_FAILED,
+            Self::ServiceRoute { .. } => &service::SERVICE_ROUTE_FAILED,
             Self::VipConflict(_) => &network::VIP_CONFLICT,
             Self::ReturnPathLost { .. } => &network::RETURN_PATH_LOST,
             Self::RoleHookFailed { .. } => &service::ROLE_HOOK_FAILED,
@@ -200,6 +205,11 @@ impl ClientFault {
                 ),
             ),
             Self::ServiceAddress(fault) => fault.text(),
+            Self::ServiceRoute { route, cause } => Text::new(
+                format!("the route {route} cannot be added ({cause})"),
+                "correct the service's `routes` or the interface; the agent keeps retrying, and \
+                 `onemac drain` moves the service to another host",
+            ),
             Self::VipConflict(conflict) => Text::new(
                 conflict.to_string(),
                 "remove the VIP from that interface, because it draws clients away from the \

@@ -241,6 +241,13 @@ mod tests {
                 ServiceAddress(AddressFault::NotUpdated { error: name() }),
                 b"\x0e\x03\x01e",
             ),
+            (
+                ServiceRoute {
+                    route: name(),
+                    cause: name(),
+                },
+                b"\x0f\x01e\x01e",
+            ),
         ];
         for (fault, bytes) in cases {
             assert_eq!(fault.encode(), bytes, "{fault:?}");

@@ -41,6 +41,14 @@ codes! {
         "The warning names the address and the cause. Look for a keepalived that is still running, \
          and for the address in the host's own network configuration.";
 
+    SERVICE_ROUTE_FAILED "service-route-failed" ["service routes"]
+        "A service's route cannot be added"
+        "The active host of a service cannot add one of its `routes`. Traffic for that \
+         destination takes another route, or is dropped. The service does not fail over because \
+         of this."
+        "The warning names the route and the cause. Its interface must be up, and its next hop \
+         must be in the subnet of one of the host's or the service's addresses.";
+
     SERVER_SETUP "server-setup" []
         "A local server or setting does not suit the VIP"
         "A server on this host is not listening on the VIP or would reply from the wrong source \
