@@ -24,6 +24,7 @@
 
 extern crate alloc;
 
+pub mod attempt;
 pub mod compat;
 pub mod connection_lists;
 pub mod delivery;

@@ -10,6 +10,23 @@ codes! {
         "The warning includes the check's error. Check that the service is running on that host \
          and listening on the VIP, and that no local firewall rule blocks it.";
 
+    SERVICE_OVERLOADED "service-overloaded" ["overloaded"]
+        "A server does not keep up with its clients"
+        "For several seconds, the server on a host has been dropping requests or has been too \
+         busy to answer its health check in time, or the service's `load_signal` command has \
+         reported overload. The warning says whether other hosts have room."
+        "If other hosts have room, set `balance: load` for the service or adjust the weights. \
+         Otherwise add capacity or reduce the load. If a UDP server drops requests only in short \
+         bursts, enlarge its receive buffer.";
+
+    LOAD_SIGNAL_MISSING "load-signal-missing" ["load-signal"]
+        "The load of a service is unknown"
+        "The service's `load_signal` command fails or prints no percentage, or the service has \
+         `balance: load` and the agent finds none of its sockets. The host gradually returns to \
+         its configured weight."
+        "Make the command exit with status 0 and print a whole number from 0 to 100. A server in \
+         a container with its own network needs such a command.";
+
     SERVICE_UNSERVED "service-unserved" ["served by no host"]
         "No host is serving a service"
         "Every host is down, unhealthy or otherwise excluded from the service, so its clients get \
