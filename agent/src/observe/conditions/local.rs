@@ -76,6 +76,10 @@ pub enum LocalFault {
         error: String,
     },
     ConnectionTableFull,
+    SnatPortsExhausted {
+        server: String,
+        ports: u64,
+    },
 }
 
 /// The reason why a recording has stopped.
@@ -108,6 +112,7 @@ impl LocalFault {
             Self::IpvsTimeoutsNotSet { .. } => &service::IPVS_TIMEOUTS_NOT_SET,
             Self::IpvsSyncFailed { .. } => &service::IPVS_SYNC_FAILED,
             Self::ConnectionTableFull => &service::CONNECTION_TABLE_FULL,
+            Self::SnatPortsExhausted { .. } => &service::SNAT_PORTS_EXHAUSTED,
         }
     }
 
@@ -245,6 +250,14 @@ impl LocalFault {
                      break if this host fails: {error}"
                 ),
                 "check the `sync` section of the configuration; the agent keeps retrying",
+            ),
+            Self::SnatPortsExhausted { server, ports } => Text::new(
+                format!(
+                    "`snat` is using most of its {ports} source ports for real server {server}; \
+                     new flows are dropped when none is free"
+                ),
+                "use `method: direct` or `gateway` instead, add real servers, or lower the sysctl \
+                 net.netfilter.nf_conntrack_udp_timeout",
             ),
             Self::ConnectionTableFull => Text::new(
                 "this director's connection table is nearly full; connections that do not fit can \

@@ -100,6 +100,14 @@ codes! {
         "Check the `sync` section of the configuration, and stop any sync daemon that another \
          program has started. The agent keeps retrying.";
 
+    SNAT_PORTS_EXHAUSTED "snat-ports-exhausted" ["snat ports"]
+        "The director is running out of source ports for a real server"
+        "With `snat`, every flow to a real server needs one of the director's source ports, and a \
+         UDP flow keeps it for 30 seconds or more after its last packet. Most of these ports are \
+         in use. When none is free, the kernel drops new flows."
+        "Use `method: direct`, or `gateway` instead of `snat`. Alternatively, add real servers or \
+         directors, or lower the sysctl `net.netfilter.nf_conntrack_udp_timeout`.";
+
     CONNECTION_TABLE_FULL "connection-table-full" ["connections"]
         "The director's connection table is filling up"
         "The table that maps connections to real servers is nearly full. Connections that do not \
