@@ -242,6 +242,7 @@ anycast::                   bird2
 applications::              vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn
 apply::storage::            xfsprogs
 coexistence::addresses::    dnsmasq-base
+deploys::                   dnsmasq-base nginx
 coexistence::containers::   podman crun containernetworking-plugins
 coexistence::mixed_host::   podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
 coexistence::routing::      wireguard-tools wireguard-go
