@@ -2,9 +2,10 @@
 //! to the cluster while another host serves them.
 //!
 //! The kernel would deliver them locally, because every host has the VIPs. So their destination is
-//! replaced with a placeholder for the routing decision, and restored right after it. Conntrack and
-//! the host's forward and masquerade rules see only the VIP, while the DNAT rules of published
-//! ports see only the placeholder. The replies take the path in `hairpin`.
+//! replaced with a placeholder for the routing decision, and restored right after it. The same
+//! happens around the DNAT chains, so that this host's published ports do not apply. Conntrack and
+//! the host's filter and masquerade rules see only the VIP. The replies take the path in `hairpin`
+//! and `guest_replies`.
 //!
 //! A host without guests has none of these rules.
 
@@ -14,10 +15,11 @@ use super::{
     Plan, VIPS4, accept, chain, drop,
     fields::IP4_DADDR,
     forward::{TCP, UDP, V4},
-    goto, hooked, is, is_in, is_not, join, jump,
+    goto,
+    guest_replies::EXPECT_REPLY,
+    hooked, is, is_in, is_not, join, jump,
     local_clients::{CHOOSE_HOST, REMOTE, is_remote},
     other_interfaces::{INTERNAL_INTERFACES, from_guest},
-    ports::has,
     rule,
     tracking::ICMP,
 };
@@ -27,6 +29,11 @@ use crate::model::*;
 const BEFORE_DNAT: i32 = -110;
 /// Before the forward chains of other software.
 const FIRST: i32 = -450;
+/// After the chains of other software.
+const LAST: i32 = i32::MAX;
+/// The lowest priority that a NAT chain can have. Priorities order NAT chains only among
+/// themselves, so no filter chain runs between this one and the last.
+const FIRST_NAT: i32 = -199;
 /// Number of bits in a placeholder that select the VIP.
 const VIP_BITS: u8 = 8;
 
@@ -34,7 +41,7 @@ const REQUEST: &str = "guest_request";
 const CONNECTION: &str = "guest_connection";
 const HIDE_VIP: &str = "hide_vip";
 const RESTORE_VIP: &str = "restore_vip";
-const REPLY: &str = "guest_reply";
+const TRACKED: &str = "guest_tracked";
 
 /// Returns the address and prefix length of the placeholders, which need a route through the
 /// service interface with this index. They are in 0.0.0.0/8, where no machine has an address, and
@@ -86,7 +93,7 @@ impl Plan<'_> {
 
     pub(super) fn guest_chains(&self) -> Vec<Chain> {
         if !self.forwards_guests() {
-            return Vec::new();
+            return Vec::from_iter(self.guest_forward_chain());
         }
 
         let by_protocol = [TCP, UDP, ICMP].map(|protocol| {
@@ -104,8 +111,20 @@ impl Plan<'_> {
             "IPv4 packets from guests to a VIP.",
             by_protocol.into(),
         )];
-        chains.extend(self.chains_before_routing());
-        chains.extend(self.chains_after_routing());
+        if self.tracks_guest_connections() {
+            chains.extend(self.guest_tracking_chains());
+        }
+        if self.wanted.has_local_dnat {
+            chains.extend(self.chains_around_dnat());
+        }
+
+        chains.extend([self.guest_routing_chain(), self.hide_vip_chain()]);
+        chains.extend(self.guest_forward_chain());
+        chains.extend([
+            self.restore_vip_chain(),
+            self.expect_reply_chain(),
+            self.guest_reply_chain(),
+        ]);
         chains
     }
 
@@ -118,13 +137,24 @@ impl Plan<'_> {
         self.vips4.iter().copied().zip(placeholders)
     }
 
-    fn chains_before_routing(&self) -> Vec<Chain> {
-        let entry = [is_internal(Expr::InputInterface), to_vip(), goto(HIDE_VIP)];
+    fn match_placeholder(&self) -> Statement {
+        let (network, _) = placeholder_network(self.wanted.indexes.interface);
+        let prefix = Expr::Bits4(IP4_DADDR, u32::MAX << VIP_BITS);
+        is(prefix, Value::Raw(network.octets().to_vec()))
+    }
+
+    /// The connections of guests are only looked up if that does not activate conntrack.
+    pub(super) fn tracks_guest_connections(&self) -> bool {
+        self.tracked || self.wanted.has_local_dnat
+    }
+
+    fn guest_tracking_chains(&self) -> [Chain; 3] {
+        let entry = [is_internal(Expr::InputInterface), to_vip(), goto(TRACKED)];
         let guests = hooked(
             "guests",
             HookPoint::Prerouting.with_priority(BEFORE_DNAT),
-            "sends containers, VMs and VPN clients to a host that is serving",
-            "After conntrack, and before DNAT and routing.",
+            "looks up the connections of containers, VMs and VPN clients",
+            "After conntrack, and before DNAT.",
             vec![rule(
                 "From a guest to a VIP.",
                 "",
@@ -132,37 +162,84 @@ impl Plan<'_> {
             )],
         );
 
-        let mut chains = vec![guests, self.hide_vip_chain()];
-        if self.tracks_guest_connections() {
-            chains.push(self.guest_connection_chain());
-        }
-        chains
+        let label = vec![is_remote(), Statement::SetLabel(Label::ServedElsewhere)];
+        let tracked = chain(
+            TRACKED,
+            "labels the connections that another host serves",
+            "Packets from guests to a VIP.",
+            vec![
+                rule(
+                    "A connection stays on the host where it began.",
+                    "",
+                    vec![jump(CONNECTION)],
+                ),
+                rule("Conntrack remembers it.", "", label),
+            ],
+        );
+        [guests, tracked, self.guest_connection_chain()]
     }
 
-    /// The connections of guests are only looked up if that does not activate conntrack.
-    fn tracks_guest_connections(&self) -> bool {
-        self.tracked || self.wanted.has_local_dnat
+    fn chains_around_dnat(&self) -> [Chain; 2] {
+        let hide = hooked(
+            "guests_before_dnat",
+            HookPoint::Dnat.with_priority(FIRST_NAT),
+            "skips this host's published ports while another host is serving",
+            "A container runtime's DNAT rules match every local address, and every host has the VIPs.",
+            vec![self.hide_vip_rule()],
+        );
+
+        let restore = hooked(
+            "guests_after_dnat",
+            HookPoint::Dnat.with_priority(LAST),
+            "restores the VIP for the host's firewall",
+            "First packets that no rule has translated.",
+            vec![rule(
+                "Another host serves.",
+                "",
+                vec![is_remote(), goto(RESTORE_VIP)],
+            )],
+        );
+        [hide, restore]
+    }
+
+    fn guest_routing_chain(&self) -> Chain {
+        let refuse = vec![
+            self.match_placeholder(),
+            V4.match_protocol(),
+            is_not(Expr::Priority, Value::Number(REMOTE)),
+            Statement::Counter,
+            drop(),
+        ];
+        let guard = rule(
+            "A packet that was sent to a placeholder has bypassed the firewall's rules for the VIP.",
+            "guard: sent to a placeholder",
+            refuse,
+        );
+
+        hooked(
+            "guests_routed",
+            HookPoint::Prerouting.with_priority(LAST),
+            "sends containers, VMs and VPN clients to a host that is serving",
+            "After the host's firewall, and directly before routing.",
+            vec![guard, self.hide_vip_rule()],
+        )
+    }
+
+    fn hide_vip_rule(&self) -> Rule {
+        let hide = [
+            is_remote(),
+            is_internal(Expr::InputInterface),
+            goto(HIDE_VIP),
+        ];
+        rule(
+            "From a guest that another host serves.",
+            "",
+            join(self.prefilter_to_vip(&V4), hide),
+        )
     }
 
     fn hide_vip_chain(&self) -> Chain {
         let mut rules = Vec::new();
-        if self.tracks_guest_connections() {
-            rules.push(rule(
-                "A connection stays on the host where it began.",
-                "",
-                vec![jump(CONNECTION)],
-            ));
-        }
-        let is_local = is_not(Expr::Priority, Value::Number(REMOTE));
-        rules.push(rule("This host serves.", "", vec![is_local, accept()]));
-
-        if self.tracks_guest_connections() {
-            rules.push(rule(
-                "Conntrack remembers it.",
-                "",
-                vec![Statement::SetLabel(Label::ServedElsewhere)],
-            ));
-        }
         for (vip, placeholder) in self.placeholders() {
             let why = "The placeholder has a route through the service interface.";
             rules.push(rule(
@@ -227,40 +304,35 @@ impl Plan<'_> {
         )
     }
 
-    fn chains_after_routing(&self) -> [Chain; 3] {
-        [
-            self.guest_forward_chain(),
-            self.restore_vip_chain(),
-            guest_reply_chain(),
-        ]
-    }
+    fn guest_forward_chain(&self) -> Option<Chain> {
+        if self.wanted.internal_interfaces.is_empty() {
+            return None;
+        }
 
-    fn guest_forward_chain(&self) -> Chain {
-        let first_byte = RawField {
-            len: 1,
-            ..IP4_DADDR
-        };
-        let from_macvlan = [is(Expr::InputName, self.macvlan_name()), goto(REPLY)];
-        let entry = vec![
-            rule(
-                "Placeholders start with 0.",
-                "",
-                vec![has(first_byte, &[0]), goto(RESTORE_VIP)],
-            ),
-            rule(
-                "Another host replies.",
-                "",
-                join(self.prefilter_from_vip(&V4), from_macvlan),
-            ),
-        ];
+        let mut rules = self.check_guest_replies();
+        if self.forwards_guests() {
+            let restore = vec![self.match_placeholder(), jump(RESTORE_VIP)];
+            rules.push(rule("The routing decision has been made.", "", restore));
 
-        hooked(
+            let record = [
+                is_internal(Expr::InputInterface),
+                to_vip(),
+                goto(EXPECT_REPLY),
+            ];
+            rules.push(rule(
+                "Expect a reply.",
+                "",
+                join(self.prefilter_to_vip(&V4), record),
+            ));
+        }
+
+        Some(hooked(
             "guests_forwarded",
             HookPoint::Forward.with_priority(FIRST),
             "packets between guests and other hosts",
             "After routing, and before the host's firewall.",
-            entry,
-        )
+            rules,
+        ))
     }
 
     fn restore_vip_chain(&self) -> Chain {
@@ -280,33 +352,11 @@ impl Plan<'_> {
 
         chain(
             RESTORE_VIP,
-            "restores the VIP after routing",
+            "restores the VIP",
             "Packets for a placeholder.",
             rules,
         )
     }
-}
-
-fn guest_reply_chain() -> Chain {
-    let reply = vec![
-        rule(
-            "For a guest.",
-            "",
-            vec![is_internal(Expr::OutputInterface), accept()],
-        ),
-        rule(
-            "The macvlan interface forwards nothing else.",
-            "guard: not for a guest",
-            vec![Statement::Counter, drop()],
-        ),
-    ];
-
-    chain(
-        REPLY,
-        "forwards replies only to guests",
-        "Packets from the macvlan interface.",
-        reply,
-    )
 }
 
 /// Builds a rule that removes the tag from matching packets, so that they stay on this host.
@@ -314,7 +364,7 @@ fn stay(why: &str, matching: Statement, verdict: Statement) -> Rule {
     rule(why, "", vec![matching, Statement::SetPriority(0), verdict])
 }
 
-fn is_internal(interface: Expr) -> Statement {
+pub(super) fn is_internal(interface: Expr) -> Statement {
     is_in(interface, INTERNAL_INTERFACES)
 }
 

@@ -7,7 +7,7 @@
 //! The replies come from a VIP, which reverse-path checks reject on the service interface. So
 //! expected replies are put back on `lo`, where the host's firewall saw the request leave. Other
 //! IPv4 packets from a VIP enter through the macvlan interface, which accepts local source
-//! addresses, and meet the firewall as usual.
+//! addresses, so the firewall sees that interface's name.
 
 use std::time::Duration;
 

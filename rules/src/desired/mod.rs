@@ -21,6 +21,7 @@ mod egress;
 mod fields;
 mod forward;
 mod gateway;
+mod guest_replies;
 mod guests;
 mod hairpin;
 pub(crate) mod lease;
@@ -195,8 +196,8 @@ pub struct DesiredState {
     /// Indexes of internal interfaces, which lead only to this host's own containers and similar.
     /// Clients on them are served like this host's own programs.
     pub internal_interfaces: BTreeSet<u32>,
-    /// Whether other software applies DNAT to this host's own connections, as a container runtime
-    /// does for published ports. The rules that deal with it would otherwise activate NAT and
+    /// Whether other software has DNAT chains, as a container runtime does
+    /// for published ports. The rules that deal with it would otherwise activate NAT and
     /// conntrack for every packet.
     pub has_local_dnat: bool,
     /// In relay mode, whether the network ignores MAC addresses, and would return a relayed packet

@@ -42,6 +42,7 @@ impl Plan<'_> {
         sets.extend(self.untranslated_sets());
         sets.extend(self.local_client_sets());
         sets.extend(self.single_writer_sets());
+        sets.extend(self.guest_reply_sets());
         sets
     }
 

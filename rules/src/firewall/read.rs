@@ -38,15 +38,17 @@ impl Netfilter {
         self.read_consistent(firewall).map(|(found, _)| found)
     }
 
-    /// Whether other software has a NAT chain for the connections that this host opens.
+    /// Whether other software has a DNAT chain, for incoming connections or for this host's own.
     pub fn has_local_dnat(&mut self) -> Result<bool, Error> {
+        let dnat_hooks = [
+            libc::NF_INET_PRE_ROUTING as u32,
+            libc::NF_INET_LOCAL_OUT as u32,
+        ];
         for family in [Family::Ip, Family::Inet, Family::Ip6] {
             for table in &foreign_tables(&mut self.socket, family)? {
                 let chains = read::chains(&mut self.socket, TableId { family, table })?;
                 let mut hooks = chains.into_iter().filter_map(|chain| chain.hook);
-                if hooks
-                    .any(|hook| hook.kind == "nat" && hook.number == libc::NF_INET_LOCAL_OUT as u32)
-                {
+                if hooks.any(|hook| hook.kind == "nat" && dnat_hooks.contains(&hook.number)) {
                     return Ok(true);
                 }
             }

@@ -1,5 +1,4 @@
-//! Detects whether other software applies DNAT to this host's own connections, as container
-//! runtimes do.
+//! Detects whether other software on this host applies DNAT, as container runtimes do.
 
 use onemac_rules::netlink::Netfilter;
 

@@ -22,7 +22,7 @@ fn connect(netns: &Netns, port: u16) -> Result<Connection> {
 }
 
 /// Waits until `server` serves the container over UDP and TCP, and returns a connection.
-fn wait_served_by(lab: &Lab, container: &Netns, server: &str) -> Result<Connection> {
+pub fn wait_served_by(lab: &Lab, container: &Netns, server: &str) -> Result<Connection> {
     lab.wait_until(
         &format!("{server} to serve the container"),
         PATIENCE,

@@ -6,6 +6,7 @@ mod bridge;
 mod broadcasts;
 mod containers;
 mod flush;
+mod guest_firewall;
 mod health_checks;
 mod mixed_host;
 mod public_address;
