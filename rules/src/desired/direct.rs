@@ -15,9 +15,10 @@ use super::{
         Dispatch, Forward, Forwarding, IpVersion, RealServer, SERVERS, ServerLocation,
         ServerTraffic, TCP, inherited_map, no_server,
     },
-    goto, hooked, is, is_not, join,
+    goto, hooked, is, is_in, is_not, join,
     lookup::INGRESS_PRIORITY,
     ports::verdicts,
+    quotes::Quote,
     rule,
     sets::fixed,
 };
@@ -267,23 +268,30 @@ impl Plan<'_> {
             self.match_service_packet(version)
         });
 
-        rules.extend(self.by_address(
-            &error_dispatch(),
-            |version| self.match_service_error(version),
-            |version| version.quoted_port.expr(),
-            quoted_set,
-        ));
         for version in self.versions() {
-            let by_quoted_port = Statement::Vmap(version.quoted_port.expr(), version.errors.into());
-            rules.push(rule(
-                "An ICMP error about a real server's packet. The server needs it for path MTU \
-                 discovery.",
-                "ICMP error: select the service by the quoted port",
-                join(self.match_service_error(&version), [by_quoted_port]),
-            ));
+            for quote in version.quotes() {
+                rules.extend(self.dispatch_errors(&version, quote));
+            }
         }
 
         rules.push(rule("Everything else.", "", vec![goto(LOCAL)]));
+        rules
+    }
+
+    /// Returns the rules that find the service of an ICMP error by the port that it quotes.
+    fn dispatch_errors(&self, version: &IpVersion, quote: Quote) -> Vec<Rule> {
+        let is_error = join(self.match_service_error(version), quote.matching);
+        let port = quote.port.expr();
+
+        let mut rules = self.by_address(&error_dispatch(), version, &is_error, |service| {
+            is_in(port, quoted_set(service, version))
+        });
+        rules.push(rule(
+            "An ICMP error about a real server's packet. The server needs it for path MTU \
+             discovery.",
+            "ICMP error: select the service by the quoted port",
+            join(is_error, [Statement::Vmap(port, version.errors.into())]),
+        ));
         rules
     }
 
@@ -332,12 +340,11 @@ impl Plan<'_> {
         }
 
         for version in self.versions() {
-            let to = self.by_slot(forward, &version, version.quoted);
-            rules.push(rule(
-                "Hash the client's address.",
-                "",
-                vec![version.match_protocol(), to],
-            ));
+            for quote in version.hashed_quotes(forward.by) {
+                let mut statements = join([version.match_protocol()], quote.matching);
+                statements.push(self.by_slot(forward, &version, quote.client));
+                rules.push(rule("Hash the client's address.", "", statements));
+            }
         }
         rules.push(no_server());
 

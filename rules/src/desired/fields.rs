@@ -146,6 +146,14 @@ pub(super) struct Client {
 }
 
 impl Client {
+    /// Returns the same client in a packet whose port is at another offset.
+    pub fn with_port_at(self, port: RawField) -> Self {
+        Self {
+            port: port.into(),
+            ..self
+        }
+    }
+
     /// Returns the hash input for packets that have no ports, or do not have them in every
     /// fragment.
     pub fn by_address(self, affinity: Affinity) -> HashInput {

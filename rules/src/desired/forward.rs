@@ -499,31 +499,23 @@ impl Plan<'_> {
     /// Returns the rules that dispatch packets to the chains of services that use only some of the
     /// VIPs.
     ///
-    /// Each rule starts with the matches from `before`, and looks up the field from `port` in the
-    /// set that `set` names.
+    /// Each rule starts with the matches in `before`.
     pub(super) fn by_address(
         &self,
         dispatch: &Dispatch,
-        before: impl Fn(&IpVersion) -> Vec<Statement>,
-        port: impl Fn(&IpVersion) -> Expr,
-        set: impl Fn(&Service, &IpVersion) -> String,
+        version: &IpVersion,
+        before: &[Statement],
+        match_port: impl Fn(&Service) -> Statement,
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
         for (service, verdict) in self.vip_specific_verdicts(dispatch) {
-            for version in self.versions() {
-                let Some(to_vip) = self.match_service_vip(service, &version) else {
-                    continue;
-                };
+            let Some(to_vip) = self.match_service_vip(service, version) else {
+                continue;
+            };
 
-                let mut statements = before(&version);
-                statements.extend([
-                    to_vip,
-                    is_in(port(&version), set(service, &version)),
-                    Statement::Verdict(verdict.clone()),
-                ]);
-                let why = "A service that uses only some of the VIPs.";
-                rules.push(rule(why, "", statements));
-            }
+            let select = [to_vip, match_port(service), Statement::Verdict(verdict)];
+            let why = "A service that uses only some of the VIPs.";
+            rules.push(rule(why, "", join(before.to_vec(), select)));
         }
         rules
     }
@@ -550,15 +542,15 @@ impl Plan<'_> {
         map: &str,
         before: impl Fn(&IpVersion) -> Vec<Statement>,
     ) -> Vec<Rule> {
-        let mut rules = self.by_address(
-            dispatch,
-            &before,
-            |_| Expr::ProtocolPort,
-            |service, _| ports_set(service),
-        );
-
         let catch_all = self.forward_by(dispatch.method, &self.catch_all);
+
+        let mut rules = Vec::new();
         for version in self.versions() {
+            let by_address = self.by_address(dispatch, &version, &before(&version), |service| {
+                is_in(Expr::ProtocolPort, ports_set(service))
+            });
+            rules.extend(by_address);
+
             let by_port = Statement::Vmap(Expr::ProtocolPort, map.into());
             let statements = join(before(&version), [by_port]);
             rules.push(rule("A service with real servers.", "", statements));

@@ -37,6 +37,7 @@ mod persistent;
 mod port_services;
 mod ports;
 mod probes;
+mod quotes;
 mod relay;
 mod relay_test;
 mod remote_connections;

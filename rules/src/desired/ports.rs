@@ -14,6 +14,7 @@ use super::{
     forward::{IpVersion, V4, V6},
     goto, is, is_in, join,
     port_services::PortServices,
+    quotes::Quote,
     rule,
     sets::{capacity_for, fixed},
 };
@@ -254,8 +255,15 @@ impl Plan<'_> {
     /// Returns the rules that dispatch the ICMP errors matched by `error`, based on the packet they
     /// quote.
     pub(super) fn by_quoted_port(&self, error: &[Statement], version: &IpVersion) -> Vec<Rule> {
-        let quoted = version.quoted_port;
-        let mut is_readable_error = error.to_vec();
+        let quotes = version.quotes().into_iter();
+        quotes
+            .flat_map(|quote| self.by_quote(error, version, quote))
+            .collect()
+    }
+
+    fn by_quote(&self, error: &[Statement], version: &IpVersion, quote: Quote) -> Vec<Rule> {
+        let quoted = quote.port;
+        let mut is_readable_error = join(error.to_vec(), quote.matching);
         // A quoted IPv4 header may have options, or belong to a non-initial fragment.
         if version.is_v4 {
             is_readable_error.extend([
@@ -399,8 +407,17 @@ impl Plan<'_> {
             }
         }
 
-        let comment = "look up the slice by source";
-        rules.extend(self.service_lookups(service, comment, |version| version.source));
+        for version in self.versions() {
+            let client = version.source.with_port(service.affinity);
+            let lookup = self.slice_lookup_for(service, vec![version.match_protocol()], client);
+            rules.push(rule(
+                "Hash the client's address.",
+                "look up the slice by source",
+                lookup,
+            ));
+        }
+        rules.push(drop_unmapped_slice());
+
         chain(
             &service.chain(),
             "slices of a service",
@@ -410,30 +427,26 @@ impl Plan<'_> {
     }
 
     fn service_errors_chain(&self, service: &Service) -> Chain {
-        let comment = "ICMP error: look up the slice by the quoted destination";
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            for quote in version.hashed_quotes(service.affinity) {
+                let matching = join([version.match_protocol()], quote.matching);
+                let client = quote.client.with_port(service.affinity);
+                rules.push(rule(
+                    "Hash the client's address.",
+                    "ICMP error: look up the slice by the quoted destination",
+                    self.slice_lookup_for(service, matching, client),
+                ));
+            }
+        }
+        rules.push(drop_unmapped_slice());
+
         chain(
             &service.errors_chain(),
             "slices of a service, of errors",
             "ICMP errors about this service's packets.",
-            self.service_lookups(service, comment, |version| version.quoted),
+            rules,
         )
-    }
-
-    /// Returns a service's slice lookup for each IP version. `client` selects the hashed fields.
-    fn service_lookups(
-        &self,
-        service: &Service,
-        comment: &str,
-        client: fn(&IpVersion) -> Client,
-    ) -> Vec<Rule> {
-        let mut rules = Vec::new();
-        for version in self.versions() {
-            let input = client(&version).with_port(service.affinity);
-            let lookup = self.slice_lookup_for(service, vec![version.match_protocol()], input);
-            rules.push(rule("Hash the client's address.", comment, lookup));
-        }
-        rules.push(drop_unmapped_slice());
-        rules
     }
 }
 

@@ -462,19 +462,28 @@ impl Plan<'_> {
             // them.
             if service.ports.is_none() && service.hashes_port() {
                 let has_ports = is_in(Expr::L4Proto, WITH_PORTS);
-                let matching = vec![is_version.clone(), version.unfragmented, has_ports];
+                let matching = vec![is_version.clone(), version.unfragmented.clone(), has_ports];
                 common.push((matching, source.with_port(affinity)));
 
-                for protocol in [Protocol::Tcp, Protocol::Udp] {
-                    let quotes_protocol = has(version.quoted_port.protocol, &[protocol.number()]);
-                    let matching = join(error.clone(), [quotes_protocol]);
-                    rare.push((matching, quoted.with_port(affinity)));
+                for quote in version.quotes() {
+                    for protocol in [Protocol::Tcp, Protocol::Udp] {
+                        let mut matching = join(error.clone(), quote.matching.clone());
+                        matching.push(has(quote.port.protocol, &[protocol.number()]));
+                        rare.push((matching, quote.client.with_port(affinity)));
+                    }
                 }
                 rare.push((error, quoted.by_address(affinity)));
             } else {
-                let matching = vec![is_version.clone(), is_not(Expr::L4Proto, version.icmp)];
+                let matching = vec![
+                    is_version.clone(),
+                    is_not(Expr::L4Proto, version.icmp.clone()),
+                ];
                 common.push((matching, source.with_port(affinity)));
-                rare.push((error, quoted.with_port(affinity)));
+
+                for quote in version.hashed_quotes(affinity) {
+                    let matching = join(error.clone(), quote.matching);
+                    rare.push((matching, quote.client.with_port(affinity)));
+                }
             }
 
             rare.push((vec![is_version], source.by_address(affinity)));

@@ -141,6 +141,22 @@ fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
                 Some(port),
                 icmp4(ROUTER4, 3, &quoted),
             );
+            let first = [&[protocol, 0, 0, 1, 0, 0, 0, 9], &back[..8]].concat();
+            add(
+                "error about a first fragment",
+                service,
+                v6.into(),
+                Some(port),
+                icmp6(ROUTER6, 2, &ip6(VIP6, v6, 44, &first)),
+            );
+            let later = [&[protocol, 0, 0, 24, 0, 0, 0, 9], &back[..8]].concat();
+            add(
+                "error about a later fragment",
+                "default",
+                v6.into(),
+                None,
+                icmp6(ROUTER6, 2, &ip6(VIP6, v6, 44, &later)),
+            );
             let quoted = ip4(VIP4, v4, protocol, 3, &back[..8]);
             add(
                 "error about a later fragment",

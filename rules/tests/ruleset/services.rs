@@ -258,6 +258,13 @@ fn services_can_share_a_port_on_different_vips() {
             }
             std::net::IpAddr::V6(vip) => {
                 add("to a port", ETH_IP6, ip6(CLIENT6, vip, protocol, &to));
+                let fragment = [&[protocol, 0, 0, 1, 0, 0, 0, 9], &from[..8]].concat();
+                let quoted = ip6(vip, CLIENT6, 44, &fragment);
+                add(
+                    "error about a fragment",
+                    ETH_IP6,
+                    icmp_packet(ROUTER6.into(), vip.into(), 2, &quoted),
+                );
                 let quoted = ip6(vip, CLIENT6, protocol, &from[..8]);
                 add(
                     "error",
