@@ -16,7 +16,7 @@ use crate::doctor::{self, Site};
 use crate::kernel::{Kernel, interface_modes};
 use crate::observe::conditions::codes::host::INTERFACE_MODE;
 use crate::observe::conditions::codes::network::{
-    FIREWALL_DROPS_TRAFFIC, GOSSIP_ADDRESS_MISSING, VIP_CONFLICT,
+    CONNECTIONS_UNTRACKED, FIREWALL_DROPS_TRAFFIC, GOSSIP_ADDRESS_MISSING, VIP_CONFLICT,
 };
 use crate::observe::conditions::{ClientFault, FirewallFault};
 
@@ -88,8 +88,9 @@ impl LocalChecks {
                 host: &host,
                 agent: None,
             };
-            let drops = doctor::firewall_failures(&site, &service, &kernel.links).await;
-            warnings.set(&FIREWALL_DROPS_TRAFFIC, summarize(&drops));
+            let firewall = doctor::firewall_failures(&site, &service, &kernel.links).await;
+            warnings.set(&FIREWALL_DROPS_TRAFFIC, summarize(&firewall.drops));
+            warnings.set(&CONNECTIONS_UNTRACKED, firewall.notrack_rule);
 
             running.store(false, Ordering::Release);
         });

@@ -1,6 +1,9 @@
 //! Checks that the local firewalls accept the required inbound packets and their replies, and that
 //! NAT rules see the packets they are meant to translate.
 
+mod notrack;
+mod vip_source;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -89,6 +92,14 @@ pub async fn check(
 
     check_packet_priority(report, &firewall, &requests);
     check_published(report, site, &interface, &firewall);
+    vip_source::check(report, site, &interface, &firewall);
+
+    for fault in notrack::check(site, &interface, &firewall) {
+        let text = fault.text();
+        let why = "during a handover, a host accepts only connections that conntrack knows";
+        report.bad(text.what, why, text.advice);
+        report.notrack_rule.get_or_insert(fault);
+    }
 }
 
 async fn read_firewall() -> Result<Firewall> {
@@ -256,11 +267,11 @@ fn gossip_packets(site: &Site<'_>, interface: &Interface) -> Vec<TestPacket> {
 
 /// Returns whether a service's client traffic traverses this host's input rules.
 fn uses_input_chain(service: &onemac_config::Service, host: &str) -> bool {
-    let forwarded = service
+    let is_directed = service
         .backends
         .as_ref()
         .is_some_and(|backends| backends.effective_engine() == Engine::Nft);
-    service.mode != Mode::Off && service.allows_host(host) && !forwarded
+    service.mode != Mode::Off && service.allows_host(host) && !is_directed && !service.forwarded
 }
 
 /// Returns the test packets for each service, protocol, address family and port, in this order.

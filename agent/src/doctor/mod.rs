@@ -38,7 +38,7 @@ use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{Status, Warning};
 use crate::kernel::link::{Links, ServiceInterface};
-use crate::observe::conditions::{Condition, FirewallFault, Text};
+use crate::observe::conditions::{Condition, FirewallFault, KernelFault, Text};
 use crate::util::error::{Failure, Result};
 
 /// Result of one check.
@@ -75,6 +75,9 @@ pub struct Report {
     /// The VIPs of the running agent, which determine the IP versions that are probed.
     #[serde(skip)]
     pub vips: Vec<IpAddr>,
+    /// The first firewall rule that hides a service's connections from conntrack.
+    #[serde(skip)]
+    pub notrack_rule: Option<KernelFault>,
 }
 
 impl Report {
@@ -130,20 +133,26 @@ impl Report {
     }
 }
 
-/// Returns a fault for each required packet that third-party firewall rules on this machine are
-/// certain to drop.
+/// What third-party firewall rules on this machine are certain to break.
+pub struct FirewallFailures {
+    /// A fault for each required packet that they drop.
+    pub drops: Vec<FirewallFault>,
+    pub notrack_rule: Option<KernelFault>,
+}
+
 pub async fn firewall_failures(
     site: &Site<'_>,
     service: &ServiceInterface,
     links: &Links,
-) -> Vec<FirewallFault> {
+) -> FirewallFailures {
     let mut report = Report::default();
     firewall::check(&mut report, site, service, links, firewall::Ports::InUse).await;
-    report
-        .findings
-        .into_iter()
-        .filter_map(|finding| finding.firewall)
-        .collect()
+
+    let findings = report.findings.into_iter();
+    FirewallFailures {
+        drops: findings.filter_map(|finding| finding.firewall).collect(),
+        notrack_rule: report.notrack_rule,
+    }
 }
 
 /// Returns warnings about local servers and settings that cause problems for VIP clients. `agent`

@@ -7,6 +7,7 @@
 //! routes, are treated as possibly matching. nftables and iptables-nft are supported, but legacy
 //! iptables stores its rules elsewhere.
 
+mod notrack;
 mod packet;
 mod read;
 mod step;
@@ -176,12 +177,7 @@ impl Firewall {
 
     /// Evaluates the rules for a packet addressed to this host, or for its reply.
     pub fn evaluate(&self, packet: &Packet) -> Outcome {
-        let kind = if packet.is_reply {
-            Kind::Outgoing
-        } else {
-            Kind::Incoming
-        };
-        let mut bases = self.base_chains(packet, kind);
+        let mut bases = self.base_chains(packet, packet.kind());
         bases.sort_by_key(|(base, ..)| (base.hook, base.priority));
 
         let mut outcome = Outcome::Passes;

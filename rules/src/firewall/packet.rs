@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use nftnl::nftnl_sys::libc;
 
+use super::Kind;
 use crate::model::Protocol;
 
 /// The first incoming packet from a client or another host, or the outgoing reply to it.
@@ -32,7 +33,7 @@ pub(super) type Byte = Option<u8>;
 /// A typical ephemeral client port.
 const CLIENT: u16 = 50_000;
 const ETHERNET: u16 = 1;
-const TCP_FLAGS_OFFSET: usize = 13;
+pub(super) const TCP_FLAGS_OFFSET: usize = 13;
 const SYN: u8 = 2;
 const ACK: u8 = 16;
 
@@ -53,6 +54,15 @@ pub(super) enum Field {
 }
 
 impl Packet {
+    /// Returns the kind of the filter chains that see this packet.
+    pub(super) fn kind(&self) -> Kind {
+        if self.is_reply {
+            Kind::Outgoing
+        } else {
+            Kind::Incoming
+        }
+    }
+
     pub(super) fn load(&self, field: Field) -> Vec<Byte> {
         match field {
             Field::Meta(key) => match self.meta(key as i32) {

@@ -207,25 +207,37 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
                 string(sys::NFTNL_EXPR_MT_NAME),
                 data(sys::NFTNL_EXPR_MT_INFO),
             ),
-            "target" => iptables_target(&string(sys::NFTNL_EXPR_TG_NAME)),
+            "target" => iptables_target(
+                &string(sys::NFTNL_EXPR_TG_NAME),
+                &data(sys::NFTNL_EXPR_TG_INFO),
+            ),
 
             "queue" | "synproxy" | "tproxy" => Step::Decide(Verdict::Unknown),
-            "counter" | "log" | "notrack" | "last" | "objref" | "meta" | "ct" | "payload" => {
-                Step::Neutral
-            }
+            "notrack" => Step::NoTrack,
+            "counter" | "log" | "last" | "objref" | "meta" | "ct" | "payload" => Step::Neutral,
             _ => Step::Unknown,
         }
     }
 }
 
-fn iptables_target(name: &str) -> Step {
+fn iptables_target(name: &str, parameters: &[u8]) -> Step {
     match name {
         "REJECT" => Step::Decide(Verdict::Drop),
         "DNAT" | "REDIRECT" => Step::Decide(Verdict::Translate),
         "CLASSIFY" => Step::Classify,
+        "NOTRACK" => Step::NoTrack,
+        "CT" if has_notrack_flag(parameters) => Step::NoTrack,
         "LOG" | "NFLOG" | "MARK" | "CONNMARK" | "CT" | "TCPMSS" => Step::Neutral,
         _ => Step::Decide(Verdict::Unknown),
     }
+}
+
+/// The parameters of the `CT` target start with its flags (linux/netfilter/xt_CT.h).
+fn has_notrack_flag(parameters: &[u8]) -> bool {
+    const XT_CT_NOTRACK: u16 = 1;
+    parameters
+        .first_chunk()
+        .is_some_and(|flags| u16::from_ne_bytes(*flags) & XT_CT_NOTRACK != 0)
 }
 
 /// Reads the sets that the table's rules refer to.

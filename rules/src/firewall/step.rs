@@ -44,6 +44,8 @@ pub(super) enum Step {
     Neutral,
     /// Sets the packet's priority.
     Classify,
+    /// Exempts the packet from conntrack.
+    NoTrack,
     Unknown,
 }
 
@@ -162,7 +164,7 @@ impl Table {
                     Match::Yes
                 }
                 Step::Extension(name, parameters) => extension(name, parameters, packet),
-                Step::Neutral | Step::Classify => Match::Yes,
+                Step::Neutral | Step::Classify | Step::NoTrack => Match::Yes,
                 Step::Unknown => {
                     registers.clear();
                     Match::Maybe

@@ -274,3 +274,54 @@ fn detects_dnat_ports() {
         assert_eq!(translated(Protocol::Tcp), []);
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn finds_notrack_rules() {
+    in_namespace(|| {
+        nft_load(
+            "table inet raw {
+                chain dns { tcp sport 53 notrack; tcp dport 53 notrack; }
+                chain early {
+                    type filter hook prerouting priority raw;
+                    jump dns
+                    tcp dport 80 tcp flags syn notrack
+                    tcp dport 81 accept
+                    tcp dport 81 notrack
+                    udp dport 82 notrack
+                }
+                chain late { type filter hook prerouting priority filter; notrack; }
+            }",
+            &[],
+        )
+        .unwrap();
+        for rule in [
+            "-t raw -A PREROUTING -p tcp --dport 83 -j CT --zone 1",
+            "-t raw -A PREROUTING -p tcp --dport 54 -j NOTRACK",
+            "-t raw -A OUTPUT -p tcp --sport 55 -j CT --notrack",
+        ] {
+            run("iptables", &Vec::from_iter(rule.split(' ')));
+        }
+
+        let firewall = Netfilter::open().unwrap().firewall().unwrap();
+        for (port, is_reply, expected) in [
+            (53, false, Some("rule 2 of chain `inet raw dns`")),
+            (54, false, Some("rule 2 of chain `ip raw PREROUTING`")),
+            (55, true, Some("rule 1 of chain `ip raw OUTPUT`")),
+            (80, false, None),
+            (81, false, None),
+            (82, false, None),
+            (83, false, None),
+        ] {
+            let packet = Packet {
+                is_reply,
+                ..packet(Protocol::Tcp, port)
+            };
+            assert_eq!(
+                firewall.notrack_rule(&packet).as_deref(),
+                expected,
+                "{port}"
+            );
+        }
+    });
+}

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use onemac_config::{Keyword, Xdp};
-use onemac_rules::MAX_INTERNAL_INTERFACES;
+use onemac_rules::{MAX_INTERNAL_INTERFACES, Protocol};
 
 use super::codes::{Code, host, network};
 use super::text::Text;
@@ -39,6 +39,13 @@ pub enum KernelFault {
     },
     RulesSavedForBoot {
         file: &'static str,
+    },
+    /// `rule` says where the firewall's NOTRACK rule is.
+    ConnectionsUntracked {
+        service: String,
+        protocol: Protocol,
+        port: u16,
+        rule: String,
     },
     TcFiltersRefused {
         interface: String,
@@ -94,6 +101,7 @@ impl KernelFault {
             Self::RulesNotInstalled { .. } => &host::RULES_NOT_INSTALLED,
             Self::RulesOverwritten { .. } => &host::RULES_OVERWRITTEN,
             Self::RulesSavedForBoot { .. } => &host::RULES_SAVED_FOR_BOOT,
+            Self::ConnectionsUntracked { .. } => &network::CONNECTIONS_UNTRACKED,
             Self::TcFiltersRefused { .. } => &host::TC_FILTERS_UNAVAILABLE,
             Self::RenewalInterfaceDown { .. } | Self::RenewalNeedsTransactions { .. } => {
                 &host::LEASE_RENEWAL_DEGRADED
@@ -117,6 +125,23 @@ impl KernelFault {
                 format!("this host cannot set up its interfaces and rules: {error}"),
                 "the other hosts take over its clients; the agent tries again every second and \
                  rejoins automatically",
+            ),
+            Self::ConnectionsUntracked {
+                service,
+                protocol,
+                port,
+                rule,
+            } => Text::new(
+                format!(
+                    "{rule} exempts {} port {port} from conntrack (NOTRACK), so connections to \
+                     {service} fail whenever clients move between hosts, as in a drain",
+                    protocol.name()
+                ),
+                format!(
+                    "remove the NOTRACK rules for {} port {port} in both directions, or exclude \
+                     the VIPs from them; rules for other protocols can stay",
+                    protocol.name()
+                ),
             ),
             Self::InterfaceRenamed { configured, name } => Text::new(
                 format!("service interface {configured} is now called {name}"),

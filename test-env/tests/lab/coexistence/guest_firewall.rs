@@ -1,6 +1,6 @@
 //! Tests that forwarding guests to another host takes no packet past the host's firewall.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -117,5 +117,32 @@ fn prerouting_rules_apply_at_any_priority() -> Result<()> {
         frame.data.get(23) == Some(&17) && frame.data.get(26..30) == Some(&guest[..])
     });
     ensure!(leaked == 0, "{leaked} datagrams have reached h1");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn doctor_notes_input_rules_that_miss_the_macvlan_interface() -> Result<()> {
+    let lab = Lab::build(&two_host_plan(""))?;
+    let host = lab.host(1);
+    let _servers = serve(&lab)?;
+    let _private = host
+        .netns()
+        .within(|| Ok(TcpListener::bind("0.0.0.0:4000")?))?;
+    host.netns().run(
+        "nft",
+        &["table ip own { chain in { type filter hook input priority 0; }; }"],
+    )?;
+
+    for (interface, is_noted) in [("eth0", true), ("onemac0", false)] {
+        let rule = format!("add rule ip own in iifname {interface} tcp dport 4000 drop");
+        host.netns().run("nft", &[&rule])?;
+
+        let report = host.onemac(&["doctor", "--json"])?.stdout;
+        ensure!(
+            report.contains("whose source is a VIP") == is_noted,
+            "{report}"
+        );
+    }
     Ok(())
 }

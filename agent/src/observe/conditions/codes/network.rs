@@ -148,6 +148,14 @@ codes! {
         "Add the rule that the warning suggests. `onemac doctor` lists everything that is \
          blocked.";
 
+    CONNECTIONS_UNTRACKED "connections-untracked" ["notrack"]
+        "A NOTRACK rule hides a service's connections"
+        "A firewall rule on this host exempts a service's TCP connections or UDP sessions from \
+         conntrack. While clients move between hosts, a host accepts only the connections that \
+         conntrack knows, so both old and new connections can fail."
+        "Remove the rule that the warning names, and its counterpart for the other direction. On a \
+         nameserver, keep NOTRACK for UDP port 53 only.";
+
     ROUTING_DISABLED "routing-disabled" ["router off"]
         "Clients use a VIP as a gateway, but `router` is off"
         "Packets for other networks are arriving at the cluster MAC. They are dropped, because the \
