@@ -188,6 +188,7 @@ fn kernel_service(
         vips: service.vips.clone(),
         datagrams_tracked,
         cut: service.cut_connections,
+        forwarded: service.forwarded,
         ..catch_all
     }
 }

@@ -155,6 +155,7 @@ fn reason(standing: &ServiceEligibility, errors: Errors) -> Option<&str> {
         (Errors::Hidden, Some(CheckState::NotPrimary)) => {
             Some("standby (its role check does not pass)")
         }
+        (Errors::Hidden, Some(CheckState::NoEndpoint)) => Some("no local endpoint"),
         _ => standing.why.as_deref(),
     }
 }
@@ -169,7 +170,11 @@ mod tests {
 
     #[test]
     fn hidden_errors_do_not_appear_in_any_result() {
-        for check in [CheckState::Failing, CheckState::NotPrimary] {
+        for check in [
+            CheckState::Failing,
+            CheckState::NotPrimary,
+            CheckState::NoEndpoint,
+        ] {
             let mut status = status("/services/1/owned=0");
             status.hosts[0]
                 .services

@@ -319,7 +319,8 @@ fn group_by_port<'a>(
 }
 
 fn is_served_locally(service: &Service, host: &Host) -> bool {
-    service.backends.is_none() && service.mode != Mode::Off && service.allows_host(&host.name)
+    let is_forwarded = service.forwarded || service.backends.is_some();
+    !is_forwarded && service.mode != Mode::Off && service.allows_host(&host.name)
 }
 
 fn lists_port(service: &Service, port: u16) -> bool {

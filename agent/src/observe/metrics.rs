@@ -17,7 +17,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
 use crate::observe::status::{
-    Backend, Host, Service, ServiceMode, State, Status, Traffic, Warning,
+    Backend, CheckState, Host, Service, ServiceMode, State, Status, Traffic, Warning,
 };
 
 /// Media type of [`text()`].
@@ -384,7 +384,8 @@ fn host_service_health(status: &Status) -> Samples {
     for host in &status.hosts {
         for (service, state) in &host.services {
             let labels = [("host", host.name.as_str()), ("service", service)];
-            samples.push(sample(&labels, state.healthy));
+            let is_normal = state.healthy || state.check == Some(CheckState::NoEndpoint);
+            samples.push(sample(&labels, is_normal));
         }
     }
     samples

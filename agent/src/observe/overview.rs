@@ -149,6 +149,7 @@ impl Standing {
             Some(CheckState::Failing) => "unhealthy",
             Some(CheckState::Pending) => "not checked yet",
             Some(CheckState::NotPrimary) => "not the primary",
+            Some(CheckState::NoEndpoint) => "no local endpoint",
             Some(CheckState::Unchecked) => "no health check",
             None => "-",
         }
@@ -162,6 +163,7 @@ fn role_without_slices(mode: ServiceMode, excluded: Option<Exclusion>, check: Ch
         (Some(Exclusion::Absent | Exclusion::NoDelivery | Exclusion::LinkedService), _)
         | (_, CheckState::Failing) => Role::OutOfService,
         (Some(Exclusion::HeldDown), _) => Role::HeldDown,
+        (_, CheckState::NoEndpoint) => Role::Standby,
         (_, CheckState::Pending) => Role::Joining,
         _ if mode == ServiceMode::Single => Role::Standby,
         _ => Role::Active,

@@ -63,8 +63,8 @@ impl Service {
 
 /// Returns the protocols whose packets are served locally, each with its verdict.
 fn local_verdicts(wanted: &DesiredState, service: &Service) -> Vec<(Key, Verdict)> {
-    // A director forwards its own packets to the real servers itself.
-    let is_forwarded = wanted.forward_of(service).is_some();
+    // A director forwards its own packets to the real servers itself, and so does kube-proxy.
+    let is_forwarded = service.forwarded || wanted.forward_of(service).is_some();
     if !is_forwarded && !service.accepts() {
         return Vec::new();
     }

@@ -86,6 +86,9 @@ pub struct Service {
     /// Whether datagrams are treated like segments of a connection, so that sessions survive when
     /// slices move. Requires both `datagrams_tracked` and `tracked`.
     pub sessions: bool,
+    /// Whether another program, such as kube-proxy, forwards the service. Local clients and guests
+    /// are then left to that program, even while this host is not serving.
+    pub forwarded: bool,
     /// The ports that the service covers. If two services list the same port on the same VIP, the
     /// first one wins.
     ///
@@ -120,6 +123,7 @@ impl Service {
             cut: false,
             datagrams_tracked: false,
             sessions: false,
+            forwarded: false,
             ports: None,
             portless: Vec::new(),
             vips: Vec::new(),
@@ -161,6 +165,7 @@ impl Service {
             && self.cut == other.cut
             && self.datagrams_tracked == other.datagrams_tracked
             && self.sessions == other.sessions
+            && self.forwarded == other.forwarded
             && self.affinity == other.affinity
             && self.ports == other.ports
             && self.portless == other.portless

@@ -125,7 +125,7 @@ impl Snapshot<'_> {
         };
 
         let health = reason.map(|reason| {
-            if reason.is_fault() {
+            if reason.is_fault() && !self.may_lack_endpoint(host, service) {
                 format!("unhealthy: {reason}")
             } else {
                 reason.to_string()
@@ -173,10 +173,20 @@ impl Snapshot<'_> {
         match reason {
             Some(Unhealthy::Pending) => CheckState::Pending,
             Some(Unhealthy::Standby(_)) => CheckState::NotPrimary,
+            Some(reason) if reason.is_fault() && self.may_lack_endpoint(host, service) => {
+                CheckState::NoEndpoint
+            }
             Some(reason) if reason.is_fault() => CheckState::Failing,
             _ if is_checked => CheckState::Passing,
             _ => CheckState::Unchecked,
         }
+    }
+
+    /// Whether a failing check is normal: a host need not have an endpoint of a forwarded service,
+    /// unless it gets clients as a last resort.
+    pub(super) fn may_lack_endpoint(&self, host: &HostStatus, service: &str) -> bool {
+        let configured = self.context.config.service(service);
+        configured.is_some_and(|service| service.forwarded) && host.ineligible.contains_key(service)
     }
 
     fn absence_reason(&self, host: &HostStatus) -> String {

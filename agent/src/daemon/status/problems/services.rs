@@ -129,6 +129,10 @@ impl Detector<'_> {
             .alive()
             .any(|host| !host.ineligible.contains_key(service));
 
+        if is_served && self.snapshot.may_lack_endpoint(host, service) {
+            return None;
+        }
+
         match host.ineligible.get(service) {
             None if is_healthy_host_drained => Some(Failover::HealthyHostDrained),
             None => Some(Failover::NoHealthyHost),
