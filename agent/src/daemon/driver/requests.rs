@@ -18,7 +18,7 @@ use crate::daemon::leaving::quorum_loss_warning;
 use crate::daemon::restart::{self, Restart};
 use crate::daemon::status::Snapshot;
 use crate::gossip::peer_message::PeerMessage;
-use crate::gossip::sealed::Sealed;
+use crate::gossip::sealed;
 use crate::util::clock;
 
 /// Time allowed after a second termination signal for telling the other hosts that this one has
@@ -115,19 +115,11 @@ impl Driver {
         }
     }
 
-    /// Sends a message that may contain a config. It is encrypted unless the host runs a release
-    /// that cannot decrypt it. During a secret rotation the host may accept only one of our
-    /// secrets, so one copy is sent per secret.
+    /// Sends a message that may contain a config.
     pub(super) fn send_sealed(&self, host: &str, message: &PeerMessage) {
-        if !self.agent.supports(host, Capability::SealedMessages) {
-            self.transports.send(host, message);
-            return;
-        }
-
-        for key in &self.context.secrets.frame_keys() {
-            if let Some(sealed) = Sealed::new(message, key) {
-                self.transports.send(host, &PeerMessage::Sealed(sealed));
-            }
+        let secrets = self.context.secrets.frame_keys();
+        for copy in sealed::copies_for(&self.agent, host, message, &secrets) {
+            self.transports.send(host, &copy);
         }
     }
 
