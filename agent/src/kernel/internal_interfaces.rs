@@ -7,6 +7,8 @@
 //! because otherwise this host could respond to packets from a second NIC without holding the slice
 //! or a lease.
 
+mod next_hops;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::pin::pin;
@@ -29,6 +31,7 @@ use onemac_core::delivery::PerVersion;
 use onemac_decisions::delivery::return_path::{Baseline, Connectivity};
 use onemac_rules::MAX_INTERNAL_INTERFACES;
 
+use self::next_hops::{NextHop, RouteKind};
 use super::Kernel;
 use super::link::{self, Interface};
 use super::return_path::ReturnPath;
@@ -48,8 +51,6 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 const MIN_SCAN_DELAY: Duration = Duration::from_millis(100);
 const SCAN_DELAY_FACTOR: u32 = 20;
 
-/// Maximum number of routers to monitor.
-const NEXT_HOPS_MAX: usize = 4;
 /// Delay before retrying a failed scan.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -81,8 +82,7 @@ struct NetworkSnapshot {
     link_local: BTreeSet<u32>,
     /// The IPv4 addresses, each with its interface.
     own_v4: Vec<(u32, IpAddr)>,
-    /// Gateways, each with the interface that leads to it.
-    gateways: BTreeSet<(u32, IpAddr)>,
+    gateways: BTreeSet<NextHop>,
     /// Interfaces that other instances serve on, and which therefore lead to multiple hosts.
     used_by_other_instances: BTreeSet<u32>,
 }
@@ -116,22 +116,11 @@ impl NetworkSnapshot {
         let has_routed_clients = self
             .gateways
             .iter()
-            .any(|(index, hop)| *index == external.service && hop.is_ipv4());
+            .any(|hop| hop.interface == external.service && hop.address.is_ipv4());
         Some(ReturnRoute {
             interface: other.name.clone(),
             has_routed_clients,
         })
-    }
-
-    /// Returns up to [`NEXT_HOPS_MAX`] gateways on the service network.
-    fn next_hops(&self, external: &ExternalNetwork) -> Vec<IpAddr> {
-        let hops = self
-            .gateways
-            .iter()
-            .filter(|(device, _)| *device == external.service);
-        hops.map(|(_, gateway)| *gateway)
-            .take(NEXT_HOPS_MAX)
-            .collect()
     }
 
     /// Returns the routes available for replies to clients. Returns `None` while the service
@@ -348,7 +337,8 @@ impl Monitor {
             .update_route(&external.name, route, &self.warnings);
 
         if let Some(connectivity) = snapshot.return_paths(external) {
-            self.return_path.set_next_hops(snapshot.next_hops(external));
+            self.return_path
+                .set_next_hops(next_hops::select(&snapshot.gateways, external));
             self.return_path.check(
                 baseline,
                 connectivity,
@@ -503,13 +493,21 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
 
     for hop in hops {
         if let Some(gateway) = gateway(&hop.attributes) {
-            snapshot.gateways.insert((hop.interface_index, gateway));
+            snapshot.gateways.insert(NextHop {
+                route: RouteKind::of(&route.header),
+                interface: hop.interface_index,
+                address: gateway,
+            });
         }
     }
     if let Some(&interface) = interfaces.first()
         && let Some(gateway) = gateway(&route.attributes)
     {
-        snapshot.gateways.insert((interface, gateway));
+        snapshot.gateways.insert(NextHop {
+            route: RouteKind::of(&route.header),
+            interface,
+            address: gateway,
+        });
     }
 
     if is_usable_default_route(&route.header) {
