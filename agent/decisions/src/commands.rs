@@ -170,7 +170,7 @@ pub(crate) fn execute(
         AdminCommand::Resume { service } => resume(configs, node, service),
         AdminCommand::Weight { weight } => set_weight(configs, node, now, weight),
         AdminCommand::Apply { config, force } => {
-            configs.admit_text(node, &config, force, is_own)?;
+            configs.admit_text(now, node, &config, force, is_own)?;
             Ok(Effect::Edit(Edit::Replace(config)))
         }
         AdminCommand::Rollback { config } => {

@@ -3,6 +3,7 @@
 
 mod admission;
 mod applied;
+mod apply_lock;
 mod changes;
 mod history;
 mod id_scheme;
@@ -20,6 +21,8 @@ use onemac_core::view::ConfigId;
 
 pub use self::admission::{RestartKey, needs_restart};
 pub use self::applied::Applied;
+use self::apply_lock::ApplyLock;
+pub use self::apply_lock::{Contention, LOCK_TIMEOUT};
 pub use self::changes::describe;
 pub use self::history::History;
 pub use self::id_scheme::HashedConfig;
@@ -65,6 +68,7 @@ pub struct Configs {
     pub(crate) saved: SavedState,
     /// What `saved.applied` was before the last `onemac apply`, which may yet fail.
     applied_before: Applied,
+    apply_lock: ApplyLock,
 }
 
 impl Configs {
@@ -90,6 +94,7 @@ impl Configs {
             id_scheme,
             saved,
             applied_before: Applied::default(),
+            apply_lock: ApplyLock::default(),
         };
         configs.prune_configured_hosts();
         configs
@@ -217,6 +222,7 @@ impl Configs {
     /// `is_own` is true if it came from the local operator.
     pub(crate) fn admit_text(
         &mut self,
+        now: Time,
         node: &Node,
         text: &str,
         force: bool,
@@ -235,6 +241,11 @@ impl Configs {
             .map_err(|why| why.to_string())?;
 
         let new = HashedConfig::new(new, &self.hash_key);
+        let staged = self.staged.as_ref().map(|staged| staged.full_id);
+        self.apply_lock
+            .acquire(now, text, new.full_id, staged)
+            .map_err(Contention::reply)?;
+
         if self.saved.applied.text != text {
             self.applied_before = self.saved.applied.clone();
         }
@@ -247,6 +258,7 @@ impl Configs {
     /// Records that applying `text` has failed or was rolled back, so that offline hosts still get
     /// the config before it.
     pub fn forget_applied(&mut self, text: &str) {
+        self.apply_lock.release(text);
         if self.saved.applied.text == text && !self.saved.applied.is_for(&self.active) {
             self.saved.applied = std::mem::take(&mut self.applied_before);
         }
@@ -293,6 +305,8 @@ impl Configs {
     /// Loads a config that has been validated.
     pub(crate) fn load(&mut self, node: &Node, config: ClusterConfig) -> LoadOutcome {
         let new = HashedConfig::new(config, &self.hash_key);
+        self.apply_lock.record_load(new.full_id);
+
         let only_local_keys_differ =
             new.full_id != self.active.full_id && new.common == self.active.common;
         if only_local_keys_differ && self.id_scheme.exclude_local_keys() {

@@ -1,5 +1,6 @@
 //! Tests that `onemac apply` activates a configuration on either all hosts or none.
 
+mod concurrent;
 mod storage;
 
 use std::fs;

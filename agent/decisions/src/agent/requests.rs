@@ -14,7 +14,7 @@ use onemac_core::time::Time;
 use super::{Agent, Output};
 use crate::commands::pending::{COMMAND_TIMEOUT, Pending, RETRY_INTERVAL};
 use crate::commands::{self, AdminCommand, Effect};
-use crate::configs::{LoadOutcome, RUN_RELOAD};
+use crate::configs::{Contention, LoadOutcome, RUN_RELOAD};
 use crate::operator::PersistentDrain;
 use crate::refusal::{CommandResult, Refusal};
 
@@ -122,6 +122,14 @@ impl Agent {
 
     /// Handles another host's reply to a command.
     pub fn handle_reply(&mut self, from: &str, id: u64, result: Result<String, String>) {
+        // A returning host may still be locked by a command that lost contact with it. Keep trying.
+        if id == self.requests.update_id
+            && let Err(why) = &result
+            && Contention::from_reply(why).is_some()
+        {
+            return;
+        }
+
         if id == self.requests.update_id && self.configs.saved.applied.offline.remove(from) {
             self.outputs.push_back(Output::SavedStateChanged);
         } else if !self.requests.pending.complete(id) {

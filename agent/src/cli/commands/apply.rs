@@ -1,5 +1,7 @@
 //! `onemac apply`: distributes a configuration to all hosts.
 
+mod concurrent;
+
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -8,11 +10,11 @@ use onemac_config::ClusterConfig;
 use onemac_core::compat::Capability;
 use onemac_decisions::configs::{RUN_RELOAD, describe};
 
+use self::concurrent::Transition;
 use super::admin;
 use super::inspect::query;
 use crate::config::setup;
 use crate::control::messages::{AdminCommand, CommandRequest, Status};
-use crate::storage::active_config;
 use crate::util::error::{Failure, Result};
 
 /// Maximum size of a configuration in bytes. It must fit in one datagram together with the headers.
@@ -39,17 +41,15 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let status: Status = query(run_dir, "/status")?;
     require_apply_support(&status)?;
 
-    if let Some(active) = active_config::load(run_dir) {
-        for change in describe(&active, &config) {
-            println!("{change}");
-        }
+    let active = concurrent::active(run_dir)?;
+    for change in describe(&active, &config) {
+        println!("{change}");
     }
 
     let hosts = recipients(&status);
-    distribute(&hosts, &text, force, |host, command| {
-        send_and_print(run_dir, host, command)
-    })
-    .map_err(|failure| with_new_host_hint(failure, &status))?;
+    let transition = Transition::new(run_dir, &active, &config);
+    activate(run_dir, &transition, &hosts, &text, force)
+        .map_err(|failure| with_advice(failure, &status))?;
 
     let older = status.protocol.waits_for.join(", ");
     if !older.is_empty() && !Capability::DurableApply.is_in(status.protocol.cluster) {
@@ -62,6 +62,30 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     admin::wait_until_config_active(run_dir)?;
     report_other_hosts(run_dir, &config, &status, &hosts);
     Ok(())
+}
+
+/// Distributes the configuration, and rolls it back if another change keeps it from taking effect.
+fn activate(
+    run_dir: &Path,
+    transition: &Transition<'_>,
+    hosts: &[&str],
+    text: &str,
+    force: bool,
+) -> Result<()> {
+    distribute(hosts, text, force, |host, command| {
+        if matches!(command, AdminCommand::Apply { .. }) {
+            transition.ensure_not_superseded()?;
+        }
+        send_and_print(run_dir, host, command)
+    })?;
+
+    let Some(why) = transition.find_obstacle(hosts)? else {
+        return Ok(());
+    };
+    let rollbacks = roll_back(hosts, text, |host, command| {
+        send_and_print(run_dir, host, command)
+    });
+    Err(rollbacks.into_failure("the hosts did not agree on the configuration", &why))
 }
 
 /// Fails if some host runs a release that cannot receive a configuration.
@@ -109,8 +133,15 @@ fn send_and_print(run_dir: &Path, host: &str, command: AdminCommand) -> Result<(
     Ok(())
 }
 
-/// Adds advice to a failure if this host serves no clients, and so may be new to the cluster.
-fn with_new_host_hint(failure: Failure, status: &Status) -> Failure {
+/// Adds advice to a failure if another change has caused it, or if this host serves no clients and
+/// so may be new to the cluster.
+fn with_advice(failure: Failure, status: &Status) -> Failure {
+    if let Failure::Failed(why) = &failure
+        && let Some(advice) = concurrent::advice(why)
+    {
+        return failed!("{why}. {advice}");
+    }
+
     let is_serving = status
         .hosts
         .iter()
@@ -140,7 +171,14 @@ fn distribute(
             config: text.into(),
             force,
         };
-        let Err(why) = confirm(|| send(host, apply.clone())) else {
+
+        // Until this command has locked a host, nothing makes another one roll back.
+        let result = if index == 0 {
+            confirm(|| send(host, apply.clone()))
+        } else {
+            concurrent::retry_while_locked(|| confirm(|| send(host, apply.clone())))
+        };
+        let Err(why) = result else {
             continue;
         };
 
@@ -149,19 +187,9 @@ fn distribute(
             Failure::Unconfirmed(_) => ("did not confirm", &hosts[..=index]),
             _ => ("rejected", &hosts[..index]),
         };
-        let FailedRollbacks { in_doubt, errors } = roll_back(may_have_stored, text, &send);
-
-        if in_doubt.is_empty() {
-            return Err(failed!(
-                "{host} {verb} the configuration, so it was not applied on any host: {why}"
-            ));
-        }
-        return Err(Failure::Unconfirmed(format!(
-            "{host} {verb} the configuration: {why}{errors}\nThe outcome is unknown: {} may have \
-             stored the new file, and would use it after a restart. When all hosts respond, run \
-             `onemac apply` again with the file that you want",
-            in_doubt.join(", ")
-        )));
+        let rollbacks = roll_back(may_have_stored, text, &send);
+        let what = format!("{host} {verb} the configuration");
+        return Err(rollbacks.into_failure(&what, &why.to_string()));
     }
     Ok(())
 }
@@ -172,6 +200,23 @@ struct FailedRollbacks<'a> {
     in_doubt: Vec<&'a str>,
     /// One line for each of them, starting with a newline.
     errors: String,
+}
+
+impl FailedRollbacks<'_> {
+    /// Returns the command's error, given what made it roll back and why.
+    fn into_failure(self, what: &str, why: &str) -> Failure {
+        let FailedRollbacks { in_doubt, errors } = self;
+        if in_doubt.is_empty() {
+            return failed!("{what}, so it was not applied on any host: {why}");
+        }
+
+        Failure::Unconfirmed(format!(
+            "{what}: {why}{errors}\nThe outcome is unknown: {} may have stored the new file, and \
+             would use it after a restart. When all hosts respond, run `onemac apply` again with \
+             the file that you want",
+            in_doubt.join(", ")
+        ))
+    }
 }
 
 /// Rolls the hosts back, in reverse order.
@@ -263,10 +308,13 @@ fn report_added_hosts(run_dir: &Path, mut unseen: Vec<&str>) {
 mod tests {
     use std::cell::RefCell;
 
+    use onemac_decisions::configs::Contention;
+
     use super::*;
 
     /// Distributes a file to hosts a, b and c. Host b gives these replies in turn: `y` confirms,
-    /// `n` refuses, and `?` times out. Returns the commands that were sent, and the result.
+    /// `n` refuses, and `?` times out. `w` and `g` say to wait for another command, and to give
+    /// way to it. Returns the commands that were sent, and the result.
     fn run(replies: &str) -> (String, Result<()>) {
         let (log, replies) = (RefCell::new(Vec::new()), RefCell::new(replies.chars()));
         let result = distribute(&["a", "b", "c"], "text", false, |host, command| {
@@ -283,6 +331,8 @@ mod tests {
             } {
                 'y' => Ok(()),
                 'n' => Err(failed!("no")),
+                'w' => Err(Failure::failed(Contention::Wait.reply())),
+                'g' => Err(Failure::failed(Contention::GiveWay.reply())),
                 _ => Err(Failure::Unconfirmed("timeout".into())),
             }
         });
@@ -296,6 +346,12 @@ mod tests {
         assert!(
             matches!(result, Err(Failure::Failed(why)) if why.contains("not applied on any host"))
         );
+    }
+
+    #[test]
+    fn only_the_command_with_precedence_waits_for_a_locked_host() {
+        assert_eq!(run("wy").0, "+a +b +b +c");
+        assert_eq!(run("g").0, "+a +b -a");
     }
 
     #[test]

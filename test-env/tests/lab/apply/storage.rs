@@ -73,7 +73,7 @@ fn start(lab: &Lab) -> Result<()> {
     lab.wait_settled().map(drop)
 }
 
-fn with_weight(lab: &Lab, weight: u32) -> String {
+pub(super) fn with_weight(lab: &Lab, weight: u32) -> String {
     let mut config = lab.config().clone();
     config.hosts[1].weight = weight;
     config.to_string()
@@ -86,7 +86,7 @@ fn apply(lab: &Lab, text: &str) -> Result<CommandOutput> {
 }
 
 /// Queues a command in the agent, and returns the connection on which it will reply.
-fn send_command(host: &Host, command: &Value) -> Result<UnixStream> {
+pub(super) fn send_command(host: &Host, command: &Value) -> Result<UnixStream> {
     let body = json!({ "order": command }).to_string();
     let mut stream = UnixStream::connect(host.run_dir().join("control.sock"))?;
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
@@ -100,7 +100,7 @@ fn send_command(host: &Host, command: &Value) -> Result<UnixStream> {
     Ok(stream)
 }
 
-fn ensure_confirmed(stream: UnixStream) -> Result<()> {
+pub(super) fn ensure_confirmed(stream: UnixStream) -> Result<()> {
     let response = io::read_to_string(stream)?;
     ensure!(response.starts_with("HTTP/1.0 200"), "{response}");
     Ok(())
