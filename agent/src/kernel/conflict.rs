@@ -92,9 +92,29 @@ impl Holders {
     /// Evaluates the replies as described for [`ensure_no_address_conflict`].
     pub fn ensure_no_conflict(&self, wanted: &DesiredState) -> Result<Option<MacAddr>> {
         match self.describe_conflict(wanted) {
-            Some(conflict) => Err(Failure::failed(conflict)),
+            Some(conflict) => Err(failed!("{conflict}{}", self.advice_for_free_vips(wanted))),
             None => Ok(self.with_cluster_mac),
         }
+    }
+
+    /// Says how to serve the VIPs that no other machine has, if there are any.
+    fn advice_for_free_vips(&self, wanted: &DesiredState) -> String {
+        let is_gateway = wanted
+            .gateway
+            .as_ref()
+            .is_some_and(|gateway| gateway.addresses == wanted.vips);
+        if is_gateway || self.others.len() == wanted.vips.len() {
+            return String::new();
+        }
+
+        let taken: Vec<String> = self.others.keys().map(ToString::to_string).collect();
+        format!(
+            ". To serve the other VIPs in the meantime, remove {} from `vips` in every host's \
+             config file, set `mac: {}` so that the cluster MAC stays the same, and start the \
+             agents again",
+            taken.join(", "),
+            wanted.cluster_mac
+        )
     }
 
     fn describe_conflict(&self, wanted: &DesiredState) -> Option<String> {
