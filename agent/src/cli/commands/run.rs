@@ -57,6 +57,14 @@ fn open_log(to_journal: bool) -> io::Result<Log> {
     }
 }
 
+/// Libraries that warn during normal operation, each with the level that it is limited to.
+const NOISY_LIBRARIES: [(&str, LevelFilter); 2] = [
+    // It warns about every dead seed in every round, although the core reports which hosts are up.
+    ("chitchat", LevelFilter::ERROR),
+    // It reports every notification that it cannot decode, or whose subscriber has finished.
+    ("netlink_proto", LevelFilter::OFF),
+];
+
 /// Parses the value of `ONEMAC_LOG` into a log filter. Returns the default filter if the value is
 /// empty or invalid.
 fn filter(requested: &str) -> Targets {
@@ -65,22 +73,20 @@ fn filter(requested: &str) -> Targets {
         .map(str::trim)
         .filter(|part| !part.is_empty())
         .collect();
-    if !parts.is_empty()
-        && let Ok(filter) = parts.join(",").parse()
-    {
-        return filter;
-    }
+    let mut filter = match parts.join(",").parse::<Targets>() {
+        Ok(filter) if !parts.is_empty() => filter,
+        _ => Targets::new().with_default(LevelFilter::INFO),
+    };
 
-    // chitchat warns about every dead seed in every round, although the core already reports which
-    // hosts are alive. netlink_proto logs an error for every settings notification that it cannot
-    // decode.
-    let quiet = [
-        ("chitchat", LevelFilter::ERROR),
-        ("netlink_proto", LevelFilter::OFF),
-    ];
-    Targets::new()
-        .with_default(LevelFilter::INFO)
-        .with_targets(quiet)
+    let default_level = filter.default_level().unwrap_or(LevelFilter::OFF);
+    for (library, level) in NOISY_LIBRARIES {
+        let is_requested = default_level == LevelFilter::TRACE
+            || filter.iter().any(|(target, _)| library.starts_with(target));
+        if !is_requested {
+            filter = filter.with_target(library, level.min(default_level));
+        }
+    }
+    filter
 }
 
 fn start_log(log: &Log, to_journal: bool) {
@@ -136,6 +142,21 @@ mod tests {
     use tracing::Level;
 
     use super::filter;
+
+    #[test]
+    fn netlink_warnings_appear_only_on_request() {
+        for (requested, is_logged) in [
+            ("", false),
+            ("debug", false),
+            ("info,onemac::gossip=debug", false),
+            ("info,netlink_proto=warn", true),
+            ("trace", true),
+        ] {
+            let is_enabled =
+                filter(requested).would_enable("netlink_proto::connection", &Level::WARN);
+            assert_eq!(is_enabled, is_logged, "{requested}");
+        }
+    }
 
     #[test]
     fn log_filter_ignores_whitespace_and_extra_commas() {
