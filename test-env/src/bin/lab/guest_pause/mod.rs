@@ -161,8 +161,10 @@ fn measure(lab: &Lab, guest: &mut Guest, pause: Duration) -> Result<usize> {
     sleep(2 * FAILOVER);
     wait_for_share(lab, guest, Duration::ZERO, RECOVERY_TIMEOUT)?;
     let (connections, broken) = count_broken(&established, RECOVERY_TIMEOUT);
+    // The pool must outlive the capture, because dropping its connections causes resets.
     let (new, new_broken) = opened_meanwhile
-        .map(|pool| count_broken(&pool, RECOVERY_TIMEOUT))
+        .as_ref()
+        .map(|pool| count_broken(pool, RECOVERY_TIMEOUT))
         .unwrap_or_default();
     let is_reset = |frame: &Frame| {
         !frame.outgoing
@@ -205,5 +207,8 @@ fn measure(lab: &Lab, guest: &mut Guest, pause: Duration) -> Result<usize> {
     );
     // A graceful close keeps these connections from causing resets in the next measurement.
     established.close()?;
+    if let Some(pool) = opened_meanwhile {
+        pool.close()?;
+    }
     Ok(broken.iter().sum())
 }
