@@ -32,6 +32,7 @@ use crate::operator::OperatorOverrides;
 use crate::reachability::Reachability;
 use crate::refusal::CommandResult;
 use crate::roles::{SplitBrains, holds};
+use crate::shares::ShareRules;
 
 /// Minimum interval between two [`Output::Ignored`] outputs.
 const IGNORED_REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -98,6 +99,7 @@ pub struct Agent {
     pub lease_until: Option<Time>,
     /// The state of the router probes that was last passed to the core.
     probe_state: ProbeState,
+    shares: ShareRules,
     requests: Requests,
     /// Queued outputs. `unicasts` are emitted before the core's actions, and `outputs` after them.
     unicasts: VecDeque<Unicast>,
@@ -142,6 +144,7 @@ impl Agent {
             last_agreed: now,
             lease_until: None,
             probe_state: ProbeState::default(),
+            shares: ShareRules::default(),
             requests: Requests::new(now, u64::from_le_bytes(run)),
             unicasts: VecDeque::new(),
             outputs: VecDeque::new(),
@@ -428,6 +431,7 @@ impl Agent {
         self.report_other_secret_hosts(now);
         self.reconcile_configs(now);
         self.update_health(now);
+        self.update_shares(now);
         self.send_commands(now);
     }
 

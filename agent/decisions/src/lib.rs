@@ -34,3 +34,4 @@ pub mod refusal;
 pub mod relay;
 pub mod resolution;
 pub mod roles;
+pub mod shares;

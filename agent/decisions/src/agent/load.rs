@@ -1,22 +1,52 @@
-//! Takes in what the driver measures about this host's servers.
+//! Takes in what the driver measures about this host's servers, and publishes its shares.
 
 use onemac_core::load::ServiceLoad;
 use onemac_core::node::Input;
 use onemac_core::time::Time;
 
 use super::Agent;
+use crate::shares::{Facts, OwnShares};
 
 impl Agent {
     /// Records how many of every thousand requests a service's server could not handle, or `None`
     /// if the signal is missing. Call this about once per second.
     pub fn record_overload(&mut self, now: Time, service: &str, per_mille: Option<u16>) {
         self.change_load(now, service, |load| load.overload_per_mille = per_mille);
+
+        let facts = Facts {
+            node: &self.node,
+            config: self.configs.active(),
+            me: &self.configs.me.name,
+        };
+        self.shares.record_sample(facts, service);
     }
 
     /// Records whether nothing listens on a service's port. Call this before passing in the failed
     /// check, so that the view changes only once.
     pub fn set_port_closed(&mut self, now: Time, service: &str, is_closed: bool) {
         self.change_load(now, service, |load| load.is_port_closed = is_closed);
+    }
+
+    /// Returns the shares that this host had before it began to leave.
+    pub fn shares_while_serving(&self) -> &OwnShares {
+        &self.shares.while_serving
+    }
+
+    /// Continues with the [shares](Self::shares_while_serving) of an agent that left only to be
+    /// restarted, instead of starting slowly. Call this before polling.
+    pub fn restore_shares(&mut self, now: Time, shares: OwnShares) {
+        self.shares.continue_after_restart(now, shares);
+    }
+
+    pub(super) fn update_shares(&mut self, now: Time) {
+        let facts = Facts {
+            node: &self.node,
+            config: self.configs.active(),
+            me: &self.configs.me.name,
+        };
+        for (service, share) in self.shares.update(now, facts) {
+            self.change_load(now, &service, |load| load.share = share);
+        }
     }
 
     fn change_load(&mut self, now: Time, service: &str, change: impl FnOnce(&mut ServiceLoad)) {
