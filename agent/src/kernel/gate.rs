@@ -63,7 +63,8 @@ impl Gate {
         // Every step is attempted, and the first error is returned.
         let mut outcome = self.take_down();
 
-        for vip in vips {
+        // An IPv4 VIP has two local routes, which stay while their interfaces are down.
+        for vip in vips.iter().chain(vips) {
             let request = RouteNetlinkMessage::DelRoute(routes::deletion(*vip));
             outcome = outcome.and(ignore_missing(send_request(request)));
         }

@@ -6,6 +6,10 @@
 //! (`rules/src/desired/hairpin.rs`). It also names the service interface, so that servers bound to
 //! that interface accept local clients and health checks. A VIP with a prefix length also gets a
 //! route to its subnet.
+//!
+//! systemd-networkd removes the routes of the service interface whenever it configures it. Local
+//! clients would then connect from the VIP, and reach this host's own server even on a standby. So
+//! a fallback route on the macvlan interface, which networkd leaves alone, has the same source.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +23,7 @@ use netlink_packet_route::route::{
 };
 use nix::errno::Errno;
 use onemac_rules::{CHECKS_GROUP, LOCAL_PRIORITY, placeholder_network};
-use rtnetlink::packet_core::NLM_F_CREATE;
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 
 use super::Kernel;
 use super::link::{Links, ServiceInterface};
@@ -45,13 +49,22 @@ const SUBNET_METRIC: u32 = 7947;
 /// A route managed by the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Route {
-    /// Whether this is a local route to a VIP, as opposed to a subnet route.
-    is_local: bool,
+    kind: Kind,
     to: IpNet,
     interface: u32,
     metric: u32,
     source: Option<IpAddr>,
     mtu: Option<u32>,
+}
+
+/// Routes are added in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Subnet,
+    /// The local route to a VIP on the macvlan interface, which is removed with that interface.
+    Fallback,
+    /// The local route to a VIP on the service interface.
+    Preferred,
 }
 
 /// Returns the routes for these VIPs. `own` lists the host's addresses on the service interface.
@@ -64,28 +77,25 @@ pub(super) fn desired_routes(
 ) -> BTreeSet<Route> {
     let mut routes = BTreeSet::new();
     for vip in vips.iter().filter(|vip| !vip.is_multicast()) {
-        let local = Route {
-            is_local: true,
+        let source = own.iter().find(|own| own.is_ipv4() == vip.is_ipv4());
+        let fallback = Route {
+            kind: Kind::Fallback,
             to: (*vip).into(),
             interface: macvlan,
-            metric: 2,
-            source: None,
-            mtu: None,
+            metric: if vip.is_ipv6() { 2 } else { 0 },
+            source: source.copied(),
+            mtu: source.and(Some(service.mtu)),
         };
 
-        // No IPv6 route can take precedence over the kernel's, which has metric 0. This one
-        // replaces it and is removed with the interface.
-        if vip.is_ipv6() {
-            routes.insert(local);
+        if source.is_some() || fallback.replaces_kernel_route() {
+            routes.insert(fallback);
         }
-
-        if let Some(own) = own.iter().find(|own| own.is_ipv4() == vip.is_ipv4()) {
+        if source.is_some() {
             routes.insert(Route {
+                kind: Kind::Preferred,
                 interface: service.index,
                 metric: u32::from(vip.is_ipv6()),
-                source: Some(*own),
-                mtu: Some(service.mtu),
-                ..local
+                ..fallback
             });
         }
 
@@ -93,11 +103,12 @@ pub(super) fn desired_routes(
             && let Ok(subnet) = IpNet::new(*vip, length)
         {
             routes.insert(Route {
-                is_local: false,
+                kind: Kind::Subnet,
                 to: subnet.trunc(),
                 interface: service.index,
                 metric: SUBNET_METRIC,
-                ..local
+                source: None,
+                mtu: None,
             });
         }
     }
@@ -107,7 +118,7 @@ pub(super) fn desired_routes(
 /// Returns the route that takes the packets of guests to the service interface.
 pub(super) fn for_guests(interface: u32) -> Route {
     Route {
-        is_local: false,
+        kind: Kind::Subnet,
         to: placeholders(interface),
         interface,
         metric: SUBNET_METRIC,
@@ -122,11 +133,12 @@ pub(super) fn placeholders(interface: u32) -> IpNet {
     IpNet::new_assert(address.into(), length)
 }
 
-/// Returns a request that deletes the preferred local route of a VIP.
+/// Returns a request that deletes the preferred local route of a VIP. For IPv4, a second such
+/// request deletes the fallback.
 pub(super) fn deletion(vip: IpAddr) -> RouteMessage {
     let metric = u32::from(vip.is_ipv6());
     Route {
-        is_local: true,
+        kind: Kind::Preferred,
         to: vip.into(),
         interface: 0,
         metric,
@@ -171,34 +183,51 @@ impl Links {
     }
 
     async fn has_route(&self, route: &Route) -> bool {
-        if !route.is_local {
-            // Try to add the route instead of looking it up, because a lookup could match a better
-            // route on the host.
-            let outcome = self.request(NewRoute(route.message()), NLM_F_CREATE).await;
-            return outcome == Err(Errno::EEXIST);
+        if route.kind == Kind::Preferred {
+            return self.route_used_for(route.to.addr()).await == Some(*route);
+        }
+        if route.replaces_kernel_route() {
+            let used = self.route_used_for(route.to.addr()).await;
+            return used.is_some_and(|used| used.kind != Kind::Subnet);
         }
 
-        let used = self.route_used_for(route.to.addr()).await;
-        if route.replaces_kernel_route() {
-            used.is_some_and(|used| used.is_local)
-        } else {
-            used == Some(*route)
-        }
+        // Try to add the route instead of looking it up, because a lookup could match a better one.
+        self.request(NewRoute(route.message()), NLM_F_CREATE).await == Err(Errno::EEXIST)
     }
 
     /// Replaces this instance's routes with `wanted`.
     pub(super) async fn set_routes(&self, wanted: &BTreeSet<Route>) -> Result<()> {
         let found = self.routes_of_instance().await?;
         for stale in found.difference(wanted) {
-            self.delete_route(stale).await?;
+            // An IPv6 VIP must never be without a local route, so `add_route` replaces this one.
+            let is_replaced = stale.replaces_kernel_route()
+                && wanted
+                    .iter()
+                    .any(|new| new.kind == stale.kind && new.to == stale.to);
+            if !is_replaced {
+                self.delete_route(stale).await?;
+            }
         }
         for route in wanted.difference(&found) {
             self.add_route(route).await?;
         }
 
+        // Of two IPv4 routes the later one wins, so a restored fallback hides the preferred route.
+        for route in wanted.intersection(&found) {
+            if route.kind == Kind::Preferred
+                && route.to.addr().is_ipv4()
+                && !self.has_route(route).await
+            {
+                self.delete_route(route).await?;
+                self.add_route(route).await?;
+            }
+        }
+
         for replacement in wanted.iter().filter(|route| route.replaces_kernel_route()) {
             let kernel_route = Route {
                 metric: 0,
+                source: None,
+                mtu: None,
                 ..*replacement
             };
             let mut message = kernel_route.message();
@@ -212,7 +241,12 @@ impl Links {
 
     async fn add_route(&self, route: &Route) -> Result<()> {
         // Without `NLM_F_APPEND`, an IPv4 route is inserted before others with the same metric.
-        match self.request(NewRoute(route.message()), NLM_F_CREATE).await {
+        let mut flags = NLM_F_CREATE;
+        if route.replaces_kernel_route() {
+            flags |= NLM_F_REPLACE;
+        }
+
+        match self.request(NewRoute(route.message()), flags).await {
             Ok(()) | Err(Errno::EEXIST) => Ok(()),
             Err(errno) => Err(failed!(
                 "cannot add the route to {}: {}",
@@ -227,7 +261,7 @@ impl Links {
     /// after that agent stopped.
     pub async fn remove_persistent_routes(&self, keep: &[IpAddr]) -> Result<()> {
         for route in self.routes_of_instance().await? {
-            if route.source.is_some() && !keep.contains(&route.to.addr()) {
+            if route.kind == Kind::Preferred && !keep.contains(&route.to.addr()) {
                 self.delete_route(&route).await?;
             }
         }
@@ -259,7 +293,11 @@ impl Links {
 
     async fn routes_of_instance(&self) -> Result<BTreeSet<Route>> {
         let mut interfaces_of_others = Vec::new();
+        let mut macvlan = None;
         for link in self.all().await? {
+            if link.name == names().vip_interface {
+                macvlan = Some(link.index);
+            }
             if names().belongs_to_other_instance(&link.name) {
                 interfaces_of_others.push(link.index);
                 interfaces_of_others.extend(link.macvlan_on);
@@ -271,7 +309,11 @@ impl Links {
             let routes = self
                 .list_routes(is_ipv4, |route| route.header.protocol == PROTOCOL)
                 .await?;
-            found.extend(routes.iter().filter_map(Route::parse));
+            found.extend(
+                routes
+                    .iter()
+                    .filter_map(|route| Route::parse(route, macvlan)),
+            );
         }
 
         found.retain(|route| !interfaces_of_others.contains(&route.interface));
@@ -284,7 +326,7 @@ impl Links {
 
         let replies = self.handle().route().get(query).execute();
         let found: Vec<RouteMessage> = replies.try_collect().await.ok()?;
-        Route::parse(found.first()?)
+        Route::parse(found.first()?, None)
     }
 
     async fn delete_route(&self, route: &Route) -> Result<()> {
@@ -307,9 +349,10 @@ impl Links {
 }
 
 impl Route {
-    /// Whether this route takes the place of the kernel's local route to an IPv6 VIP.
+    /// Whether this route takes the place of the kernel's local route to an IPv6 VIP. That has
+    /// metric 0, so no other route could take precedence over it.
     fn replaces_kernel_route(&self) -> bool {
-        self.is_local && self.source.is_none()
+        self.kind == Kind::Fallback && self.to.addr().is_ipv6()
     }
 
     fn message(&self) -> RouteMessage {
@@ -318,7 +361,7 @@ impl Route {
         header.address_family = family(self.to.addr().is_ipv4());
         header.destination_prefix_length = self.to.prefix_len();
         header.protocol = PROTOCOL;
-        if self.is_local {
+        if matches!(self.kind, Kind::Preferred | Kind::Fallback) {
             header.table = LOCAL_TABLE;
             header.kind = RouteType::Local;
             header.scope = RouteScope::Host;
@@ -343,15 +386,21 @@ impl Route {
         route
     }
 
-    fn parse(route: &RouteMessage) -> Option<Self> {
+    fn parse(route: &RouteMessage, macvlan: Option<u32>) -> Option<Self> {
         let attributes = &route.attributes;
         let metrics = attribute!(attributes, RouteAttribute::Metrics);
         let destination = rtnl::destination(route)?;
+        let interface = *attribute!(attributes, RouteAttribute::Oif)?;
+        let kind = match route.header.kind {
+            RouteType::Local if Some(interface) == macvlan => Kind::Fallback,
+            RouteType::Local => Kind::Preferred,
+            _ => Kind::Subnet,
+        };
 
         Some(Route {
-            is_local: route.header.kind == RouteType::Local,
+            kind,
             to: IpNet::new(destination, route.header.destination_prefix_length).ok()?,
-            interface: *attribute!(attributes, RouteAttribute::Oif)?,
+            interface,
             metric: attribute!(attributes, RouteAttribute::Priority)
                 .copied()
                 .unwrap_or(0),

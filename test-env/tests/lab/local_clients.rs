@@ -154,6 +154,48 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
     Ok(())
 }
 
+/// systemd-networkd does this whenever it configures the interface.
+#[test]
+#[ignore = "needs root"]
+fn standby_reaches_active_host_without_the_service_interfaces_routes() -> Result<()> {
+    let mut plan = Plan::hosts(2).lease("3s");
+    plan.config.more = "services: [{ name: default, mode: single, preempt: true }]\n".into();
+    let lab = Lab::build(&plan)?;
+    let standby = lab.host(2);
+    let _servers = [
+        lab.host(1).start_server(SINGLE)?,
+        standby.start_server(SINGLE)?,
+    ];
+    lab.start_agents()?;
+    lab.wait_settled()?;
+
+    // The agent restores the routes within a second, so a single attempt could be too late.
+    for _ in 0..5 {
+        for (version, vip) in [("-4", IpAddr::V4(addr::VIP4)), ("-6", addr::VIP6.into())] {
+            let flush = format!("{version} route flush table local proto 147 dev eth0");
+            standby
+                .netns()
+                .run("ip", &Vec::from_iter(flush.split(' ')))?;
+            ensure!(LocalConnection::open(standby, vip, SINGLE)?.by == "h1");
+        }
+    }
+
+    // A restored fallback must not hide the route on the service interface.
+    let lookup = format!("route get fibmatch {}", addr::VIP4);
+    let fallback = "table local proto 147 dev onemac0";
+    let is_repaired = || {
+        let has_fallback = !standby
+            .netns()
+            .ip(&format!("route show {fallback}"))?
+            .is_empty();
+        anyhow::Ok(has_fallback && standby.netns().ip(&lookup)?.contains("dev eth0"))
+    };
+    lab.wait_until("the route to be back", PATIENCE, is_repaired)?;
+    standby.netns().ip(&format!("route flush {fallback}"))?;
+    lab.wait_until("the fallback to be back", PATIENCE, is_repaired)
+        .map(drop)
+}
+
 /// A UDP server that replies on the interface on which each datagram arrived, as OpenVPN's
 /// `multihome` option does.
 const MULTIHOME_SERVER: &str = "import socket
@@ -231,7 +273,7 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
                 .ip("route show table local proto 147")?
                 .lines()
                 .count()
-                == 2)
+                == 2 * vips.len())
         })?;
     }
     lab.wait_settled()?;
