@@ -1,13 +1,14 @@
 //! Conntrack scans. All tracked connections are listed periodically for as long as handed-over
 //! slices may still have connections on this host.
 
+mod replication;
 mod stranded;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use onemac_config::ClusterConfig;
+use onemac_config::{ClusterConfig, Mode};
 use onemac_core::node::{ConntrackScan, Node};
 use onemac_core::report::{Claims, RemainingConnections};
 use onemac_core::time::Time;
@@ -295,7 +296,13 @@ impl Scan {
             return;
         }
 
-        match rules.delete_connections(&self.config.vips, &is_abandoned) {
+        // conntrackd would delete the entries on the new active host too, which needs them.
+        let is_replicated = replication::is_running();
+        let is_deleted = |connection: &Connection| {
+            is_abandoned(connection) && !(is_replicated && self.has_one_active_host(connection))
+        };
+        match rules.delete_connections(&self.config.vips, &is_deleted) {
+            Ok(0) => {}
             Ok(count) => tracing::info!(
                 "gave up {count} connections because this host has lost a link or an address that \
                  they need"
@@ -303,6 +310,11 @@ impl Scan {
             Err(error) => tracing::warn!("{error}"),
         }
         connections.retain(|connection| !is_abandoned(connection));
+    }
+
+    fn has_one_active_host(&self, connection: &Connection) -> bool {
+        let service = self.config.service(service_of(&self.config, connection));
+        service.is_some_and(|service| service.mode == Mode::Single)
     }
 }
 
