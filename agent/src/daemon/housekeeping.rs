@@ -62,7 +62,11 @@ impl Housekeeping {
         event_log.service_count = setup::services(&context.config).len();
 
         Ok(Housekeeping {
-            roles: RoleReporter::new(context, AddressKeeper::spawn(kernel), continued)?,
+            roles: RoleReporter::new(
+                context,
+                AddressKeeper::spawn(kernel, &context.config),
+                continued,
+            )?,
             systemd: Systemd::open(now),
             counts: EventCounts::new(),
             exporters,
@@ -84,6 +88,7 @@ impl Housekeeping {
             context.warnings.events().last_id(),
         );
         self.event_log.service_count = setup::services(&context.config).len();
+        self.roles.reconfigure(context);
         self.local_checks = LocalChecks::new(now);
         self.announcements = Announcements::default();
     }

@@ -1,5 +1,6 @@
 //! Reports this host's roles as events, and queues their hooks.
 
+mod hook_routes;
 mod hook_thread;
 
 use std::collections::BTreeMap;
@@ -9,6 +10,7 @@ use onemac_config::Role;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::roles::{Roles, Transition};
 
+use self::hook_routes::{LostRoute, active_hooks};
 use self::hook_thread::{Finished, HookThread};
 use super::context::Context;
 use crate::kernel::service_addresses::AddressKeeper;
@@ -37,6 +39,10 @@ impl RoleReporter {
             addresses,
             failures: BTreeMap::new(),
         })
+    }
+
+    pub fn reconfigure(&self, context: &Context) {
+        self.addresses.reconfigure(&context.config);
     }
 
     pub fn get(&self, service: &str) -> Option<Role> {
@@ -73,6 +79,37 @@ impl RoleReporter {
         while let Some(finished) = self.hooks.poll() {
             self.handle_finished_hooks(context, finished);
         }
+        while let Some(lost) = self.hooks.poll_lost_route() {
+            self.restore_route(context, &lost);
+        }
+    }
+
+    /// Runs a service's `active` hooks again, unless the role or the hooks are gone by now.
+    fn restore_route(&mut self, context: &Context, lost: &LostRoute) {
+        let Some(service) = context.config.service(&lost.service) else {
+            return;
+        };
+        let hooks: Vec<_> = active_hooks(service).cloned().collect();
+        if hooks.is_empty() || self.get(&service.name) != Some(Role::Active) {
+            return;
+        }
+
+        let message = format!(
+            "the route to {} has been removed, so the `active` hooks of service {} run again; \
+             list it in the service's `routes` instead of adding it with a hook",
+            lost.destination, service.name
+        );
+        let event = NewEvent::warning(Kind::Repaired, message).service(&service.name);
+        context.warnings.events().emit(event);
+
+        let transition = Transition {
+            service: service.name.clone(),
+            role: Role::Active,
+            is_event: false,
+            ends_split_brain: false,
+            hooks,
+        };
+        self.hooks.queue(transition, Some(service));
     }
 
     fn handle_transition(&mut self, context: &Context, transition: Transition) {
@@ -94,7 +131,7 @@ impl RoleReporter {
         let service = context.config.service(&transition.service);
         let has_role_hooks = service.is_some_and(|service| !service.role_hooks.is_empty());
         if !transition.hooks.is_empty() || has_role_hooks {
-            self.hooks.queue(transition);
+            self.hooks.queue(transition, service);
         } else if self.failures.remove(&transition.service).is_some() {
             self.update_warning(context);
         }

@@ -38,6 +38,7 @@ pub mod route_lookup;
 mod routes;
 pub mod rtnl;
 pub mod service_addresses;
+pub mod service_routes;
 pub mod sysctl;
 mod sysctl_cache;
 pub mod trial;
@@ -64,6 +65,7 @@ use self::packet_path::{GatewayInterface, PacketPath};
 use self::return_path::ReturnPath;
 use self::reverse_path::ReversePath;
 pub use self::rtnl::host_prefix;
+use self::service_routes::ServiceRoutes;
 use crate::config::instance::{names, other_instances_exist};
 use crate::observe::conditions::LocalConflict;
 use crate::observe::warnings::Warnings;
@@ -77,6 +79,8 @@ pub struct Kernel {
     gate: Gate,
     pub xdp: xdp::XdpProgram,
     path: tokio::sync::Mutex<PacketPath>,
+    service_routes: tokio::sync::Mutex<ServiceRoutes>,
+    has_service_routes: AtomicBool,
     /// The interfaces and addresses that an internal interface must not be connected to.
     external: watch::Sender<internal_interfaces::ExternalNetwork>,
     reverse_path: ReversePath,
@@ -153,6 +157,7 @@ impl Kernel {
 
         let held_by = ensure_no_conflicts(&links, &wanted, &service, take_over).await?;
         let sysctls = sysctl::SavedSysctls::load(run_dir, &warnings)?;
+        let service_routes = ServiceRoutes::load(run_dir)?;
 
         let external = internal_interfaces::ExternalNetwork {
             service: service.index,
@@ -188,6 +193,8 @@ impl Kernel {
             xdp,
             checked_vips: Mutex::new(wanted.vips.clone()),
             path: tokio::sync::Mutex::new(PacketPath::new(wanted, configured_name, service)),
+            service_routes: tokio::sync::Mutex::new(service_routes),
+            has_service_routes: AtomicBool::new(false),
             external: watch::Sender::new(external),
             reverse_path: ReversePath::default(),
             return_path: ReturnPath::default(),
@@ -359,7 +366,11 @@ impl Kernel {
             path.service.clone()
         };
 
-        let addresses = service_addresses::remove_all().await.map(drop);
+        let mut service_routes = self.service_routes.lock().await;
+        let addresses = service_addresses::remove_all(&self.links, &mut service_routes)
+            .await
+            .map(drop);
+
         // The XDP program may have changed since the interface was last checked.
         if let Ok(Some(device)) = self.links.by_index(service.index).await {
             xdp::detach(&self.links, &device).await;
@@ -534,7 +545,7 @@ pub struct Cleaned {
     /// Whether the macvlan interface and its addresses were removed.
     pub device: bool,
     pub rules: bool,
-    /// Descriptions of the services' addresses that were removed from other interfaces.
+    /// Descriptions of the services' `addresses` and `routes` that were removed.
     pub addresses: Vec<String>,
     /// Paths of the sysctls that were restored to their previous values.
     pub settings: Vec<String>,
@@ -543,6 +554,7 @@ pub struct Cleaned {
 /// Removes everything that an agent left behind.
 pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     let mut sysctls = sysctl::SavedSysctls::load(run_dir, warnings)?;
+    let mut service_routes = ServiceRoutes::load(run_dir)?;
     let links = Links::open()?;
 
     for device in links.with_xdp().await? {
@@ -556,7 +568,7 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     links.remove(&names().gateway).await?;
     let device = links.remove(&names().vip_interface).await?;
     links.remove_legacy_routing(false).await?;
-    let addresses = service_addresses::remove_all().await?;
+    let addresses = service_addresses::remove_all(&links, &mut service_routes).await?;
     let rules = netfilter::remove_stale_rules().await?;
 
     let settings = if other_instances_exist() {

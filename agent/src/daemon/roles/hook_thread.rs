@@ -7,19 +7,21 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use onemac_checks::{drop_realtime_priority, run_role_hook};
-use onemac_config::{Keyword, Role};
+use onemac_config::{Keyword, Role, RoleHook, Service};
 use onemac_decisions::roles::Transition;
 
+use super::hook_routes::{self, HookRoutes, LostRoute, active_hooks};
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::util::error::Result;
 use crate::util::files;
 use crate::util::runtime::{runtime, thread};
 
 const FILE: &str = "roles.json";
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The outcome of a transition's hooks.
 pub struct Finished {
@@ -29,8 +31,15 @@ pub struct Finished {
     pub failure: Option<(String, String)>,
 }
 
+struct Job {
+    transition: Transition,
+    /// The service, if this host is active for it and it has `active` hooks.
+    watched: Option<Service>,
+}
+
 pub struct HookThread {
-    queue: Sender<Transition>,
+    queue: Sender<Job>,
+    lost_routes: Receiver<LostRoute>,
     finished: Receiver<Finished>,
     /// For each pending transition, the sum of its hooks' timeouts.
     pending: VecDeque<Duration>,
@@ -54,23 +63,46 @@ impl HookThread {
         };
         let inherited = completed.parse();
 
-        let (queue, transitions) = channel();
+        let (queue, jobs) = channel();
         let (report, finished) = channel();
-        thread("role-hooks", move || {
-            run_all(&transitions, &report, &addresses, completed);
-        })?;
+        let (report_lost, lost_routes) = channel();
+        let worker = Worker {
+            addresses,
+            completed,
+            routes: HookRoutes::load(run_dir),
+            report,
+            report_lost,
+        };
+        thread("role-hooks", move || worker.run(&jobs))?;
 
         let hook_thread = HookThread {
             queue,
+            lost_routes,
             finished,
             pending: VecDeque::new(),
         };
         Ok((hook_thread, inherited))
     }
 
-    pub fn queue(&mut self, transition: Transition) {
+    pub fn queue(&mut self, transition: Transition, service: Option<&Service>) {
+        let watched = match service {
+            Some(service)
+                if transition.role == Role::Active && active_hooks(service).count() > 0 =>
+            {
+                Some(service.clone())
+            }
+            _ => None,
+        };
+
         let timeout: Duration = transition.hooks.iter().map(|hook| hook.timeout).sum();
-        if self.queue.send(transition).is_ok() {
+        if self
+            .queue
+            .send(Job {
+                transition,
+                watched,
+            })
+            .is_ok()
+        {
             self.pending.push_back(timeout);
         }
     }
@@ -79,6 +111,10 @@ impl HookThread {
         let finished = self.finished.try_recv().ok()?;
         self.pending.pop_front();
         Some(finished)
+    }
+
+    pub fn poll_lost_route(&self) -> Option<LostRoute> {
+        self.lost_routes.try_recv().ok()
     }
 
     pub fn is_busy(&self) -> bool {
@@ -90,28 +126,91 @@ impl HookThread {
     }
 }
 
-fn run_all(
-    transitions: &Receiver<Transition>,
-    report: &Sender<Finished>,
-    addresses: &AddressKeeper,
-    mut completed: Completed,
-) {
-    if let Err(error) = drop_realtime_priority() {
-        tracing::warn!("role hooks will run at the agent's real-time priority: {error}");
+/// The state of the thread.
+struct Worker {
+    addresses: AddressKeeper,
+    completed: Completed,
+    routes: HookRoutes,
+    report: Sender<Finished>,
+    report_lost: Sender<LostRoute>,
+}
+
+impl Worker {
+    fn run(mut self, jobs: &Receiver<Job>) {
+        if let Err(error) = drop_realtime_priority() {
+            tracing::warn!("role hooks will run at the agent's real-time priority: {error}");
+        }
+
+        loop {
+            let timeout = if self.routes.is_watching() {
+                ROUTE_CHECK_INTERVAL
+            } else {
+                Duration::MAX
+            };
+            match jobs.recv_timeout(timeout) {
+                Ok(job) => self.run_job(job),
+                Err(RecvTimeoutError::Timeout) => self.check_routes(),
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
     }
 
-    for transition in transitions {
+    fn run_job(
+        &mut self,
+        Job {
+            transition,
+            watched,
+        }: Job,
+    ) {
         let Transition { service, role, .. } = &transition;
-        completed.set(service, None);
-        addresses.wait_until_settled(service);
-        let failure = run_hooks(&transition);
+        self.completed.set(service, None);
+        self.addresses.wait_until_settled(service);
+
+        let failure = if let Some(watched) = &watched {
+            self.run_active_hooks(&transition, watched)
+        } else {
+            self.routes.stop_watching(service);
+            run_hooks(&transition)
+        };
 
         // After a failure, the next agent tries again.
-        completed.set(service, failure.is_none().then_some(*role));
-        let _ = report.send(Finished {
+        self.completed
+            .set(service, failure.is_none().then_some(*role));
+        let _ = self.report.send(Finished {
             transition,
             failure,
         });
+    }
+
+    /// Like [`run_hooks`], but also notes which routes the hooks add. They have failed if a route
+    /// that they were to restore is still missing.
+    fn run_active_hooks(
+        &mut self,
+        transition: &Transition,
+        service: &Service,
+    ) -> Option<(String, String)> {
+        let Some(first_hook) = transition.hooks.first() else {
+            self.routes.watch(service, None);
+            return None;
+        };
+
+        let before = hook_routes::list();
+        let failure = run_hooks(transition);
+        let Some(missing) = self.routes.watch(service, before.as_ref()) else {
+            return failure;
+        };
+
+        let error = format!(
+            "the route to {} is still missing; list it in the service's `routes`",
+            hook_routes::destination(&missing)
+        );
+        failure.or(Some((program(first_hook), error)))
+    }
+
+    fn check_routes(&mut self) {
+        for lost in self.routes.check() {
+            let _ = self.report_lost.send(lost);
+        }
     }
 }
 
@@ -130,11 +229,15 @@ fn run_hooks(transition: &Transition) -> Option<(String, String)> {
         if let Err(error) = result
             && first_failure.is_none()
         {
-            let program = hook.command.iter().find(|word| *word != "/usr/bin/env");
-            first_failure = Some((program.cloned().unwrap_or_default(), error));
+            first_failure = Some((program(hook), error));
         }
     }
     first_failure
+}
+
+fn program(hook: &RoleHook) -> String {
+    let program = hook.command.iter().find(|word| *word != "/usr/bin/env");
+    program.cloned().unwrap_or_default()
 }
 
 fn parse_role(word: &str) -> Option<Role> {

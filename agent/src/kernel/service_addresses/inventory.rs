@@ -6,14 +6,16 @@
 
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
+};
 use nix::errno::Errno;
 use onemac_rules::{MacAddr, ServiceAddress};
 use rtnetlink::Handle;
 
 use crate::config::instance::names;
 use crate::kernel::link::{Interface, address_of, deprecated_lifetime, list_interfaces};
-use crate::kernel::rtnl::{self, errno, netlink_failure};
+use crate::kernel::rtnl::{self, attribute, errno, netlink_failure};
 use crate::kernel::sysctl;
 use crate::observe::conditions::AddressFault;
 use crate::util::error::Result;
@@ -49,6 +51,35 @@ impl Assigned {
             is_ours: message.attributes.contains(&mark()),
             message,
         })
+    }
+
+    /// Whether the kernel may choose this address instead of `other` as the source of a connection.
+    /// `is_listed_first` tells which of the two it lists first.
+    fn competes_with(&self, other: &Assigned, is_listed_first: bool) -> bool {
+        let flags = self.message.header.flags;
+        if self.address.addr().is_ipv6() {
+            return other.address.addr().is_ipv6()
+                && !flags.contains(AddressHeaderFlags::Deprecated);
+        }
+
+        let is_secondary = other
+            .message
+            .header
+            .flags
+            .contains(AddressHeaderFlags::Secondary);
+        let shares_subnet = if is_secondary {
+            self.address.trunc() == other.address.trunc()
+        } else {
+            self.address.contains(&other.address) || other.address.contains(&self.address)
+        };
+        shares_subnet && is_listed_first && !flags.contains(AddressHeaderFlags::Secondary)
+    }
+
+    /// Whether this is a global address that no instance of the agent has added.
+    fn is_hosts_own(&self) -> bool {
+        let metric = attribute!(self.message.attributes, AddressAttribute::RoutePriority);
+        self.message.header.scope == AddressScope::Universe
+            && metric.is_none_or(|metric| *metric < METRIC)
     }
 
     fn is(&self, entry: &ServiceAddress) -> bool {
@@ -152,6 +183,27 @@ impl Inventory {
         attributes.push(AddressAttribute::Flags(flags));
 
         attributes
+    }
+
+    /// Removes the address if it has been added before the host's own, and has thus become the
+    /// source of the host's connections. The kernel ranks it last when it is added again. Returns
+    /// whether it was removed.
+    pub(super) async fn remove_if_preferred(&self, entry: &ServiceAddress) -> Result<bool> {
+        let mut listing = self.addresses.iter().enumerate();
+        let Some((rank, ours)) = listing.find(|(_, it)| it.is_ours && it.is(entry)) else {
+            return Ok(false);
+        };
+
+        for (other_rank, other) in self.addresses.iter().enumerate() {
+            if other.interface == ours.interface
+                && other.is_hosts_own()
+                && ours.competes_with(other, rank < other_rank)
+            {
+                self.remove(ours).await?;
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Removes the agent's addresses other than these, and returns their descriptions.

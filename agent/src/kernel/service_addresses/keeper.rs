@@ -1,13 +1,15 @@
-//! The task that gives the interfaces exactly those addresses for which the rules make this host
-//! active.
+//! The task that gives this host the addresses and routes of exactly those services for which the
+//! rules make it active.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use nix::errno::Errno;
+use onemac_config::ClusterConfig;
 use onemac_rules::ServiceAddress;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -18,6 +20,7 @@ use super::inventory::Inventory;
 use super::{Fenced, conflicts, look_up_interfaces};
 use crate::kernel::Kernel;
 use crate::kernel::link::Events;
+use crate::kernel::service_routes::{ConfiguredRoutes, ServiceRoutes};
 use crate::observe::conditions::codes::service::SERVICE_ADDRESS_FAILED;
 use crate::observe::conditions::{AddressFault, ClientFault};
 use crate::observe::events::{Kind, NewEvent};
@@ -38,12 +41,14 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct AddressKeeper {
     requests: mpsc::UnboundedSender<Request>,
     fenced: watch::Receiver<Fenced>,
+    routes: watch::Sender<ConfiguredRoutes>,
 }
 
 enum Request {
     /// Reply once the addresses match all slice changes that have been requested so far.
     Settle(std::sync::mpsc::Sender<()>),
     Announce,
+    Check,
 }
 
 /// What ends the task's wait.
@@ -59,12 +64,15 @@ enum Wakeup {
 impl AddressKeeper {
     /// Starts the task. Even if no address is configured, it removes those that a previous agent
     /// has left.
-    pub fn spawn(kernel: &Arc<Kernel>) -> Self {
+    pub fn spawn(kernel: &Arc<Kernel>, config: &ClusterConfig) -> Self {
         let (requests, inbox) = mpsc::unbounded_channel();
         let fenced = kernel.netfilter.fenced.clone();
+        let routes = watch::Sender::new(ConfiguredRoutes::new(config));
         let task = Task {
             kernel: Arc::clone(kernel),
             fenced: fenced.borrow().clone(),
+            routes: routes.subscribe(),
+            has_had_default_route: false,
             held: Vec::new(),
             withheld: BTreeSet::new(),
             conflicts: BTreeMap::new(),
@@ -74,10 +82,20 @@ impl AddressKeeper {
         };
 
         kernel.links.runtime.spawn(task.run(inbox, fenced.clone()));
-        AddressKeeper { requests, fenced }
+        AddressKeeper {
+            requests,
+            fenced,
+            routes,
+        }
     }
 
-    /// Blocks until the addresses of a service have followed its slices.
+    /// Adopts the `routes` of a new configuration. The addresses come with the rules.
+    pub fn reconfigure(&self, config: &ClusterConfig) {
+        self.routes.send_replace(ConfiguredRoutes::new(config));
+        let _ = self.requests.send(Request::Check);
+    }
+
+    /// Blocks until the addresses and routes of a service have followed its slices.
     pub fn wait_until_settled(&self, service: &str) {
         let has_addresses = self
             .fenced
@@ -85,7 +103,8 @@ impl AddressKeeper {
             .all
             .iter()
             .any(|entry| entry.service == service);
-        if !has_addresses {
+        let has_routes = self.routes.borrow().by_service.contains_key(service);
+        if !has_addresses && !has_routes {
             return;
         }
 
@@ -106,15 +125,19 @@ impl AddressKeeper {
 }
 
 impl Kernel {
-    /// Returns whether this host is active for a service that has addresses on other interfaces.
+    /// Returns whether this host is active for a service that has `addresses` or `routes`.
     pub fn has_service_addresses(&self) -> bool {
-        !self.netfilter.fenced.borrow().active.is_empty()
+        self.has_service_routes.load(Ordering::Relaxed)
+            || !self.netfilter.fenced.borrow().active.is_empty()
     }
 }
 
 struct Task {
     kernel: Arc<Kernel>,
     fenced: Fenced,
+    routes: watch::Receiver<ConfiguredRoutes>,
+    /// Whether `routes` has ever had a default route. A reload that removes it is not a fault.
+    has_had_default_route: bool,
     /// The addresses that the interfaces had after the last check.
     held: Vec<ServiceAddress>,
     /// Addresses that another machine had when a reload introduced them. They are added once they
@@ -137,7 +160,7 @@ impl Task {
         let mut tick = interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut events = None;
-        // Without addresses or faults, the task needs neither the timer nor notifications.
+        // Without addresses, routes or faults, the task needs neither the timer nor notifications.
         let mut is_idle = false;
 
         loop {
@@ -152,7 +175,7 @@ impl Task {
                 .await;
             let mut settle_reply = None;
             match wakeup {
-                Wakeup::CheckDue => {}
+                Wakeup::CheckDue | Wakeup::Request(Request::Check) => {}
                 Wakeup::SubscriptionEnded => events = None,
                 Wakeup::Probed(address, mut faults) => self.record_probe(address, faults.pop()),
                 Wakeup::AnnouncementsDue => {
@@ -168,8 +191,12 @@ impl Task {
             }
 
             self.follow(&mut rules).await;
-            let is_ok = self.check().await;
-            is_idle = is_ok && self.fenced.all.is_empty();
+            let is_unused =
+                self.fenced.all.is_empty() && self.routes.borrow().by_service.is_empty();
+            if !(is_idle && is_unused) {
+                let is_ok = self.check().await;
+                is_idle = is_ok && is_unused;
+            }
 
             if let Some(done) = settle_reply {
                 let _ = done.send(());
@@ -217,9 +244,10 @@ impl Task {
         }
 
         let fenced = rules.borrow_and_update().clone();
+        self.has_had_default_route |= self.routes.borrow().has_default_route;
         self.kernel
             .return_path
-            .ignore_default_route(!fenced.all.is_empty());
+            .ignore_default_route(!fenced.all.is_empty() || self.has_had_default_route);
         if fenced == self.fenced {
             return;
         }
@@ -247,7 +275,7 @@ impl Task {
         self.fenced = fenced;
     }
 
-    /// Updates the addresses and the warning. Returns whether there is no fault.
+    /// Updates the addresses, the routes and the warnings. Returns whether there is no fault.
     async fn check(&mut self) -> bool {
         let kernel = Arc::clone(&self.kernel);
         // The lock keeps this task from adding an address during the teardown.
@@ -277,8 +305,35 @@ impl Task {
         is_ok
     }
 
-    /// Removes and adds addresses, and returns the first fault.
+    /// Updates the addresses together with the routes that may depend on them.
     async fn reconcile(&mut self, service_interface: &str) -> Result<Option<AddressFault>> {
+        let kernel = Arc::clone(&self.kernel);
+        let mut routes = kernel.service_routes.lock().await;
+        let wanted = self
+            .routes
+            .borrow()
+            .of_services(&self.fenced.active_services);
+
+        let removed = routes.remove_except(&kernel.links, &wanted).await;
+        for route in removed.iter().flatten() {
+            tracing::info!("removed the {route}");
+        }
+
+        let fault = self.reconcile_addresses(service_interface, &routes).await;
+
+        routes.add(&kernel.links, &wanted, &kernel.warnings).await;
+        kernel
+            .has_service_routes
+            .store(!routes.is_empty(), Ordering::Relaxed);
+        removed.and(fault)
+    }
+
+    /// Removes and adds addresses, and returns the first fault.
+    async fn reconcile_addresses(
+        &mut self,
+        service_interface: &str,
+        routes: &ServiceRoutes,
+    ) -> Result<Option<AddressFault>> {
         let inventory = Inventory::read().await?;
         let removed = inventory.remove_except(&self.fenced.active).await;
         for address in removed.iter().flatten() {
@@ -303,11 +358,21 @@ impl Task {
                 continue;
             }
 
-            if !inventory.has(entry) && inventory.local_conflict(entry).is_none() {
+            let is_demoted = inventory.remove_if_preferred(entry).await?;
+            let is_missing = !inventory.has(entry) && inventory.local_conflict(entry).is_none();
+            if is_demoted || is_missing {
+                routes
+                    .remove_with_source(&self.kernel.links, entry.address)
+                    .await;
                 if let Err(errno) = inventory.add(entry, interface.index).await {
                     fault = fault.or(Some(not_added(entry, errno)));
                     continue;
                 }
+            }
+
+            if is_demoted {
+                tracing::info!("moved the address {entry} behind this host's own");
+            } else if is_missing {
                 self.report_added(entry, &previously_held);
             }
 

@@ -10,6 +10,7 @@ pub mod conflicts;
 mod inventory;
 mod keeper;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
@@ -17,6 +18,8 @@ use onemac_rules::{DesiredState, ServiceAddress};
 
 use self::inventory::Inventory;
 pub use self::keeper::AddressKeeper;
+use super::link::Links;
+use super::service_routes::ServiceRoutes;
 use crate::util::error::Result;
 
 /// The addresses that the rules cover.
@@ -25,6 +28,8 @@ pub struct Fenced {
     all: Vec<ServiceAddress>,
     /// Those for which this host is active.
     active: Vec<ServiceAddress>,
+    /// The services whose clients this host accepts.
+    active_services: BTreeSet<String>,
 }
 
 impl Fenced {
@@ -32,9 +37,15 @@ impl Fenced {
     pub(super) fn new(wanted: &DesiredState, is_installed: bool) -> Self {
         let mut active = wanted.addresses.clone();
         active.retain(|entry| is_installed && wanted.is_active_for(entry));
+
+        let served = wanted
+            .services
+            .iter()
+            .filter(|service| is_installed && service.accepts());
         Fenced {
             all: wanted.addresses.clone(),
             active,
+            active_services: served.map(|service| service.name.clone()).collect(),
         }
     }
 }
@@ -50,7 +61,7 @@ pub fn look_up_interfaces(addresses: &mut [ServiceAddress]) -> bool {
     has_changed
 }
 
-fn interface_index(name: &str) -> Option<u32> {
+pub(super) fn interface_index(name: &str) -> Option<u32> {
     // The kernel runs modprobe whenever it is asked for the index of a missing interface.
     if !Path::new("/proc/sys/net/ipv4/conf").join(name).exists() {
         return None;
@@ -58,7 +69,10 @@ fn interface_index(name: &str) -> Option<u32> {
     if_nametoindex(name).ok()
 }
 
-/// Removes every address that an agent of this instance has added, and returns their descriptions.
-pub(super) async fn remove_all() -> Result<Vec<String>> {
-    Inventory::read().await?.remove_except(&[]).await
+/// Removes every route and address that an agent of this instance has added for a service, and
+/// returns their descriptions.
+pub(super) async fn remove_all(links: &Links, routes: &mut ServiceRoutes) -> Result<Vec<String>> {
+    let routes = routes.remove_except(links, &BTreeSet::new()).await;
+    let addresses = Inventory::read().await?.remove_except(&[]).await;
+    Ok([routes?, addresses?].concat())
 }

@@ -152,3 +152,22 @@ fn reload_adds_only_free_addresses_and_removes_them_again() -> Result<()> {
     );
     Ok(())
 }
+
+/// A DHCP client that restarts adds the host's address after the agent has restored the service's.
+#[test]
+#[ignore = "needs root"]
+fn restored_address_is_not_the_source_of_the_hosts_connections() -> Result<()> {
+    let pair = TwoNetworks::build(false)?;
+    let h1 = pair.lab.host(1).netns();
+    pair.start(ADDRESSES)?;
+    h1.ip("addr flush dev eth1 scope global")?;
+    pair.wait_for("h1")?;
+
+    h1.ip("addr add 198.51.100.11/24 dev eth1\naddr add 2001:db8:78::11/64 dev eth1 nodad")?;
+    pair.lab
+        .wait_until("h1 to use its own addresses", PATIENCE, || {
+            let routes = h1.ip(&format!("route get {OUTSIDE4}\nroute get {OUTSIDE6}"))?;
+            Ok(routes.contains("src 198.51.100.11 ") && routes.contains("src 2001:db8:78::11 "))
+        })?;
+    pair.wait_for("h1").map(drop)
+}

@@ -1,8 +1,10 @@
 //! Tests a service's addresses on a second network, to which the hosts are connected through
 //! `eth1`.
 
+mod conntrack;
 mod failover;
 mod lifecycle;
+mod routes;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;

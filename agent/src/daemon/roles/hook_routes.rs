@@ -1,0 +1,181 @@
+//! Notices when a route that an `active` hook has added disappears, as it does when
+//! systemd-networkd restarts. The route is not the agent's, so only the hooks can restore it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use onemac_config::{Role, RoleHook, Service};
+use serde::{Deserialize, Serialize};
+
+use crate::kernel::service_routes::manual::{ManualRoute, ManualRoutes};
+use crate::util::files;
+use crate::util::runtime::runtime;
+
+const FILE: &str = "hook-routes.json";
+
+/// The routes of each service's `active` hooks. They are saved, because a restart runs no hooks.
+pub(super) struct HookRoutes {
+    file: PathBuf,
+    services: BTreeMap<String, Record>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Record {
+    /// Digests of the hooks' commands, whose arguments may contain secrets.
+    hooks: BTreeSet<String>,
+    routes: BTreeSet<ManualRoute>,
+    #[serde(skip)]
+    state: State,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Inactive,
+    Complete,
+    /// A route was missing at the last check. Whatever removed it may still be at work.
+    Suspect,
+    /// The hooks have been asked to run again.
+    Lost,
+}
+
+impl HookRoutes {
+    pub(super) fn load(run_dir: &Path) -> Self {
+        let file = run_dir.join(FILE);
+        let services = files::read(&file).unwrap_or_default();
+        HookRoutes { file, services }
+    }
+
+    pub(super) fn is_watching(&self) -> bool {
+        self.services.values().any(Record::is_watched)
+    }
+
+    /// Keeps the record, because a route that outlives the role will not be new the next time.
+    pub(super) fn stop_watching(&mut self, service: &str) {
+        if let Some(record) = self.services.get_mut(service) {
+            record.state = State::Inactive;
+        }
+    }
+
+    /// Starts watching a service for which this host is active. `before` is the listing from before
+    /// its hooks, if any have just run. Returns a lost route that they have failed to restore.
+    pub(super) fn watch(
+        &mut self,
+        service: &Service,
+        before: Option<&ManualRoutes>,
+    ) -> Option<ManualRoute> {
+        let now = list()?;
+        let hooks: BTreeSet<String> = active_hooks(service).map(digest).collect();
+        let is_inherited = before.is_none() && !self.services.contains_key(&service.name);
+        let record = self.services.entry(service.name.clone()).or_default();
+
+        // A hook that a reload has removed may have added any of the routes.
+        if !record.hooks.is_subset(&hooks) {
+            record.routes.clear();
+        }
+        record.hooks = hooks;
+
+        let mut not_restored = None;
+        if let Some(before) = before {
+            if record.state == State::Lost {
+                not_restored = record
+                    .routes
+                    .iter()
+                    .find(|route| now.is_missing(route))
+                    .cloned();
+            }
+            record.routes.retain(|route| now.routes.contains(route));
+            record.routes.extend(&now.routes - &before.routes);
+        }
+
+        // Releases up to 0.5.0 kept no record, so their hooks' routes have to be inferred.
+        for route in now.routes {
+            let is_named = active_hooks(service).any(|hook| names_route(&hook.command, &route));
+            if is_named || (is_inherited && uses_address_interface(service, &route)) {
+                record.routes.insert(route);
+            }
+        }
+
+        record.state = State::Complete;
+        let _ = files::write(&self.file, &self.services);
+        not_restored
+    }
+
+    /// Returns the services that have lost a route since the last check but one.
+    pub(super) fn check(&mut self) -> Vec<LostRoute> {
+        let Some(now) = list() else {
+            return Vec::new();
+        };
+
+        let mut lost = Vec::new();
+        for (service, record) in &mut self.services {
+            if !record.is_watched() {
+                continue;
+            }
+
+            match record.routes.iter().find(|route| now.is_missing(route)) {
+                None => record.state = State::Complete,
+                Some(_) if record.state == State::Complete => record.state = State::Suspect,
+                Some(route) => {
+                    record.state = State::Lost;
+                    lost.push(LostRoute {
+                        service: service.clone(),
+                        destination: destination(route),
+                    });
+                }
+            }
+        }
+        lost
+    }
+}
+
+/// A route that a service's hooks should restore.
+pub struct LostRoute {
+    pub service: String,
+    pub destination: String,
+}
+
+impl Record {
+    fn is_watched(&self) -> bool {
+        matches!(self.state, State::Complete | State::Suspect) && !self.routes.is_empty()
+    }
+}
+
+/// Lists the routes. This blocks.
+pub(super) fn list() -> Option<ManualRoutes> {
+    let listing = runtime().and_then(|runtime| runtime.block_on(ManualRoutes::read()));
+    listing.inspect_err(|error| tracing::debug!("{error}")).ok()
+}
+
+pub(super) fn active_hooks(service: &Service) -> impl Iterator<Item = &RoleHook> {
+    service
+        .role_hooks
+        .iter()
+        .filter(|hook| hook.when.contains(&Role::Active))
+}
+
+pub(super) fn destination(route: &ManualRoute) -> String {
+    format!("{}/{}", route.to, route.prefix_length)
+}
+
+fn digest(hook: &RoleHook) -> String {
+    blake3::hash(hook.command.join("\0").as_bytes()).to_string()
+}
+
+/// Whether a command line, which may be a shell's, runs `ip route` for this destination.
+fn names_route(command: &[String], route: &ManualRoute) -> bool {
+    let line = command.join(" ");
+    let words: Vec<&str> = line.split([' ', ';', '\n']).collect();
+
+    let has_destination = words.contains(&destination(route).as_str())
+        || words.contains(&route.to.to_string().as_str())
+        || (route.prefix_length == 0 && words.contains(&"default"));
+    let has_metric =
+        [0, 1024].contains(&route.metric) || words.contains(&route.metric.to_string().as_str());
+    words.contains(&"route") && has_destination && has_metric
+}
+
+fn uses_address_interface(service: &Service, route: &ManualRoute) -> bool {
+    let mut interfaces = service.addresses.iter().map(|entry| &entry.interface);
+    interfaces.any(|name| route.interface.as_ref() == Some(name))
+}

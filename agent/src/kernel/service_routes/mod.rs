@@ -1,0 +1,197 @@
+//! The routes that the active host of a `mode: single` service has. The task that manages the
+//! service's addresses updates them too, because a next hop may be reachable only through those.
+//!
+//! A route is recorded in the run directory before it is added. The record tells the routes of
+//! different instances apart, and saves listing all routes, of which a router may have a million.
+
+pub mod manual;
+mod route;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use onemac_config::ClusterConfig;
+
+pub use self::route::Route;
+use super::link::Links;
+use crate::observe::conditions::ClientFault;
+use crate::observe::conditions::codes::service::SERVICE_ROUTE_FAILED;
+use crate::observe::events::{Kind, NewEvent};
+use crate::observe::warnings::Warnings;
+use crate::storage::kernel_objects::Persisted;
+use crate::util::error::Result;
+
+const FILE: &str = "service-routes.json";
+/// A failure is not reported at once, because a network manager or a role hook may be about to
+/// set up the interface.
+const WARNING_DELAY: Duration = Duration::from_secs(2);
+
+/// The `routes` of all services.
+#[derive(Clone, Debug)]
+pub(super) struct ConfiguredRoutes {
+    /// Services without routes are left out.
+    pub(super) by_service: BTreeMap<String, Vec<Route>>,
+    pub(super) has_default_route: bool,
+}
+
+impl ConfiguredRoutes {
+    pub(super) fn new(config: &ClusterConfig) -> Self {
+        let mut by_service: BTreeMap<String, Vec<Route>> = BTreeMap::new();
+        let mut has_default_route = false;
+        for service in &config.services {
+            for route in &service.routes {
+                by_service
+                    .entry(service.name.clone())
+                    .or_default()
+                    .push(route.into());
+                has_default_route |= route.prefix_length == 0;
+            }
+        }
+        ConfiguredRoutes {
+            by_service,
+            has_default_route,
+        }
+    }
+
+    pub(super) fn of_services(&self, services: &BTreeSet<String>) -> BTreeSet<Route> {
+        let lists = services.iter().filter_map(|name| self.by_service.get(name));
+        lists.flatten().cloned().collect()
+    }
+}
+
+/// The routes that this instance is responsible for.
+pub(super) struct ServiceRoutes {
+    /// Every route that the kernel may have.
+    recorded: Persisted<BTreeSet<Route>>,
+    /// The routes that the kernel had after the last update.
+    installed: BTreeSet<Route>,
+    failing_since: Option<Instant>,
+}
+
+impl ServiceRoutes {
+    pub(super) fn load(run_dir: &Path) -> Result<Self> {
+        Ok(ServiceRoutes {
+            recorded: Persisted::load(run_dir, FILE)?,
+            installed: BTreeSet::new(),
+            failing_since: None,
+        })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.recorded.value.is_empty()
+    }
+
+    /// Adds those of the routes that are missing, and updates the warning.
+    pub(super) async fn add(
+        &mut self,
+        links: &Links,
+        wanted: &BTreeSet<Route>,
+        warnings: &Warnings,
+    ) {
+        if !wanted.is_subset(&self.recorded.value) {
+            self.recorded.value.extend(wanted.iter().cloned());
+            self.save();
+        }
+
+        let mut first_fault = None;
+        for route in wanted {
+            if let Err(errno) = self.add_one(links, route, warnings).await {
+                first_fault.get_or_insert_with(|| ClientFault::ServiceRoute {
+                    route: route.to_string(),
+                    cause: route.explain(errno).into(),
+                });
+            }
+        }
+
+        let Some(fault) = first_fault else {
+            self.failing_since = None;
+            warnings.clear(&SERVICE_ROUTE_FAILED);
+            return;
+        };
+        if self
+            .failing_since
+            .get_or_insert_with(Instant::now)
+            .elapsed()
+            >= WARNING_DELAY
+        {
+            warnings.raise(fault);
+        }
+    }
+
+    async fn add_one(
+        &mut self,
+        links: &Links,
+        route: &Route,
+        warnings: &Warnings,
+    ) -> std::result::Result<(), Errno> {
+        let was_installed = self.installed.remove(route);
+        let outcome = route.add(links).await;
+        if outcome == Err(Errno::EINVAL) && route.source.is_some() {
+            // The source address is gone. See `remove_with_source`.
+            let _ = route.delete(links).await;
+        }
+
+        let was_missing = outcome?;
+        self.installed.insert(route.clone());
+        if was_missing && was_installed {
+            let message = format!("the route {route} was removed; the agent has restored it");
+            warnings
+                .events()
+                .emit(NewEvent::warning(Kind::Repaired, message));
+        } else if was_missing {
+            tracing::info!("added the route {route}");
+        }
+        Ok(())
+    }
+
+    /// Removes the routes whose source address has been missing, so that they are added afresh. The
+    /// kernel keeps such an IPv6 route, but forgets its source.
+    pub(super) async fn remove_with_source(&self, links: &Links, source: IpAddr) {
+        for route in &self.recorded.value {
+            if route.source == Some(source) {
+                let _ = route.delete(links).await;
+            }
+        }
+    }
+
+    /// Removes the routes other than these, and returns their descriptions.
+    pub(super) async fn remove_except(
+        &mut self,
+        links: &Links,
+        kept: &BTreeSet<Route>,
+    ) -> Result<Vec<String>> {
+        let stale = &self.recorded.value - kept;
+
+        let mut results = Vec::new();
+        for route in &stale {
+            match route.delete(links).await {
+                Ok(has_existed) => {
+                    self.recorded.value.remove(route);
+                    self.installed.remove(route);
+                    if has_existed {
+                        results.push(Ok(format!("route {route}")));
+                    }
+                }
+                Err(errno) => results.push(Err(failed!(
+                    "cannot remove the route {route}: {}; remove it with `ip route del`",
+                    errno.desc()
+                ))),
+            }
+        }
+
+        if !stale.is_empty() {
+            self.save();
+        }
+        results.into_iter().collect()
+    }
+
+    /// A full disk must not keep a router from taking over.
+    fn save(&self) {
+        if let Err(error) = self.recorded.save() {
+            tracing::warn!("{error}; a crash would leave the services' `routes` behind");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests a service's `routes`, and the routes that its hooks add.
+
+use std::fs;
+
+use onemac_test_env::Snapshot;
+
+use super::*;
+
+/// The first route needs the second, and the last one needs an address of the service.
+const ROUTES: &str = "routes: [{ to: 10.1.0.0/16, via: 10.2.0.1, table: 1000, metric: 5 }, \
+    { to: 10.2.0.1, interface: eth1 }, { to: default, via: 198.51.100.200 }, \
+    { to: '2001:db8:99::/48', via: '2001:db8:77::200', source: '2001:db8:77::80' }]";
+const HOOK_ROUTE: &str = "10.1.0.0/16 via 198.51.100.200";
+
+#[test]
+#[ignore = "needs root"]
+fn routes_move_with_the_active_host_and_are_repaired() -> Result<()> {
+    let pair = TwoNetworks::build(false)?;
+    let h1 = pair.lab.host(1);
+    let h2 = pair.lab.host(2);
+    // The operator's routes must survive, including one that equals the service's.
+    h1.netns().ip("route add 10.2.0.1 dev eth1")?;
+    let before = Snapshot::take(h1.netns())?;
+    pair.start(&format!("{ADDRESSES}, {ROUTES}"))?;
+    wait_for_counts(&pair, [4, 0])?;
+    ensure!(h1.netns().ip("route get 10.3.0.1")?.contains("dev eth1"));
+
+    h1.netns().ip("route flush proto 148")?;
+    h1.netns().ip(&format!("addr del {ADDRESS6}/64 dev eth1"))?;
+    pair.lab
+        .wait_until("the source to be restored", PATIENCE, || {
+            Ok(listing(h1)?.contains(&format!("src {ADDRESS6}")))
+        })?;
+    wait_for_counts(&pair, [4, 0])?;
+
+    run(h1, &["restart"])?;
+    pair.lab.wait_settled()?;
+    run(h1, &["drain"])?;
+    wait_for_counts(&pair, [0, 4])?;
+    run(h1, &["resume"])?;
+    wait_for_counts(&pair, [4, 0])?;
+
+    h1.kill_agent();
+    let report = run(h1, &["clean"])?;
+    ensure!(report.contains("route 0.0.0.0/0 via"), "{report}");
+    before.ensure_same(&Snapshot::take(h1.netns())?, "after the cleanup")?;
+    wait_for_counts(&pair, [0, 4])?;
+    ensure!(h2.stop_agent()?.success() && listing(h2)?.is_empty());
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn reload_changes_routes_and_reports_a_wrong_one() -> Result<()> {
+    let pair = TwoNetworks::build(false)?;
+    pair.configure("")?;
+    pair.lab.start_agents()?;
+    pair.lab.wait_settled()?;
+
+    let good = "{ to: 10.1.0.0/16, via: 198.51.100.200 }";
+    reload(
+        &pair,
+        &format!("routes: [{good}, {{ to: 10.2.0.0/16, interface: eht1 }}]"),
+    )?;
+    wait_for_counts(&pair, [1, 0])?;
+    let warning = "dev eht1 cannot be added (there is no such interface)";
+    let peer = pair.lab.host(2);
+    pair.lab
+        .wait_until("the warning", PATIENCE, || reports(peer, warning))?;
+
+    reload(&pair, "")?;
+    wait_for_counts(&pair, [0, 0])?;
+    pair.lab
+        .wait_until("the warning to clear", PATIENCE, || {
+            Ok(!reports(peer, warning)?)
+        })
+        .map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hook_restores_its_lost_route_or_is_reported() -> Result<()> {
+    let pair = TwoNetworks::build(false)?;
+    let h1 = pair.lab.host(1);
+    let script = h1.dir().join("hook");
+    fs::write(&script, format!("ip route replace {HOOK_ROUTE}"))?;
+    pair.configure(&format!(
+        "role_hooks: [{{ when: [active], command: [/bin/sh, '{}'] }}]",
+        script.display()
+    ))?;
+    pair.lab.start_agents()?;
+    pair.lab.wait_settled()?;
+    wait_for_hook_route(&pair)?;
+
+    // The next agent has not seen the hook run.
+    run(h1, &["restart"])?;
+    pair.lab.wait_settled()?;
+    h1.netns().ip(&format!("route del {HOOK_ROUTE}"))?;
+    wait_for_hook_route(&pair)?;
+
+    fs::write(&script, "true")?;
+    h1.netns().ip(&format!("route del {HOOK_ROUTE}"))?;
+    pair.lab
+        .wait_until("the warning", PATIENCE, || {
+            reports(h1, "10.1.0.0/16 is still missing")
+        })
+        .map(drop)
+}
+
+/// Waits until h1 has the route, and its hook has finished.
+fn wait_for_hook_route(pair: &TwoNetworks) -> Result<Duration> {
+    let h1 = pair.lab.host(1);
+    pair.lab
+        .wait_until("the hook to add its route", PATIENCE, || {
+            let has_route = h1.netns().ip("route show")?.contains(HOOK_ROUTE);
+            Ok(
+                has_route
+                    && fs::read_to_string(h1.run_dir().join("roles.json"))?.contains("active"),
+            )
+        })
+}
+
+fn reload(pair: &TwoNetworks, keys: &str) -> Result<()> {
+    pair.configure(keys)?;
+    for host in pair.lab.hosts() {
+        run(host, &["reload"])?;
+    }
+    Ok(())
+}
+
+fn reports(host: &Host, text: &str) -> Result<bool> {
+    Ok(host.agent_status()?.to_string().contains(text))
+}
+
+fn listing(host: &Host) -> Result<String> {
+    host.netns().ip("route show table all proto 148")
+}
+
+/// Waits until each host has this many of the service's routes.
+fn wait_for_counts(pair: &TwoNetworks, counts: [usize; 2]) -> Result<Duration> {
+    pair.lab
+        .wait_until(&format!("{counts:?} routes"), PATIENCE, || {
+            for (host, count) in pair.lab.hosts().iter().zip(counts) {
+                let routes = listing(host)?;
+                ensure!(routes.lines().count() == count, "{}: {routes}", host.name());
+            }
+            Ok(true)
+        })
+}
