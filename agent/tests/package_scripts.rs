@@ -21,6 +21,7 @@ fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
     .unwrap();
     let text = text
         .replace("/run/", &format!("{root}/run/"))
+        .replace("/usr/share/onemac/", "onemac ")
         .replace("deb-systemd-", "deb_systemd_");
     let mut stand_ins =
         format!("calls={root}/calls\nonemac() {{ echo \"onemac $*\" >>$calls; {onemac}; }}\n");
@@ -87,4 +88,77 @@ fn removal_leaves_an_agent_in_a_container_alone() {
         "{calls}"
     );
     assert!(run("prerm", &["remove"], "return 3").contains("onemac clean"));
+}
+
+#[test]
+fn only_a_first_installation_that_needs_it_reloads_networkd() {
+    let is_needed = "[ $1 = networkd-needs-reload ]";
+    let calls = run("postinst", &["configure", ""], is_needed);
+    assert!(calls.find("networkctl reload").unwrap() < calls.find("daemon-reload").unwrap());
+
+    assert!(!run("postinst", &["configure", ""], "false").contains("networkctl"));
+    assert!(!run("postinst", &["configure", "0.5.0-1"], is_needed).contains("networkctl"));
+}
+
+/// Each file is a path such as `etc/10-a.network`, and what follows its `[Match]` line.
+fn networkd_needs_reload(files: &[(&str, &str)]) -> bool {
+    let root = tempfile::tempdir().unwrap();
+    let ours = (
+        "lib/05-onemac.network",
+        "Name=onemac*\n[Link]\nUnmanaged=yes",
+    );
+    for (path, text) in files.iter().chain([&ours]) {
+        let path = root.path().join(path.replacen('/', "/systemd/network/", 1));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, format!("[Match]\n{text}")).unwrap();
+    }
+
+    let script = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../packaging/networkd-needs-reload"
+    );
+    let output = Command::new(script).arg(root.path()).output().unwrap();
+    assert!(output.stderr.is_empty(), "{output:?}");
+    output.status.success()
+}
+
+#[test]
+fn networkd_needs_a_reload_if_a_file_matches_our_interface() {
+    for (text, expected) in [
+        ("Name=eth0", false),
+        ("Name=en* eth?\n#Name=*", false),
+        ("PermanentMACAddress=02:00:00:00:00:01", false),
+        ("Type=ether\nKind=!*", false),
+        ("Name=*\nDriver=virtio_net", false),
+        ("Name=!lo onemac*", false),
+        ("Name=*\n[Link]\nUnmanaged=yes", false),
+        ("[Network]\nDHCP=yes", false),
+        ("Name=*", true),
+        ("Name = eth0 \\\n \"[!e]*\"", true),
+        ("Name=o*\nName=eth0", true),
+        ("Type=ether\nName=!veth*", true),
+        ("Virtualization=vm", true),
+    ] {
+        assert_eq!(
+            networkd_needs_reload(&[("run/10-a.network", text)]),
+            expected,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn networkd_files_override_each_other() {
+    let catch_all = ("lib/90-all.network", "Name=*");
+    assert!(networkd_needs_reload(&[
+        catch_all,
+        ("etc/10-a.network", "Name=eth0")
+    ]));
+    for other in [
+        ("etc/90-all.network", "Name=eth0"),
+        ("etc/90-all.network.d/a.conf", "Name=\nName=eth0"),
+        ("run/10-a.network", "Kind=macvlan\n[Link]\nUnmanaged=true"),
+    ] {
+        assert!(!networkd_needs_reload(&[catch_all, other]), "{other:?}");
+    }
 }

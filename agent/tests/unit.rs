@@ -96,3 +96,9 @@ fn exec_checks_can_see_and_signal_other_processes() {
     );
     assert!(value("CapabilityBoundingSet").is_some_and(|set| set.contains("CAP_KILL")));
 }
+
+#[test]
+fn agent_outlives_a_check_that_runs_out_of_memory() {
+    let unit = include_str!("../../examples/systemd/onemac.service");
+    assert!(unit.lines().any(|line| line == "OOMPolicy=continue"));
+}
