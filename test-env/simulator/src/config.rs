@@ -56,6 +56,20 @@ impl Router {
     }
 }
 
+/// Whether the shared services have `slow_start` and `balance: load`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShareChanges {
+    /// They have neither.
+    None,
+    /// They have both, and the servers' load is random while there are faults.
+    Random,
+    /// They have both, and a test supplies the load samples.
+    Scripted {
+        /// The value of `slow_start`.
+        slow_start: Duration,
+    },
+}
+
 /// Parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -103,6 +117,8 @@ pub struct Config {
     pub mutation: Option<Mutation>,
     /// Set if the cluster uses `link: relay`.
     pub relay: Option<RelayMode>,
+    /// Whether the hosts' shares change.
+    pub shares: ShareChanges,
 }
 
 /// Maximum clock drift that the protocol's safety margin covers. The margin allows two clocks to
@@ -119,6 +135,8 @@ pub fn on_fastest_clock(d: Duration) -> SimTime {
     nanos(d) * 1_000_000 / (1_000_000 + DRIFT_MAX_PPM)
 }
 
+const LAST_PROTOCOL_WITHOUT_SHARES: u8 = 11;
+
 /// Default value of [`Config::connections_end`].
 pub const CONNECTIONS_CLOSE_PERMILLE: u64 = 50;
 
@@ -133,7 +151,8 @@ impl Config {
     }
 
     /// Returns the protocol version whose report fields a host exchanges. In one out of 25 runs,
-    /// every second host has that of one of the three previous releases.
+    /// every second host has that of one of the three previous releases. With random shares, the
+    /// first host also lacks support for them in one out of seven runs.
     pub fn protocol(&self, host: usize) -> u8 {
         if self.is_earlier_release(host) {
             VERSION
@@ -142,6 +161,8 @@ impl Config {
             && host as u64 % 2 == self.seed / 25 % 2
         {
             PROTOCOL_VERSION - 3 + (self.seed / 50 % 3) as u8
+        } else if self.shares == ShareChanges::Random && self.seed % 7 == 2 && host == 0 {
+            LAST_PROTOCOL_WITHOUT_SHARES
         } else {
             PROTOCOL_VERSION
         }
@@ -303,6 +324,7 @@ impl Config {
             fault_phase_ms: rng.between(3, 9) * lease,
             mutation: None,
             relay: None,
+            shares: ShareChanges::None,
         }
         .with_warmup()
     }

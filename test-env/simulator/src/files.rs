@@ -11,7 +11,7 @@ use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_decisions::configs::HashedConfig;
 
-use crate::config::Config;
+use crate::config::{Config, ShareChanges};
 use crate::name::name;
 use crate::rng::SimRng;
 use crate::world::VIPS;
@@ -113,6 +113,22 @@ fn service(config: &Config, service: &Service, port: u16) -> file::Service {
         Mode::Single { preempt } => (file::Mode::Single, preempt),
         _ => (file::Mode::Shared, false),
     };
+    let follows = match &service.mode {
+        Mode::Follows(leader) => Some(leader.clone()),
+        _ => None,
+    };
+    let slow_start = match config.shares {
+        _ if service.mode != Mode::Shared => None,
+        ShareChanges::None => None,
+        ShareChanges::Random => Some(Duration::from_secs(1)),
+        ShareChanges::Scripted { slow_start } => Some(slow_start),
+    };
+    let balance = if slow_start.is_some() {
+        file::Balance::Load
+    } else {
+        file::Balance::Fixed
+    };
+
     let has_ports = service.name != "default";
     file::Service {
         name: service.name.clone(),
@@ -126,6 +142,9 @@ fn service(config: &Config, service: &Service, port: u16) -> file::Service {
             .collect(),
         mode,
         preempt,
+        follows,
+        slow_start,
+        balance,
         hosts: service
             .hosts
             .iter()

@@ -52,6 +52,9 @@ struct Arguments {
     /// checks only safety and recovery.
     #[arg(long, conflicts_with_all = ["admin", "persistent", "pauses", "relay"])]
     rate_limited: bool,
+    /// Do the separate series of runs with `slow_start`, `balance: load` and random load.
+    #[arg(long, conflicts_with_all = ["admin", "persistent", "pauses", "rate_limited", "relay"])]
+    shares: bool,
     /// Do the separate series of runs with `link: relay`, in which the router has a neighbour
     /// cache.
     #[arg(long, conflicts_with_all = ["policy", "admin", "persistent", "without", "threads", "no_shrink"])]
@@ -104,6 +107,7 @@ fn main() -> ExitCode {
             (_, true) => Runs::Persistent,
             _ if arguments.pauses => Runs::Pauses,
             _ if arguments.rate_limited => Runs::RateLimited,
+            _ if arguments.shares => Runs::Shares,
             _ => Runs::Mixed,
         },
         mutation: arguments.without,

@@ -176,8 +176,10 @@ impl Run {
             return Ok(self.world.now - start);
         }
         // A host that received no VIP traffic or had a fault is held down for longer each time, and
-        // some faults only become apparent after they have healed.
-        let is_held = |w: &World| (0..w.hosts.len()).any(|host| w.is_held_down(host));
+        // some faults only become apparent after they have healed. A reduced share returns in steps.
+        let is_held = |w: &World| {
+            (0..w.hosts.len()).any(|host| w.is_held_down(host) || w.has_reduced_share(host))
+        };
         let held_until = start + max_hold_down();
         let may_wait = |w: &World| is_held(w) && w.now < held_until;
         let mut is_late = false;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::check::Checks;
 use crate::clock::MS;
-use crate::config::{CONNECTIONS_CLOSE_PERMILLE, Config, Router, RunKind};
+use crate::config::{CONNECTIONS_CLOSE_PERMILLE, Config, Router, RunKind, ShareChanges};
 use crate::convergence::is_converged;
 use crate::fault::{Fault, HostSet, PlannedFault};
 use crate::network::Impairment;
@@ -39,6 +39,7 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         fault_phase_ms: 8000,
         mutation: None,
         relay: None,
+        shares: ShareChanges::None,
     }
 }
 

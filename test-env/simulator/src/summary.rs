@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use onemac_core::node::{Mutation, Partition};
 
 use crate::clock::SimTime;
-use crate::config::{Config, Router};
+use crate::config::{Config, Router, ShareChanges};
 use crate::fault::plan;
 use crate::run::run_to_end;
 use crate::world::{Counts, ToleratedOverlaps, Violation};
@@ -24,6 +24,8 @@ pub enum Runs {
     Pauses,
     /// Mixed runs behind [`Router::RateLimited`].
     RateLimited,
+    /// Mixed runs with [`ShareChanges::Random`].
+    Shares,
 }
 
 /// Specifies which runs to execute.
@@ -54,6 +56,10 @@ impl Series {
             Runs::Mixed => Config::from_seed(seed, self.hosts, self.partition),
             Runs::RateLimited => Config {
                 router: Router::RateLimited,
+                ..Config::from_seed(seed, self.hosts, self.partition)
+            },
+            Runs::Shares => Config {
+                shares: ShareChanges::Random,
                 ..Config::from_seed(seed, self.hosts, self.partition)
             },
             Runs::Admin => Config::admin_from_seed(seed, self.hosts),

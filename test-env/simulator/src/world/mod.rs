@@ -6,6 +6,7 @@ mod faults;
 mod foreign;
 mod host;
 mod lists;
+mod load;
 mod messages;
 mod observer;
 mod ownership;
@@ -378,6 +379,7 @@ impl World {
             Event::Check => {
                 self.schedule(self.now + CHECK_INTERVAL, Event::Check);
                 self.churn_connections();
+                self.sample_load();
                 return WorldChange::Time;
             }
         }
