@@ -188,6 +188,10 @@ impl ResolutionMonitor {
             self.record_foreign_host(local.now, reply.vip, reply.advertised);
             return;
         }
+
+        if !local.is_live_peer(reply.sender) {
+            self.holder.displace_peer(|mac| local.is_live_peer(mac));
+        }
         self.holder.record_reply(local.now, reply.vip, reply.sender);
 
         let Some(peer) = local.peer_with_mac(reply.sender) else {

@@ -7,6 +7,7 @@ use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use onemac_core::node::{Event, HoldReason};
+use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
 use super::shares::Shares;
@@ -114,7 +115,12 @@ impl EventLog {
     }
 
     /// Reports a persistent wait. Should be called about once per second.
-    pub fn flush_pending(&mut self, now: Time) {
+    pub fn flush_pending(&mut self, now: Time, state: HostState) {
+        // A standby acquires no slices, so no event tells that its wait is over.
+        if state.is_serving() {
+            self.clear_hold();
+        }
+
         if let Some((_, why)) = self
             .unreported_hold
             .take_if(|(since, _)| now.since(*since) >= HOLD_REPORT_DELAY)
@@ -407,6 +413,16 @@ mod tests {
     }
 
     #[test]
+    fn wait_of_a_host_that_has_become_a_standby_is_not_reported() {
+        let mut log = EventLog::new(Events::new("c", "me"));
+        let why = HoldReason::Isolated;
+        log.record(Time(0), &Event::Holding { why });
+
+        log.flush_pending(Time(0) + HOLD_REPORT_DELAY, HostState::Serving);
+        assert_eq!(reported(&log), []);
+    }
+
+    #[test]
     fn reports_only_persistent_holds() {
         let mut log = EventLog::new(Events::new("c", "me"));
         let at = |ms: u64| Time(ms * 1_000_000);
@@ -422,10 +438,10 @@ mod tests {
                 },
             },
         );
-        log.flush_pending(at(9000));
+        log.flush_pending(at(9000), HostState::Joining);
         assert_eq!(reported(&log), []);
         log.record(at(10_000), &isolated);
-        (11..20).for_each(|s| log.flush_pending(at(s * 1000)));
+        (11..20).for_each(|s| log.flush_pending(at(s * 1000), HostState::Joining));
         let kinds: Vec<Kind> = reported(&log).into_iter().map(|(kind, ..)| kind).collect();
         assert_eq!(kinds, [Kind::NotServing]);
     }

@@ -121,7 +121,7 @@ impl Housekeeping {
 
         self.losses = context.log.warn_of_losses(self.losses, &context.warnings);
         context.warnings.expire(now);
-        self.event_log.flush_pending(now);
+        self.event_log.flush_pending(now, node.state());
         self.local_checks.tick(now, context, kernel);
 
         let is_serving = node.state() == HostState::Serving;

@@ -169,10 +169,11 @@ impl Node {
         let mac = self.joining.vip_responder?;
 
         // A serving host in this cluster explains the replies, even if our config does not list it.
-        let cluster_serves = self
+        // So does the sender itself, if it has stopped serving since.
+        let is_explained = self
             .live_reports()
-            .any(|report| report.serving_role() == ServingRole::Serving);
-        if cluster_serves {
+            .any(|report| report.serving_role() == ServingRole::Serving || report.mac == mac);
+        if is_explained {
             return None;
         }
 

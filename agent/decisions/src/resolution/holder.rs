@@ -1,6 +1,7 @@
 //! Decides whether a joining host must wait because another machine already answers for a VIP with
 //! the cluster MAC.
 
+use std::mem::take;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -18,6 +19,8 @@ pub struct VipHolder {
     /// The VIP that the last reply was for.
     vip: Option<IpAddr>,
     reported: Option<[u8; 6]>,
+    /// Whether the sender of the last reply replaces the reported holder.
+    is_displaced: bool,
 }
 
 impl VipHolder {
@@ -27,6 +30,7 @@ impl VipHolder {
             last_reply: Some((now, mac)),
             vip: None,
             reported: Some(mac),
+            is_displaced: false,
         }
     }
 
@@ -34,6 +38,12 @@ impl VipHolder {
     pub fn record_reply(&mut self, now: Time, vip: IpAddr, mac: [u8; 6]) {
         self.last_reply = Some((now, mac));
         self.vip = Some(vip);
+    }
+
+    /// Lets the next reply replace a holder that is a live peer. The core does not wait for such a
+    /// holder, so it must not hide another machine.
+    pub(super) fn displace_peer(&mut self, is_live_peer: impl Fn([u8; 6]) -> bool) {
+        self.is_displaced |= self.reported.is_some_and(is_live_peer);
     }
 
     /// Returns a VIP that the holder answers for, if there is a holder and that is known.
@@ -44,7 +54,8 @@ impl VipHolder {
     /// Restarts the timeout after a stall. No requests were sent in the meantime, so the gap is no
     /// evidence that the holder has stopped responding.
     pub fn resume(&mut self, now: Time) {
-        if let Some(mac) = self.reported {
+        if let Some(reported) = self.reported {
+            let mac = self.last_reply.map_or(reported, |(_, mac)| mac);
             self.last_reply = Some((now, mac));
         }
     }
@@ -64,7 +75,12 @@ impl VipHolder {
             .last_reply
             .filter(|(at, _)| is_joining && now.since(*at) < TIMEOUT);
         // Several machines may reply alternately. Keep reporting the first one to the core.
-        let holder = reply.map(|(_, mac)| self.reported.unwrap_or(mac));
+        let first = if take(&mut self.is_displaced) {
+            None
+        } else {
+            self.reported
+        };
+        let holder = reply.map(|(_, mac)| first.unwrap_or(mac));
         if holder == self.reported {
             return None;
         }
@@ -101,6 +117,17 @@ mod tests {
             Some(Input::VipProbeReply { by: None })
         );
         assert_eq!(holder.held_vip(), None);
+    }
+
+    #[test]
+    fn live_peer_does_not_hide_another_machine() {
+        let mut holder = VipHolder::known(at(0), MAC);
+        holder.displace_peer(|mac| mac == MAC);
+        holder.record_reply(at(100), VIP, [4; 6]);
+        holder.resume(at(100));
+
+        let expected = Input::VipProbeReply { by: Some([4; 6]) };
+        assert_eq!(holder.poll(at(100), true), Some(expected));
     }
 
     #[test]

@@ -81,6 +81,13 @@ impl<'a> LocalState<'a> {
             .find(|peer| self.agent.peer_mac(peer) == Some(mac))
     }
 
+    pub(super) fn is_live_peer(&self, mac: [u8; 6]) -> bool {
+        match self.peer_with_mac(mac) {
+            Some(peer) => self.agent.is_peer_alive(peer),
+            None => self.agent.is_unlisted_host_mac(mac),
+        }
+    }
+
     pub(super) fn knows_all_peer_macs(&self) -> bool {
         self.peers().all(|peer| self.agent.peer_mac(peer).is_some())
     }
