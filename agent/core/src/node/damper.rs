@@ -42,6 +42,11 @@ impl Damper {
         self.has_returned = self.last_fault.is_some() && !self.is_held_down(now);
     }
 
+    /// Returns whether the host has had a fault, and has not had its share of the slices since.
+    pub(super) fn is_recovering(&self) -> bool {
+        self.last_fault.is_some() && !self.has_returned
+    }
+
     pub(super) fn is_held_down(&self, now: Time) -> bool {
         self.last_fault
             .is_some_and(|last| now < last + self.hold_down)

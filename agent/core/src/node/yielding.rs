@@ -206,7 +206,7 @@ impl Node {
 
         // A host can rejoin between two heartbeats, and must not acquire slices that its hold-down
         // then takes away.
-        let is_held_down = self.connectivity.damper.is_held_down(now);
+        let is_held_down = self.connectivity.damper.is_held_down(now) || self.awaits_end_of_loss();
         self.set_grade(Grade {
             is_held_down,
             ..self.connectivity.grade
@@ -223,9 +223,28 @@ impl Node {
             self.record_network_fault(now);
         } else if self.has_delivery_failure() {
             self.connectivity.damper.record_fault(now);
-        } else if self.serves() {
+        } else if self.serves() && !self.awaits_end_of_loss() {
             self.connectivity.damper.record_service(now);
         }
+    }
+
+    /// Returns whether this host could take its clients back after a fault, but still loses probes
+    /// to a router that replies reliably to a serving peer.
+    fn awaits_end_of_loss(&self) -> bool {
+        let is_back = !self.is_isolated() && !self.has_delivery_failure();
+        if !is_back || !self.connectivity.damper.is_recovering() {
+            return false;
+        }
+
+        let mut routers = self.probe_results.routers.iter();
+        routers.any(|(router, is_reliable)| !is_reliable && self.is_reliable_for_a_peer(router))
+    }
+
+    fn is_reliable_for_a_peer(&self, router: &str) -> bool {
+        self.membership.live_peers().any(|peer| {
+            let routers = &self.probe_results_for(&peer.report.host).routers;
+            peer.report.state.is_serving() && routers.get(router) == Some(&true)
+        })
     }
 
     pub(super) fn set_grade(&mut self, grade: Grade) {

@@ -9,6 +9,8 @@ const WINDOW: u32 = 4;
 /// above which it remains so.
 const LOSSY: u32 = 8;
 const STILL_LOSSY: u32 = 3;
+/// Number of replies in a row that an unreliable router must also have sent.
+const LOSS_FREE: u32 = 20;
 
 /// The results of the last 32 probes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -93,9 +95,9 @@ impl Target {
         // A few long runs of losses are reboots rather than a lossy link.
         let runs = (losses & !(losses << 1)).count_ones();
         self.is_lossy = if self.is_lossy {
-            losses.count_ones() > STILL_LOSSY
+            losses.count_ones() > STILL_LOSSY || self.history.lost_of_last(LOSS_FREE) > 0
         } else {
-            losses.count_ones() > LOSSY && runs > STILL_LOSSY
+            (losses.count_ones() > LOSSY || self.history.is_failing) && runs > STILL_LOSSY
         };
     }
 

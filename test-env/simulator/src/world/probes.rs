@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use onemac_core::delivery::PerVersion;
 use onemac_core::node::Input;
+use onemac_core::probe_results::ProbeResults;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::delivery::{
@@ -67,8 +68,27 @@ impl World {
             self.update_targets(host);
             if self.hosts[host].is_running(self.now) {
                 self.tick_delivery_monitor(host);
+                self.publish_router_states(host);
                 self.send_switch_frame(host);
             }
+        }
+    }
+
+    /// Passes in the only probe results that affect who serves.
+    fn publish_router_states(&mut self, host: usize) {
+        let Some(agent) = &self.hosts[host].node else {
+            return;
+        };
+
+        let states = agent.reachability.router_states();
+        let results = ProbeResults {
+            routers: states
+                .map(|(router, is_reliable)| (router.to_string(), is_reliable))
+                .collect(),
+            ..ProbeResults::default()
+        };
+        if results != *agent.probe_results_for(&agent.configs.me.name) {
+            self.feed(host, Input::ProbeResults(Box::new(results)));
         }
     }
 
