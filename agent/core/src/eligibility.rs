@@ -119,7 +119,12 @@ impl Service {
                 linked.serve_when_all_unhealthy && member.is_port_closed(&linked.name)
             })
         });
-        hosts.avoid(Ineligible::HeldDown, |_, member| member.is_held_down());
+
+        // A hold-down is meant to prevent moves, so it causes none where `preempt` is off.
+        let is_sticky = leader.mode == Mode::Single { preempt: false };
+        hosts.avoid(Ineligible::HeldDown, |_, member| {
+            member.is_held_down() && !(is_sticky && member.keeps_role(&leader.name))
+        });
 
         if let Mode::Single { preempt } = leader.mode {
             hosts.keep_one(|member| !preempt && member.holds.contains(&leader.name));

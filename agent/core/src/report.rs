@@ -50,6 +50,20 @@ pub enum ServingRole {
     Serving,
 }
 
+/// The hosts to which a report promises not to take over.
+///
+/// Before protocol 12 this was a boolean, whose encoding the first two variants share.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Promised {
+    /// The report makes no promise.
+    #[default]
+    Nobody,
+    /// Every host may rely on the promise.
+    Everyone,
+    /// The promise is limited to the serving hosts of which it acknowledges a recent report.
+    RecentPeers,
+}
+
 /// Orders the reports of one host, first by incarnation and then by sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
@@ -113,13 +127,13 @@ pub struct Report {
     pub state: HostState,
     /// The host's weight, in the range 0..=100.
     pub weight: u8,
-    /// Whether the host promises to declare no peer down without notice, so that leases need not
-    /// wait for its acknowledgements.
+    /// The peers that the host promises not to declare down without notice, so that their leases
+    /// need not wait for its acknowledgements.
     ///
-    /// A joining host that sets this is out of the view, and has yet to start its listening period.
+    /// A joining host that promises is out of the view, and has yet to start its listening period.
     /// A serving host keeps its slices.
     #[serde(rename = "deaf")]
-    pub has_promised: bool,
+    pub has_promised: Promised,
     /// Whether the host is joining and only has to finish listening before it serves, or may soon
     /// take over without a majority.
     pub candidate: bool,
@@ -162,7 +176,7 @@ pub struct Report {
 impl Report {
     /// Returns whether the host is out of the view, holds no slices and has yet to start listening.
     pub(crate) fn is_out_of_view(&self) -> bool {
-        self.has_promised && self.state == HostState::Joining
+        self.has_promised == Promised::Everyone && self.state == HostState::Joining
     }
 
     /// Returns the host's serving role.

@@ -63,13 +63,22 @@ impl Timing {
     /// sixteenth of the lease covers clocks whose rates differ by up to 6 %, two orders of
     /// magnitude more than NTP's maximum slew of 500 ppm.
     pub fn margin(&self) -> Duration {
-        Duration::from_millis(20) + self.lease / 16
+        Duration::from_millis(20) + self.drift()
+    }
+
+    fn drift(&self) -> Duration {
+        self.lease / 16
     }
 
     /// Returns how long a host must be silent before it is declared down, which is the lease plus
     /// the margin.
     pub fn expiry(&self) -> Duration {
         self.lease + self.margin()
+    }
+
+    /// Returns how long the expiry of a peer with a faster clock lasts on this host's clock.
+    pub(crate) fn shortest_expiry(&self) -> Duration {
+        self.expiry() - self.drift()
     }
 
     /// Returns how long a peer must be silent before it is presumed down or unreachable and stops

@@ -75,6 +75,8 @@ const LAST_RESORT: &str = "";
 /// names contain no spaces.
 const HELD_DOWN: &str = "held down";
 const SERVES_SOME_CLIENTS: &str = "some clients";
+/// Marker for a host whose hold-down does not apply to the services that it holds.
+const KEEPS_ROLES: &str = "keeps roles";
 /// Starts the marker `closed SERVICE`, for an unhealthy service on whose port nothing listens.
 const PORT_CLOSED: &str = "closed ";
 /// Starts the marker `share SERVICE SLOW_START BALANCE`, for a reduced [`Share`].
@@ -128,6 +130,18 @@ impl Member {
     /// Returns whether the host is held down after repeated faults.
     pub fn is_held_down(&self) -> bool {
         self.drained.contains(HELD_DOWN)
+    }
+
+    /// Exempts the services that the host holds from its hold-down, if it has both.
+    pub fn set_keeps_roles(&mut self) {
+        if self.is_held_down() && !self.holds.is_empty() {
+            self.drained.insert(KEEPS_ROLES.into());
+        }
+    }
+
+    /// Returns whether the host stays active for a service although it is held down.
+    pub fn keeps_role(&self, service: &str) -> bool {
+        self.drained.contains(KEEPS_ROLES) && self.holds.contains(service)
     }
 
     /// Returns whether the host's delivery failure affects all clients.

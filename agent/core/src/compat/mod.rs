@@ -48,6 +48,10 @@ pub enum Capability {
     DurableApply,
     /// Sends its [`Loads`](crate::load::Loads), and applies shares and closed ports to ownership.
     Load,
+    /// Relies on a promise that is limited to [recent peers](crate::report::Promised::RecentPeers).
+    LimitedPromise,
+    /// Lets an active host that is held down keep a service without `preempt`.
+    HeldDownKeepsRole,
 }
 
 impl Capability {
@@ -67,7 +71,7 @@ impl Capability {
             | Self::DeliveryPerIpVersion
             | Self::MisdirectedRelay => 9,
             Self::Grades | Self::PersistentDrain | Self::DurableApply => 10,
-            Self::Load => 12,
+            Self::Load | Self::LimitedPromise | Self::HeldDownKeepsRole => 12,
         };
         protocol >= first
     }

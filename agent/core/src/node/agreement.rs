@@ -127,6 +127,9 @@ impl Node {
                 member.set_grade(&self.grade_of(host));
             }
         }
+        if self.all_support(&members, Capability::HeldDownKeepsRole) {
+            members.values_mut().for_each(Member::set_keeps_roles);
+        }
         if self.all_support(&members, Capability::Load) {
             self.mark_loads(&mut members);
         }
@@ -192,8 +195,8 @@ impl Node {
             let held = self.handover.held.get(name);
             let accepted = held.map_or(0, |held| held.accepted.len());
             let accepts_nothing = accepted == 0 && self.handover.pending.is_none();
-            // A host that is rejoining still has the table of its previous incarnation.
-            let has_moved = !is_mine || (!self.serves() && self.is_claimed_by_others(name));
+            // A host that has rejoined may find that a peer has become active meanwhile.
+            let has_moved = !is_mine || self.is_claimed_by_others(name);
 
             if is_mine && accepted == table.slice_count() {
                 holds.insert(name.clone());

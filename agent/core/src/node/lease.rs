@@ -269,7 +269,7 @@ impl Node {
     /// Returns whether a live peer could take over from us before we learn of it.
     fn limits_lease(&self, peer: &Peer, now: Time) -> bool {
         let has_promised =
-            peer.report.has_promised && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
+            peer.has_promised_us() && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
         let silence = now.since(peer.heard);
         let is_silent = silence >= self.timing.silence_timeout()
             || (self.is_rule_disabled(Broken::IgnoreSilentPeers)

@@ -20,14 +20,15 @@ impl Node {
             self.emit(Event::Stalled {
                 gap_ms: pause.as_millis() as u64,
             });
-            self.rejoin(now);
+            if self.connectivity.damper.is_held_down(now) {
+                self.rejoin(now);
+            } else {
+                self.rejoin_with_roles(now);
+            }
         } else if let Some(host) = self.stalling_peer(now) {
-            // This host is healthy, so it is not held down, and becomes active again unless the
-            // peer has by then.
+            // This host is healthy, so it is not held down.
             self.emit(Event::PeerStalled { host });
-            let holds = take(&mut self.holds);
-            self.rejoin(now);
-            self.holds = holds;
+            self.rejoin_with_roles(now);
         } else {
             if self.unresponsive_peers(now) > 0 {
                 self.record_network_fault(now);
@@ -42,6 +43,13 @@ impl Node {
             });
             self.rejoin(now);
         }
+    }
+
+    /// Rejoins, and becomes active again for the same services unless a peer has by then.
+    fn rejoin_with_roles(&mut self, now: Time) {
+        let holds = take(&mut self.holds);
+        self.rejoin(now);
+        self.holds = holds;
     }
 
     /// Returns the length of a pause of this agent that has left too little time to renew the

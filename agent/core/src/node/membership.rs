@@ -14,7 +14,7 @@ use super::config_groups::UnlistedHost;
 use super::lease::is_overdue;
 use super::peer_events::events_between;
 use super::{Broken, Event, Node, Partition};
-use crate::report::{Details, HostState, ReceivedReport, Report, Stamp};
+use crate::report::{Details, HostState, Promised, ReceivedReport, Report, Stamp};
 use crate::time::Time;
 
 /// The saved acknowledgement state of one peer.
@@ -74,6 +74,10 @@ pub(super) struct Peer {
     /// The time since which the peer has been alive and its acknowledgements have arrived without a
     /// gap as long as a lease.
     pub constant_since: Time,
+    /// Whether the peer's latest report has a limited promise that covers this host.
+    pub has_limited_promise: bool,
+    /// If the peer is rejoining after a short pause, until when its slices are left to it.
+    pub awaited_until: Option<Time>,
 }
 
 impl Peer {
@@ -106,6 +110,11 @@ impl Peer {
     /// Returns whether the peer has acknowledged a report that is at most `limit` old.
     pub(super) fn has_acked_within(&self, now: Time, limit: Duration) -> bool {
         self.basis.is_some_and(|basis| now.since(basis) <= limit)
+    }
+
+    /// Returns whether the peer has promised not to declare this host down without notice.
+    pub(super) fn has_promised_us(&self) -> bool {
+        self.report.has_promised == Promised::Everyone || self.has_limited_promise
     }
 
     /// Returns our acknowledgement of the peer's reports.
@@ -187,7 +196,8 @@ impl Node {
                 Some(old) if !report.state.is_serving() => old.served_at,
                 _ => now,
             },
-            lost: report.has_promised && old.is_some_and(|old| old.lost),
+            lost: report.has_promised == Promised::Everyone && old.is_some_and(|old| old.lost),
+            awaited_until: old.and_then(|old| self.rejoin_deadline(now, old, &report)),
             report,
             stamp,
             ..Peer::default()
@@ -196,6 +206,7 @@ impl Node {
         // A new incarnation has forgotten what the previous one acknowledged.
         let before = old.filter(|old| old.stamp.incarnation == stamp.incarnation);
         self.record_acknowledgement(&mut peer, before, acknowledged);
+        peer.has_limited_promise = self.is_covered_by_limited_promise(now, &peer);
         if is_overdue(&self.timing, peer.basis, now) {
             let earlier_contacts = before.map_or(0, |before| before.overdue_contacts);
             peer.overdue_contacts = (earlier_contacts + u8::from(was_silent)).clamp(1, 2);
@@ -334,7 +345,8 @@ impl Node {
         let joins_our_view = our_view.is_some_and(|view| report.view == Some(view.id))
             && old.report.view != report.view;
         let was_away = self.last_step.since(old.heard) > self.timing.heartbeat * 2;
-        let begins_promise = report.has_promised && !old.report.has_promised;
+        let begins_promise =
+            report.has_promised != Promised::Nobody && old.report.has_promised == Promised::Nobody;
 
         joins_our_view || was_away || begins_promise
     }
@@ -366,6 +378,8 @@ impl Node {
 
         let mut failed = Vec::new();
         for peer in self.membership.peers.values_mut() {
+            peer.awaited_until.take_if(|until| now >= *until);
+
             let silence = now.since(peer.heard);
             if peer.alive && silence >= expiry && !self.promise.protects(peer, now) {
                 peer.alive = false;

@@ -438,6 +438,7 @@ impl Node {
             self.handover.deadline,
             self.handover.relay_until,
             self.handover.next_reset,
+            self.awaits_rejoin_until(),
             self.orphans.deadline(),
             self.connections.deadline(),
             Some(self.may_decide_alone_at()),
@@ -589,8 +590,10 @@ impl Node {
         if is_heartbeat {
             self.queue_heartbeat(now);
         }
-        let backed =
-            self.renew_lease(now) && self.may_decide(now) && !self.may_have_missed_a_join(now);
+        let backed = self.renew_lease(now)
+            && self.may_decide(now)
+            && !self.may_have_missed_a_join(now)
+            && self.awaits_rejoin_until().is_none();
 
         // Computing tables is slow with many hosts, and views are short-lived when many hosts
         // change at once.

@@ -85,6 +85,8 @@ rules! {
     "catching-up" => ReportsAfterPause,
     /// A host never promises not to take over, like one with protocol version 10.
     "promise" => NoPromise,
+    /// A host neither makes nor relies on a limited promise, like one with protocol version 11.
+    "limited-promise" => NoLimitedPromise,
     /// A host may declare a peer down as soon as it has withdrawn its promise.
     "promise-notice" => NoNotice,
     /// A silent host's connections are reset as soon as its slices are taken over.

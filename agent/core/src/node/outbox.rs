@@ -139,9 +139,6 @@ impl Node {
         let held = self.handover.held.iter();
         let moving = held.map(|(service, held)| (service, held.connection_only_slices()));
 
-        // A host that is out of the view cannot take over either.
-        let has_promised = self.is_isolated() || self.promise.is_made();
-
         Report {
             host: self.me.clone(),
             stamp: self.stamp,
@@ -149,7 +146,7 @@ impl Node {
             mac: self.mac,
             state: self.state(),
             weight: self.weight,
-            has_promised,
+            has_promised: self.promised(),
             candidate: self.joining.candidate_since.is_some() || self.may_take_over_alone(),
             view: self.vote(),
             drained: self.drained.clone(),

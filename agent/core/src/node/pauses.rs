@@ -8,9 +8,12 @@ use core::time::Duration;
 
 use super::membership::Peer;
 use super::{Action, Broken, EARLY_HEARTBEAT_DIVISOR, Event, Node, Phase};
-use crate::report::{HostState, service_slices};
+use crate::report::{HostState, Report, service_slices};
 use crate::slices::SliceSet;
 use crate::time::Time;
+
+/// Number of heartbeats for which a host that has lost its lease in a pause may take to rejoin.
+const REJOIN_HEARTBEATS: u32 = 2;
 
 impl Action {
     /// Returns whether this action must be discarded after a stall. That applies to every report
@@ -124,6 +127,30 @@ impl Node {
         self.next_heartbeat = self.next_heartbeat.max(earliest);
     }
 
+    /// Returns until when to wait for a peer that has woken up without its lease, but before it was
+    /// declared down. `old` is its state before `report`.
+    ///
+    /// It needs only a few round trips to serve again, unless it has to listen for an absent host.
+    pub(super) fn rejoin_deadline(&self, now: Time, old: &Peer, report: &Report) -> Option<Time> {
+        if report.state != HostState::Joining {
+            return None;
+        }
+        if !old.report.state.is_serving() {
+            return old.awaited_until;
+        }
+
+        let was_paused = now.since(old.heard) >= self.timing.silence_timeout();
+        let longest_wait = self.timing.heartbeat * REJOIN_HEARTBEATS;
+        let deadline = (now + longest_wait).min(old.heard + self.expiry());
+        (was_paused && self.view_is_complete()).then_some(deadline)
+    }
+
+    /// Returns until when this host acquires no slices, because their owner is about to rejoin.
+    pub(super) fn awaits_rejoin_until(&self) -> Option<Time> {
+        let peers = self.membership.peers.values();
+        peers.filter_map(|peer| peer.awaited_until).max()
+    }
+
     /// Returns the slices in which a host that may only be paused can have connections. Unknown
     /// connections in them are dropped instead of reset.
     pub(super) fn paused_slices(&self, service: &str) -> SliceSet {
@@ -133,7 +160,7 @@ impl Node {
         };
 
         for peer in self.absent_peers() {
-            if self.last_step < peer.served_at + wait {
+            if self.last_step < self.reset_time(peer, wait) {
                 for claims in peer.report.connection_slices() {
                     slices.union_with(service_slices(claims, service));
                 }
@@ -150,16 +177,25 @@ impl Node {
 
     /// Returns when the next wait for a paused host ends.
     pub(super) fn next_reset(&self) -> Option<Time> {
-        let waits = &self.connections.follow.reset_after;
-        let starts = self
-            .absent_peers()
-            .map(|peer| peer.served_at)
-            .chain(self.orphans.inherited_failure);
+        let waits = self.connections.follow.reset_after.values();
+        let ends = waits.flat_map(|&wait| {
+            let inherited = self.orphans.inherited_failure.map(|at| at + wait);
+            self.absent_peers()
+                .map(move |peer| self.reset_time(peer, wait))
+                .chain(inherited)
+        });
 
-        starts
-            .flat_map(|start| waits.values().map(move |wait| start + *wait))
-            .filter(|end| *end > self.last_step)
-            .min()
+        ends.filter(|end| *end > self.last_step).min()
+    }
+
+    /// Returns when an absent peer's connections are given up. A peer that acknowledges this host
+    /// again is on its way back, and gets up to twice the usual `wait`.
+    fn reset_time(&self, peer: &Peer, wait: Duration) -> Time {
+        let usual = peer.served_at + wait;
+        match peer.basis {
+            Some(basis) => (basis + self.timing.lease).clamp(usual, usual + wait),
+            None => usual,
+        }
     }
 
     /// Returns the peers that are out of the view and may come back. One that was leaving exits

@@ -9,6 +9,10 @@
 //! In return it declares no peer down until that peer has acknowledged a report without the
 //! promise, or has had as much notice as a joining host gives. `test-env/model/promise.pml` checks
 //! that this is safe, whatever causes a promise.
+//!
+//! A host that is stopped or down may be running again unheard, and its slices have already been
+//! taken over. While there is one, the promise is limited to [`Promised::RecentPeers`], which
+//! `test-env/model/absent_host.pml` checks.
 
 use core::time::Duration;
 
@@ -16,6 +20,8 @@ use serde::Serialize;
 
 use super::membership::Peer;
 use super::{Broken, LARGE_CLUSTER, Node, Partition};
+use crate::compat::Capability;
+use crate::report::Promised;
 use crate::time::Time;
 
 /// The state of this host's promise.
@@ -116,8 +122,35 @@ impl Node {
             .chain(end)
     }
 
-    /// A promise goes to all hosts, so a serving host cannot make one after it has declared any of
-    /// them down. It also makes none once a peer is due to be declared down, because repeated
+    /// Returns the hosts to which our next report makes the promise.
+    pub(super) fn promised(&self) -> Promised {
+        // A host that is out of the view cannot take over either.
+        if self.is_isolated() {
+            Promised::Everyone
+        } else if !self.promise.is_made() {
+            Promised::Nobody
+        } else if self.serves() && self.has_absent_host() {
+            Promised::RecentPeers
+        } else {
+            Promised::Everyone
+        }
+    }
+
+    /// Returns whether the report that has just arrived from a peer has a limited promise that
+    /// covers this host.
+    ///
+    /// It does if it acknowledges a report so recent that the peer cannot have declared this host
+    /// down. A joining host may have been out of the view when it sent that report.
+    pub(super) fn is_covered_by_limited_promise(&self, now: Time, peer: &Peer) -> bool {
+        if peer.report.has_promised != Promised::RecentPeers || !self.knows_limited_promises() {
+            return false;
+        }
+
+        let sent_at = peer.acked_seq.and_then(|seq| self.lease.time_of(seq));
+        self.serves() && sent_at.is_some_and(|at| now.since(at) < self.timing.shortest_expiry())
+    }
+
+    /// A serving host makes no promise once a peer is due to be declared down, because repeated
     /// promises would postpone that for ever.
     ///
     /// In a large cluster, stalls usually mean overload, and the additional reports would make that
@@ -127,16 +160,34 @@ impl Node {
             return false;
         }
 
-        let mut heard = self
-            .configured_peers()
-            .filter(|peer| now.since(peer.heard) < self.expiry());
+        let is_heard = |peer: &Peer| now.since(peer.heard) < self.expiry();
         if !self.serves() {
-            return heard.any(|peer| peer.report.state.is_serving());
+            let mut peers = self.configured_peers();
+            return peers.any(|peer| is_heard(peer) && peer.report.state.is_serving());
         }
 
-        let other_hosts = self.other_hosts().count();
-        let in_view = heard.filter(|peer| peer.alive && peer.report.config == self.cluster.config);
-        other_hosts > 0 && in_view.count() == other_hosts
+        let mut live = self.configured_peers().filter(|peer| peer.alive).peekable();
+        live.peek().is_some()
+            && live.all(|peer| is_heard(peer) && peer.report.config == self.cluster.config)
+            && (!self.has_absent_host() || self.may_limit_promise())
+    }
+
+    fn has_absent_host(&self) -> bool {
+        self.other_hosts().any(|host| !self.is_peer_alive(host))
+    }
+
+    /// An older peer would ignore the promise and lose its lease. An unlisted host is acknowledged
+    /// too, but the promise does not protect it.
+    fn may_limit_promise(&self) -> bool {
+        let mut peers = self.membership.live_peers();
+        self.knows_limited_promises()
+            && self.membership.unlisted_hosts.is_empty()
+            && peers.all(|peer| self.supports(&peer.report.host, Capability::LimitedPromise))
+    }
+
+    fn knows_limited_promises(&self) -> bool {
+        !self.is_rule_disabled(Broken::NoLimitedPromise)
+            && !self.is_rule_disabled(Broken::NoPromise)
     }
 
     fn withdraw_promise(&mut self, now: Time) {
@@ -159,8 +210,9 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use crate::node::Input;
-    use crate::node::testing::{NOW, host, ms, peer};
+    use super::*;
+    use crate::node::testing::{NOW, host, ms, peer, report};
+    use crate::node::{Input, Phase};
 
     /// An agent that resumed from a checkpoint, perhaps of an earlier release, would not know of
     /// the promise.
@@ -170,7 +222,10 @@ mod tests {
         let mut step = |at_ms, acked_ms| {
             peer(&mut node, "a").basis = Some(NOW + ms(acked_ms));
             node.handle(NOW + ms(at_ms), Input::Tick);
-            (node.report().has_promised, node.checkpoint().is_some())
+            (
+                node.promised() == Promised::Everyone,
+                node.checkpoint().is_some(),
+            )
         };
         assert_eq!(step(100, 0), (false, true));
         assert_eq!(step(400, 0), (true, false), "after a pause");
@@ -187,8 +242,38 @@ mod tests {
     }
 
     #[test]
-    fn host_that_has_declared_a_peer_down_promises_nothing() {
+    fn promise_is_limited_while_a_host_is_absent() {
         let mut node = host(&["a", "c"]);
+        assert!(node.try_to_promise(NOW));
+        assert_eq!(node.report().has_promised, Promised::Everyone);
+
+        peer(&mut node, "c").alive = false;
+        assert!(node.try_to_promise(NOW));
+        assert_eq!(node.report().has_promised, Promised::RecentPeers);
+    }
+
+    #[test]
+    fn limited_promise_covers_only_a_serving_host_that_was_heard_recently() {
+        let mut node = host(&["a", "c"]);
+        report(&mut node, "a").has_promised = Promised::RecentPeers;
+        let sender = peer(&mut node, "a").clone();
+        assert!(node.is_covered_by_limited_promise(NOW + ms(819), &sender));
+        assert!(!node.is_covered_by_limited_promise(NOW + ms(820), &sender));
+
+        let unaware = Peer {
+            acked_seq: None,
+            ..sender.clone()
+        };
+        assert!(!node.is_covered_by_limited_promise(NOW, &unaware));
+
+        node.phase = Phase::Joining { since: NOW };
+        assert!(!node.is_covered_by_limited_promise(NOW, &sender));
+    }
+
+    #[test]
+    fn older_peer_gets_no_limited_promise() {
+        let mut node = host(&["a", "c"]);
+        node.membership.details.get_mut("a").unwrap().protocol = 11;
         assert!(node.clone().try_to_promise(NOW));
         peer(&mut node, "c").alive = false;
         assert!(!node.try_to_promise(NOW));

@@ -8,7 +8,7 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use onemac_core::report::{HostState, ReceivedReport, Report, Stamp};
+use onemac_core::report::{HostState, Promised, ReceivedReport, Report, Stamp};
 use onemac_core::view::ViewId;
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +45,8 @@ const HAS_PROMISED: u8 = 1 << 3;
 const CANDIDATE: u8 = 1 << 4;
 const HAS_VIEW: u8 = 1 << 5;
 const OTHER_VIEW: u8 = 1 << 6;
+/// Hosts before protocol 12 ignore this flag, and so never rely on such a promise.
+const HAS_LIMITED_PROMISE: u8 = 1 << 7;
 
 /// A report body in its wire format.
 #[derive(Debug)]
@@ -84,6 +86,10 @@ impl Body {
     pub fn new(report: &Report, run: RunId, runs: Vec<RunId>) -> Option<Self> {
         let mut report = report.clone();
         report.stamp.seq = 0;
+        if report.has_promised == Promised::RecentPeers {
+            // Older hosts could not decode this value. Every heartbeat overrides it anyway.
+            report.has_promised = Promised::Nobody;
+        }
         let heard = take(&mut report.heard);
 
         let names = heard
@@ -163,9 +169,11 @@ impl Body {
 
         let other_view = report.view.filter(|view| Some(*view) != self.view);
         let mut flags = STATES.iter().position(|state| *state == report.state)? as u8;
-        if report.has_promised {
-            flags |= HAS_PROMISED;
-        }
+        flags |= match report.has_promised {
+            Promised::Nobody => 0,
+            Promised::Everyone => HAS_PROMISED,
+            Promised::RecentPeers => HAS_LIMITED_PROMISE,
+        };
         if report.candidate {
             flags |= CANDIDATE;
         }
@@ -200,7 +208,11 @@ impl Body {
 
         let (&flags, mut acks) = changes.split_first()?;
         let state = *STATES.get(usize::from(flags & STATE))?;
-        let has_promised = flags & HAS_PROMISED != 0;
+        let has_promised = match flags & (HAS_PROMISED | HAS_LIMITED_PROMISE) {
+            HAS_PROMISED => Promised::Everyone,
+            HAS_LIMITED_PROMISE => Promised::RecentPeers,
+            _ => Promised::Nobody,
+        };
         let candidate = flags & CANDIDATE != 0;
         let view = if flags & OTHER_VIEW != 0 {
             let (other, rest) = acks.split_first_chunk()?;
@@ -368,4 +380,31 @@ pub fn digest(bytes: &[u8]) -> Digest {
     let mut digest = Digest::default();
     digest.copy_from_slice(&blake3::hash(bytes).as_bytes()[..8]);
     digest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_hosts_read_a_limited_promise_as_none() {
+        let plain = Report::default();
+        let limited = Report {
+            has_promised: Promised::RecentPeers,
+            ..Report::default()
+        };
+        let plain_body = Body::new(&plain, [1; 8], Vec::new()).unwrap();
+        let body = Body::new(&limited, [1; 8], Vec::new()).unwrap();
+
+        assert_eq!(body.bytes, plain_body.bytes);
+        assert_eq!(body.changes(&limited), Some(vec![0x80]));
+    }
+
+    #[test]
+    fn other_promises_are_encoded_as_booleans() {
+        assert_eq!(
+            postcard::to_stdvec(&[Promised::Nobody, Promised::Everyone]),
+            postcard::to_stdvec(&[false, true])
+        );
+    }
 }

@@ -3,7 +3,7 @@ mod links;
 use super::*;
 use super::{body, fragments};
 use crate::message::{MAX_BODY_LEN, MAX_PAYLOAD_LEN};
-use onemac_core::report::{Claims, INCARNATION_MAX, ReceivedReport, ServingRole};
+use onemac_core::report::{Claims, INCARNATION_MAX, Promised, ReceivedReport, ServingRole};
 use onemac_core::slices::SliceSet;
 use onemac_core::view::{ConfigId, ViewId};
 
@@ -326,11 +326,16 @@ fn state_view_and_incarnation_changes_need_no_new_body() {
     let digest = net.hosts[0].body.as_ref().unwrap().digest;
     let other = Some(ViewId([7; 16]));
     let stands = [
-        (HostState::Joining, true, false, None),
-        (HostState::Joining, false, true, other),
-        (HostState::Draining, false, false, other),
-        (HostState::Leaving, false, false, Some(ViewId([8; 16]))),
-        (HostState::Serving, false, false, None),
+        (HostState::Joining, Promised::Everyone, false, None),
+        (HostState::Joining, Promised::Nobody, true, other),
+        (HostState::Draining, Promised::RecentPeers, false, other),
+        (
+            HostState::Leaving,
+            Promised::Nobody,
+            false,
+            Some(ViewId([8; 16])),
+        ),
+        (HostState::Serving, Promised::Nobody, false, None),
     ];
     for (n, (state, has_promised, candidate, view)) in stands.into_iter().enumerate() {
         let report = &mut net.reports[0];

@@ -8,7 +8,7 @@ use onemac_core::generation::Generation;
 use onemac_core::grade::Answered;
 use onemac_core::load::ServiceLoad;
 use onemac_core::node::{Action, Input, Node, Recipients, StartParams};
-use onemac_core::report::{Claims, ReceivedReport, Report, ServingRole, Stamp};
+use onemac_core::report::{Claims, Promised, ReceivedReport, Report, ServingRole, Stamp};
 use onemac_core::slice_states::ServiceSlices;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
@@ -361,10 +361,10 @@ fn summarize_report(report: &Report, stamp: Stamp) -> String {
         .view
         .map_or_else(|| "no view".into(), |id| format!("view {id}"));
     let slices = total(&report.claims);
-    let promise = if report.has_promised {
-        ", will not take over"
-    } else {
-        ""
+    let promise = match report.has_promised {
+        Promised::Nobody => "",
+        Promised::Everyone => ", will not take over",
+        Promised::RecentPeers => ", will not take over from recently heard hosts",
     };
 
     format!(

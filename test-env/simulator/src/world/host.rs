@@ -303,8 +303,11 @@ impl World {
             ..configs.start_params()
         };
         let mut node = Node::start(start, now);
-        let earlier_behaviour =
-            (c.protocol(host) < FIRST_PROTOCOL_WITH_PROMISES).then_some(Mutation::NoPromise);
+        let earlier_behaviour = match c.protocol(host) {
+            ..FIRST_PROTOCOL_WITH_PROMISES => Some(Mutation::NoPromise),
+            FIRST_PROTOCOL_WITH_PROMISES => Some(Mutation::NoLimitedPromise),
+            _ => None,
+        };
         if let Some(rule) = c.mutation.or(earlier_behaviour) {
             node.disable_rule(rule);
         }

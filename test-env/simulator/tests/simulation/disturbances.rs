@@ -12,11 +12,10 @@ use onemac_sim::network::Impairment;
 use onemac_sim::scenarios::{advance, config, converged_cluster, cut, node, owned};
 use onemac_sim::world::World;
 
-const HALF_A_LEASE_MS: u64 = 400;
+pub const HALF_A_LEASE_MS: u64 = 400;
 
-/// Returns settled clusters of new hosts, quiet and busy, IPv4-only and dual-stack, each with a
-/// host to disturb.
-fn clusters(hosts: usize, first_seed: u64) -> impl Iterator<Item = (World, usize)> {
+/// Returns the parameters of clusters of new hosts, quiet and busy, IPv4-only and dual-stack.
+pub fn configs(hosts: usize, first_seed: u64) -> impl Iterator<Item = Config> {
     let variant = move |seed: u64| {
         let bit = |n: u32| seed >> n & 1 == 1;
         let mut config = Config {
@@ -42,15 +41,19 @@ fn clusters(hosts: usize, first_seed: u64) -> impl Iterator<Item = (World, usize
     (first_seed..)
         .map(variant)
         .filter(|it| it.protocol(0) == it.protocol(1))
-        .map(|config| {
-            let mut world = converged_cluster(&config);
-            advance(&mut world, config.seed * 137 % 1000);
-            world.counts = Default::default();
-            (world, config.seed as usize % 2)
-        })
 }
 
-fn pause(host: usize, ms: u64, queue: usize) -> Fault {
+/// Returns settled clusters, each with a host to disturb.
+pub fn clusters(hosts: usize, first_seed: u64) -> impl Iterator<Item = (World, usize)> {
+    configs(hosts, first_seed).map(|config| {
+        let mut world = converged_cluster(&config);
+        advance(&mut world, config.seed * 137 % 1000);
+        world.counts = Default::default();
+        (world, config.seed as usize % 2)
+    })
+}
+
+pub fn pause(host: usize, ms: u64, queue: usize) -> Fault {
     Fault::Freeze {
         host,
         ms,
@@ -59,7 +62,7 @@ fn pause(host: usize, ms: u64, queue: usize) -> Fault {
     }
 }
 
-fn loss(host: usize, ms: u64, inbound: u64, outbound: u64) -> Fault {
+pub fn loss(host: usize, ms: u64, inbound: u64, outbound: u64) -> Fault {
     let lossy = |loss| Impairment {
         loss,
         ..Impairment::default()
@@ -73,7 +76,7 @@ fn loss(host: usize, ms: u64, inbound: u64, outbound: u64) -> Fault {
 }
 
 /// Returns every kind of pause and interruption.
-fn disturbances(host: usize, ms: u64) -> [Fault; 6] {
+pub fn disturbances(host: usize, ms: u64) -> [Fault; 6] {
     [
         pause(host, ms, 0),
         pause(host, ms, usize::MAX),
@@ -223,7 +226,7 @@ fn standby_that_has_become_active_keeps_the_role() {
             slow_ms: 80,
             refuses: 0,
         });
-        world.inject_fault(pause(1 - standby, 810, 0));
+        world.inject_fault(pause(1 - standby, 880, 0));
         let is_active = |world: &World| !node(world, standby).own_claims()["default"].is_empty();
         assert_eq!(world.run(world.now + 2000 * MS, is_active), Ok(true));
         advance(&mut world, 2000);
@@ -241,7 +244,7 @@ fn each_of_several_pauses_moves_the_role_at_most_once() {
     {
         for round in 1..=4 {
             let standby = usize::from(owned(&world)[0] > 0);
-            world.inject_fault(pause(1 - standby, 810, usize::MAX));
+            world.inject_fault(pause(1 - standby, 880, usize::MAX));
             let is_active =
                 |world: &World| !node(world, standby).own_claims()["default"].is_empty();
             assert_eq!(world.run(world.now + 2000 * MS, is_active), Ok(true));

@@ -3,6 +3,7 @@ use alloc::sync::Arc;
 use super::super::testing::{NOW, actions, host, ms, peer};
 use super::*;
 use crate::report::Details;
+use crate::report::Promised;
 
 /// Returns the lease expiry time that the acknowledgements justify, in milliseconds from now.
 fn proven(node: &Node) -> Option<i64> {
@@ -33,7 +34,10 @@ fn lease_expires_before_any_peer_can_take_over() {
         ),
         (
             "deaf",
-            |p| (p.basis, Arc::make_mut(&mut p.report).has_promised) = (Some(NOW - ms(500)), true),
+            |p| {
+                (p.basis, Arc::make_mut(&mut p.report).has_promised) =
+                    (Some(NOW - ms(500)), Promised::Everyone)
+            },
             800,
         ),
         (

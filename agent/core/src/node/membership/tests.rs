@@ -144,10 +144,10 @@ fn report_updates_ack_state() {
 fn acks_sent_while_held_down_do_not_shorten_probation() {
     let mut node = host(&["a", "c"]);
     deliver_report(&mut node, "a", Some(stamp(7, 50)), |r| {
-        (r.has_promised, r.state) = (true, HostState::Joining)
+        (r.has_promised, r.state) = (Promised::Everyone, HostState::Joining)
     });
     deliver_report(&mut node, "a", Some(stamp(7, 50)), |r| {
-        r.has_promised = false
+        r.has_promised = Promised::Nobody
     });
     assert_eq!(peer(&mut node, "a").constant_since, NOW);
 }
@@ -195,7 +195,10 @@ fn departed_or_isolated_joining_host_counts_as_down() {
             report(&mut node, "a").claims = claims(&[1]);
             (peer(&mut node, "a").alive, peer(&mut node, "a").lost) = (was_alive, was_lost);
             deliver_report(&mut node, "a", None, |r| {
-                (r.state, r.has_promised) = (state, deaf)
+                r.state = state;
+                if deaf {
+                    r.has_promised = Promised::Everyone;
+                }
             });
             let a = peer(&mut node, "a");
             assert_eq!(
@@ -375,8 +378,7 @@ fn isolated_host_with_two_live_peers_ends_incarnation() {
         );
         // A joining host also reports that it is isolated.
         let joins = matches!(node.phase, Phase::Joining { .. });
-        let says_so =
-            |a: &Action| matches!(a, Action::Publish { report, .. } if report.has_promised);
+        let says_so = |a: &Action| matches!(a, Action::Publish { report, .. } if report.has_promised == Promised::Everyone);
         assert_eq!(actions(&mut node).iter().any(says_so), *ends || joins);
     }
 }
