@@ -33,6 +33,7 @@ mod decode;
 mod duration;
 mod fields;
 mod ineffective_keys;
+mod invisible;
 mod json_schema;
 mod keywords;
 mod limits;
@@ -43,6 +44,7 @@ mod notes;
 mod print;
 mod problem;
 mod read;
+mod return_path;
 mod schema;
 mod slot;
 mod syntax;
@@ -103,8 +105,15 @@ pub use read::GOSSIP_PLACEHOLDER;
 pub fn parse(file_name: &str, text: &str) -> Result<ClusterConfig, Problems> {
     let mut sink = problem::Sink::default();
     let config = tree::build(text, &mut sink).and_then(|root| read::config(&root, &mut sink));
-    match config {
-        Some(config) if sink.is_empty() => Ok(config),
-        _ => Err(sink.into_problems(file_name, text)),
+    if let Some(config) = config
+        && sink.is_empty()
+    {
+        return Ok(config);
     }
+
+    // The other errors are probably only consequences of these characters.
+    let mut causes = problem::Sink::default();
+    invisible::report(text, &mut causes);
+    let errors = if causes.is_empty() { sink } else { causes };
+    Err(errors.into_problems(file_name, text))
 }

@@ -333,7 +333,7 @@ impl ClusterConfig {
                 service.name
             ),
             advice: "add a check that runs only on the active host, such as `check: { type: tcp, \
-                     active_only: true }`"
+                     active_only: true }`, and leave `preempt` off"
                 .into(),
         })
     }

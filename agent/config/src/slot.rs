@@ -264,6 +264,11 @@ impl<'n> Slot<'n> {
 
     /// Reads an IP address without a prefix length, port or zone.
     pub(crate) fn address(&self, sink: &mut Sink) -> Option<IpAddr> {
+        self.address_before("", sink)
+    }
+
+    /// Reads an IP address. A suggested correction keeps `suffix`, such as a prefix length.
+    pub(crate) fn address_before(&self, suffix: &str, sink: &mut Sink) -> Option<IpAddr> {
         let text = self.text(sink)?;
         if let Ok(address) = text.parse::<IpAddr>() {
             return Some(address);
@@ -272,7 +277,7 @@ impl<'n> Slot<'n> {
         let draft = self.report_invalid_text(sink, text);
         if let Some(suggestion) = bare_address(text) {
             match address::unreachable_reason(suggestion) {
-                None => draft.did_you_mean(suggestion),
+                None => draft.did_you_mean(format_args!("{suggestion}{suffix}")),
                 Some(fault) => draft.hint(format!(
                     "`{suggestion}` cannot be used either, because it is {fault}"
                 )),

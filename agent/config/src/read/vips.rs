@@ -52,7 +52,12 @@ pub(super) fn reachable(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Op
         if let IpAddr::V6(v6) = vip
             && let Some(v4) = v6.to_ipv4_mapped()
         {
-            draft.did_you_mean(v4);
+            // The first 96 bits are the prefix of all mapped addresses.
+            match prefix_length {
+                Some(length @ 97..) => draft.did_you_mean(format_args!("{v4}/{}", length - 96)),
+                Some(length @ ..=32) => draft.did_you_mean(format_args!("{v4}/{length}")),
+                _ => draft.did_you_mean(v4),
+            };
         }
         return None;
     }
@@ -67,7 +72,7 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
         .split_once('/')
         .and_then(|(address, length)| Some((address.parse().ok()?, length)));
     let Some((vip, written)) = parts else {
-        return Some((entry.address(sink)?, None));
+        return Some((entry.address_before(&prefix_suffix(text), sink)?, None));
     };
 
     let Some(length) = parse_prefix_length(written, vip) else {
@@ -101,6 +106,16 @@ pub(super) fn parse_prefix_length(text: &str, vip: IpAddr) -> Option<u8> {
         return None;
     }
     text.parse().ok().filter(|length| *length <= bits(vip))
+}
+
+/// Returns the `/LENGTH` of a malformed address, or an empty string.
+fn prefix_suffix(text: &str) -> String {
+    let length = text
+        .split_once('/')
+        .and_then(|(_, length)| length.trim().parse::<u8>().ok());
+    length
+        .map(|length| format!("/{length}"))
+        .unwrap_or_default()
 }
 
 fn is_broadcast(vip: IpAddr, length: u8) -> bool {
