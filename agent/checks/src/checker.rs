@@ -200,12 +200,17 @@ impl Checker {
             }
             CheckKind::Dns {
                 query,
-                random_label: _,
+                random_label,
                 record,
                 rcode,
                 answer,
             } => {
-                let dns_query = dns::DnsQuery::new(query, *record)?;
+                let name = if *random_label {
+                    &dns::with_random_label(query)
+                } else {
+                    query
+                };
+                let dns_query = dns::DnsQuery::new(name, *record)?;
                 let wanted = dns::Expected {
                     rcode,
                     answer: answer.as_deref(),

@@ -8,7 +8,7 @@ use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::{Name, Record, RecordType};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
-use onemac_config::{Keyword, Rcode};
+use onemac_config::{Keyword, RANDOM_LABEL_LENGTH, Rcode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
 use tokio::time::sleep_until;
@@ -126,6 +126,14 @@ impl DnsQuery {
         }
         Ok(())
     }
+}
+
+/// Returns a name below `parent` that no resolver has in its cache.
+pub(crate) fn with_random_label(parent: &str) -> String {
+    let label: String = std::iter::repeat_with(fastrand::lowercase)
+        .take(RANDOM_LABEL_LENGTH)
+        .collect();
+    format!("{label}.{}", parent.trim_end_matches('.'))
 }
 
 /// Explains a NOERROR response that says nothing about the name. That is either a referral (RFC
@@ -374,6 +382,17 @@ mod tests {
                 names.iter().any(|name| name == rcode.as_str()),
                 "{rcode} is not in {names:?}"
             );
+        }
+    }
+
+    #[test]
+    fn random_label_is_fresh_and_directly_below_the_name() {
+        for (parent, expected) in [("a.org", "a.org."), ("a.org.", "a.org."), (".", ".")] {
+            let name = with_random_label(parent);
+            assert_ne!(name, with_random_label(parent));
+
+            let query = DnsQuery::new(&name, Configured::A).unwrap().query;
+            assert_eq!(query.name.base_name().to_ascii(), expected);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Sends an HTTP/1.1 request and validates the response.
 
 use std::error::Error;
+use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -24,6 +25,10 @@ const BODY_KIB: usize = 64;
 /// Maximum size of the response headers, in bytes. By default, nginx and Apache send less than
 /// 8 KiB.
 const HEAD_MAX: usize = 64 * 1024;
+
+/// The advice if a request without a site's name is rejected. The key comes early, because other
+/// hosts show only the start of a reason.
+const HOST_HINT: &str = "try `host` with the site's name";
 
 /// Expectations for a response.
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +88,7 @@ where
     let response = clock
         .step("no response", sender.send_request(request))
         .await?
-        .map_err(|error| text(&error))?;
+        .map_err(|error| explain_no_response(&error, wanted))?;
     validate_status(response.status(), wanted)?;
     validate_headers(response.headers(), wanted)?;
 
@@ -108,6 +113,24 @@ fn build_request(path: &str, host: &str) -> Result<Request<Empty<Bytes>>, String
         .map_err(|error| format!("cannot build the HTTP request: {error}"))
 }
 
+/// nginx's `return 444` rejects an unknown site by closing or resetting the connection.
+fn explain_no_response(error: &hyper::Error, wanted: Expected<'_>) -> String {
+    let cause = error
+        .source()
+        .and_then(|cause| cause.downcast_ref::<std::io::Error>());
+    let is_reset = cause.is_some_and(|cause| {
+        matches!(
+            cause.kind(),
+            ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof
+        )
+    });
+
+    if !wanted.has_host && (error.is_incomplete_message() || is_reset) {
+        return format!("connection closed; {HOST_HINT}");
+    }
+    text(error)
+}
+
 fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), String> {
     let why = match wanted.status {
         [] if status.is_success() || status.is_redirection() => return Ok(()),
@@ -119,9 +142,10 @@ fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), Strin
         _ => format!("returned {status}, which is not listed in `status`"),
     };
 
-    if status.is_client_error() && !wanted.has_host {
-        // The key comes early, because other hosts show only the start of a reason.
-        return Err(format!("{why}; try `host` with the site's name"));
+    // HAProxy returns 503 if no backend matches the site.
+    let may_be_unknown_site = status.is_client_error() || status == StatusCode::SERVICE_UNAVAILABLE;
+    if may_be_unknown_site && !wanted.has_host {
+        return Err(format!("{why}; {HOST_HINT}"));
     }
     Err(why)
 }
@@ -297,6 +321,27 @@ mod tests {
             send_request(client, "/", "www.example", wanted, clock).await,
             Ok(None)
         );
+    }
+
+    #[tokio::test]
+    async fn suggests_host_if_the_server_closes_without_a_response() {
+        for has_host in [false, true] {
+            let (client, mut server) = duplex(1024);
+            server.shutdown().await.unwrap();
+            let wanted = Expected {
+                status: &[],
+                header: None,
+                body: None,
+                digest: None,
+                has_host,
+            };
+
+            let clock = Deadline::start(Duration::from_secs(60));
+            let why = send_request(client, "/", "a", wanted, clock)
+                .await
+                .unwrap_err();
+            assert_eq!(why.contains(HOST_HINT), !has_host, "{why}");
+        }
     }
 
     #[test]

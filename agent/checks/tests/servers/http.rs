@@ -79,7 +79,7 @@ async fn accepts_2xx_and_3xx_by_default() {
     );
     assert_eq!(
         failure_message(&check(), "HTTP/1.1 503 Service Unavailable").await,
-        "returned 503 Service Unavailable"
+        "returned 503 Service Unavailable; try `host` with the site's name"
     );
 }
 
