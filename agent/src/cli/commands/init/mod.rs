@@ -15,7 +15,8 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use onemac_config::{ClusterConfig, GOSSIP_PORT, Keyword, Link};
 
-use self::settings::{Member, Peer, Preset, Settings, Vip};
+pub(super) use self::settings::Peer;
+use self::settings::{Member, Preset, Settings, Vip};
 use super::doctor;
 use crate::config::instance::names;
 use crate::config::secret::{Secret, Secrets};
@@ -30,6 +31,11 @@ use crate::util::names::wrap_words;
 const MAX_TOKEN_BYTES: u64 = 1 << 16;
 /// Width to which paragraphs are wrapped.
 const WIDTH: usize = 100;
+
+const DNS_CHECK_LIMITS: &str = "The DNS check only tests that the server replies. It misses an \
+                                expired zone (see --zone) and a resolver that has lost its \
+                                upstream (see `random_label`). docs/how-to/nameservers.md has \
+                                both checks.";
 
 /// Describes the new cluster.
 #[derive(Args, Debug)]
@@ -50,6 +56,12 @@ pub struct InitArgs {
     /// and nothing is checked.
     #[arg(long, value_name = "SERVICE")]
     service: Vec<Preset>,
+    /// A zone that the hosts serve as authoritative DNS servers. It implies `--service dns`.
+    ///
+    /// The check then queries this zone's SOA record. Without it, a host whose zone is missing or
+    /// has expired keeps its clients.
+    #[arg(long, value_name = "NAME")]
+    zone: Option<String>,
     /// How the VIP's traffic reaches the hosts; `relay` is for networks that do not flood.
     ///
     /// The default is `relay` on Wi-Fi, VMware, Hyper-V, VirtualBox, OpenStack and public clouds,
@@ -114,12 +126,15 @@ fn detect_settings(args: InitArgs) -> Result<(Settings, String)> {
         .map(|peer| peer.into_member(&interface))
         .collect();
 
+    let mut services = args.service;
+    services.extend(args.zone.map(Preset::DnsZone));
+
     let settings = Settings {
         cluster: args.cluster,
         vips: args.vip,
         gossip_port: args.gossip_port,
         hosts,
-        services: Preset::without_overlap(&args.service),
+        services: Preset::without_overlap(&services),
         link: Some(link.to_string()),
     };
     Ok((settings, link_reason))
@@ -210,6 +225,13 @@ fn write_and_check(
     );
     if let Some(reason) = link_reason {
         println!("{}\n", wrap_words(reason.split(' '), WIDTH, 0).join("\n"));
+    }
+
+    if settings.services.contains(&Preset::Dns) {
+        println!(
+            "{}\n",
+            wrap_words(DNS_CHECK_LIMITS.split(' '), WIDTH, 0).join("\n")
+        );
     }
 
     let verdict = doctor::summarise(file, &me.name);

@@ -46,7 +46,7 @@ pub struct Peer {
 
 /// The value of `--service`. A token carries the position of the variant, and must give the same
 /// file in every release, so a better check needs a new variant at the end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Preset {
     /// [`Self::Http`] up to release 0.4.0, whose check fails on a 4xx status.
     StrictHttp,
@@ -60,6 +60,8 @@ pub enum Preset {
     /// A web server on ports 80 and 443.
     Web,
     Dns,
+    /// An authoritative DNS server for this zone.
+    DnsZone(String),
 }
 
 /// The check of a web server. certbot, for example, makes nginx return 404 unless the request names
@@ -134,7 +136,7 @@ impl Settings {
             services => ("", services),
         };
 
-        let services: String = services.iter().map(|service| service.to_yaml()).collect();
+        let services: String = services.iter().map(Preset::to_yaml).collect();
         format!("services:\n{services}")
             .lines()
             .map(|line| format!("{prefix}{line}\n"))
@@ -211,13 +213,16 @@ impl Preset {
     /// Returns services that share no port. Port 443 keeps a check of its own if it is listed next
     /// to `web`.
     pub fn without_overlap(requested: &[Preset]) -> Vec<Preset> {
+        let has_zone = requested.iter().any(|it| matches!(it, Preset::DnsZone(_)));
+
         let mut services = Vec::new();
-        for &service in requested {
+        for service in requested {
             let service = match service {
                 Preset::Web if requested.contains(&Preset::Tcp(443)) => Preset::Http,
                 Preset::Tcp(80) if requested.contains(&Preset::Web) => continue,
                 Preset::Tcp(53) if requested.contains(&Preset::Dns) => continue,
-                service => service,
+                Preset::Dns | Preset::Tcp(53) if has_zone => continue,
+                service => service.clone(),
             };
             if !services.contains(&service) {
                 services.push(service);
@@ -226,7 +231,7 @@ impl Preset {
         services
     }
 
-    fn to_yaml(self) -> String {
+    fn to_yaml(&self) -> String {
         let http = "  - name: web\n    ports: [80]\n";
         let web = "  - name: web\n    ports: [80, 443]\n    # The check requests / on port 80. If \
                    it fails, the clients of both ports move.\n";
@@ -236,6 +241,11 @@ impl Preset {
             Preset::Http => format!("{http}{HTTP_CHECK}"),
             Preset::Web => format!("{web}{HTTP_CHECK}"),
             Preset::Dns => format!("{dns}{DNS_CHECK}"),
+            Preset::DnsZone(zone) => format!(
+                "{dns}    # This fails on a host where the zone is missing or has expired.\n    \
+                 check: {{ type: dns, query: {}, record: SOA }}\n",
+                scalar(zone)
+            ),
             Preset::StrictHttp => format!("{http}    check: {{ type: http }}\n"),
             Preset::StrictWeb => format!("{web}    check: {{ type: http }}\n"),
             Preset::DnsPort => format!(
@@ -378,7 +388,7 @@ mod tests {
     fn web_check_accepts_client_errors() {
         for service in [Preset::Web, Preset::Http] {
             let config = parse(&Settings {
-                services: vec![service],
+                services: vec![service.clone()],
                 ..example()
             })
             .unwrap();

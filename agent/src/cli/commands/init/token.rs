@@ -118,9 +118,9 @@ mod tests {
         );
     }
 
-    /// The binary of 0.4.0 printed these tokens and wrote these files, for clusters that never ran.
+    /// The released binaries printed these tokens and wrote these files, for unused clusters.
     #[test]
-    fn tokens_of_release_0_4_give_the_same_files() {
+    fn released_tokens_give_the_same_files() {
         let released = [
             (
                 "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAMDAQIZAQd1bmljYXN0w9Mqu_hdamZgXHDwUR_wBCe4kpuuqDAVq_h82UEXO8-Twxtj",
@@ -133,6 +133,18 @@ mod tests {
             (
                 "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAABB3VuaWNhc3R0V4ieXyDPkakK9lvqdsUK558fQhWsV139h0n3Kviea6zUE2k",
                 include_str!("released/0.4.0-plain.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAMFBgIZAQd1bmljYXN06792KKb9jl-hitz4f9JLjeniT9A59tiW3M1DonNFU5lySqxf",
+                include_str!("released/0.5.0-services.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAIEArsDAQd1bmljYXN01TfQqmJpdks9ATCiOt8UgtAgKHIAj4360l6ulhmA8ioZ4eUS",
+                include_str!("released/0.5.0-https.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAABB3VuaWNhc3TQkjIo9fi-jbTbVUpKs4IwyaDaUXVtHm-k-adRY1kInhGP0zw",
+                include_str!("released/0.5.0-plain.yaml"),
             ),
         ];
         for (token, file) in released {
