@@ -18,7 +18,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use onemac_config::{
-    AllFailed, Check, MAX_SERVICES, MAX_VIPS, RoleHook, Service, ServiceAddress, address_fault,
+    AllFailed, Check, MAX_SERVICES, MAX_VIPS, RoleHook, Service, ServiceAddress, ServiceRoute,
+    address_fault,
 };
 
 use crate::Imported;
@@ -28,7 +29,7 @@ use crate::notes::{ImportErrors, Note};
 use crate::subnet::common_bits;
 use allocate::Taken;
 use merge::Draft;
-pub(crate) use text::is_valid_interface;
+pub(crate) use text::{is_valid_interface, valid_hostname};
 
 /// The parsed contents of a source file, before conversion to a config.
 #[derive(Default)]
@@ -51,6 +52,8 @@ pub(crate) struct Source {
     pub(crate) interface: Option<String>,
     /// Offset from the default gossip port, used when the hosts run an additional instance.
     pub(crate) port_offset: u16,
+    /// Whether a script stops keepalived when a real server fails.
+    pub(crate) stops_with_real_server: bool,
     pub(crate) general: GlobalSettings,
     /// Settings that are missing from the file and that the operator has to fill in.
     pub(crate) to_fill_in: Vec<Note>,
@@ -94,6 +97,10 @@ pub(crate) struct VipGroup {
     pub(crate) addresses: Vec<IpAddr>,
     /// The addresses on other interfaces that move with them.
     pub(crate) further: Vec<ServiceAddress>,
+    /// The routes that move with them.
+    pub(crate) routes: Vec<ServiceRoute>,
+    /// The active/standby virtual server that all other traffic to these VIPs follows.
+    pub(crate) leader: Option<String>,
     /// Indices of the hosts, most preferred first.
     pub(crate) order: Vec<usize>,
     /// Whether a preferred host takes the VIPs back when it recovers, and after what delay.
@@ -191,7 +198,7 @@ pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
     gateways::finalize(
         &mut built,
         &source.gateways,
-        &mut source.to_fill_in,
+        &mut source.unknown,
         &mut source.lost,
     );
     let services: Vec<&Service> = built.iter().map(|built| &built.service).collect();
@@ -286,11 +293,9 @@ fn apply_vip_groups(
         active_standby::merge_groups(std::mem::take(&mut source.vip_groups), vips, lost);
     let mut group_for_other_traffic = None;
     for group in &mut groups {
-        let mut has_master_only_service = false;
         for entry in built.iter_mut() {
             if master_only_lines.contains(&entry.line) && group.covers(&entry.service, vips) {
                 active_standby::serve_on_master(group, hosts, entry, lost);
-                has_master_only_service = true;
             }
         }
         active_standby::check_directors(group, vips, built, lost);
@@ -303,11 +308,15 @@ fn apply_vip_groups(
         let had_balanced_vips = group.addresses.len() < vip_count;
         if group.addresses.is_empty() {
             active_standby::drop_hooks(group, lost);
+            active_standby::drop_routes(group, lost);
+            group.checks.clear();
+            group.links.clear();
+            group.all_failed = AllFailed::Serve;
         }
 
         // On a router, or alongside an active/standby virtual server, the remaining traffic also
         // stays on the master.
-        let keeps_other_traffic = source.general.router || has_master_only_service;
+        let keeps_other_traffic = source.general.router || group.leader.is_some();
         if had_balanced_vips && keeps_other_traffic {
             group_for_other_traffic.get_or_insert_with(|| group.clone());
         } else if had_balanced_vips {
@@ -322,16 +331,9 @@ fn apply_vip_groups(
         }
     }
 
-    groups.retain(|group| !group.addresses.is_empty());
-    if groups.is_empty()
-        && let Some(group) = group_for_other_traffic
-    {
-        groups.push(VipGroup {
-            checks: Vec::new(),
-            links: Vec::new(),
-            all_failed: AllFailed::Serve,
-            ..group
-        });
+    groups.retain(|group| !group.addresses.is_empty() || group.leader.is_some());
+    if groups.is_empty() {
+        groups.extend(group_for_other_traffic);
     }
     groups
 }

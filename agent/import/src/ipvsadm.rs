@@ -14,6 +14,7 @@ use std::time::Duration;
 use onemac_config::{Method, Protocol};
 
 use crate::assemble::{Source, assemble};
+use crate::given_hosts::{self, GivenHost};
 use crate::global_settings::GlobalSettings;
 use crate::limits::{self, MAX_LINES};
 use crate::lvs::{
@@ -36,6 +37,15 @@ const RESTORE_NOTE: &str =
 ///
 /// Returns the reasons if no virtual service can be converted.
 pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
+    ipvsadm_cluster(text, &[])
+}
+
+/// Like [`ipvsadm()`], for a cluster with these hosts.
+///
+/// # Errors
+///
+/// Returns the reasons if nothing can be converted, or if a host is invalid.
+pub fn ipvsadm_cluster(text: &str, hosts: &[GivenHost]) -> Result<Imported, ImportErrors> {
     if let Some(note) = check_input_format(text) {
         return Err(ImportErrors::one(note));
     }
@@ -67,8 +77,16 @@ pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
         return Err(ImportErrors(lost));
     }
 
-    let services = services.into_values().collect();
+    let services: Vec<VirtualService> = services.into_values().collect();
+    let vips: Vec<_> = services
+        .iter()
+        .filter_map(|service| service.target.address())
+        .collect();
+    let mut directors = Vec::new();
+    given_hosts::apply(hosts, &mut directors, &vips)?;
+
     assemble(Source {
+        directors,
         program: "ipvsadm",
         services,
         general,

@@ -11,6 +11,7 @@ mod cluster;
 mod command;
 mod election;
 mod expand;
+mod failback;
 mod gateway;
 mod hooked_servers;
 mod keywords;
@@ -33,11 +34,11 @@ use std::time::Duration;
 
 use onemac_config::{ClientCertificate, Link};
 
-use crate::Imported;
 use crate::assemble::{Source, assemble};
 use crate::limits::{self, MAX_INSTANCES, Usage};
 use crate::notes::{ImportErrors, Note};
 use crate::scripts::FindFile;
+use crate::{GivenHost, Imported};
 use command::NodeFiles;
 use keywords::Handling;
 use nodes::Node;
@@ -73,6 +74,8 @@ pub struct Options<'a> {
     pub router: Option<bool>,
     /// The link mode. By default, relay mode is chosen where it is safe.
     pub link: Option<Link>,
+    /// The hosts' own addresses, which the files lack if VRRP uses multicast.
+    pub hosts: &'a [GivenHost],
     /// This machine.
     pub machine: Machine<'a>,
     /// Gives access to the scripts on this machine. Without it, they are not examined.
@@ -156,6 +159,7 @@ fn read_node(
     }
     reader.review(&["top"], &file);
     reader.report_mail(&file);
+    reader.source.stops_with_real_server = reader.stops_with_real_server(&file);
 
     for statement in &file.block {
         match statement.keyword() {
@@ -429,7 +433,7 @@ impl<'a> Reader<'a> {
                 "enable_script_security" if self.script_user.is_none() => {
                     self.script_user = Some(command::SCRIPT_USER.into());
                 }
-                "lvs_sync_daemon" => {
+                "lvs_sync_daemon" if self.has_virtual_servers => {
                     if let Err(what) = self.sync_daemon(statement, file) {
                         self.report_unsupported(statement, what);
                     }

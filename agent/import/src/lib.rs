@@ -16,6 +16,7 @@
 )]
 
 mod assemble;
+mod given_hosts;
 mod global_settings;
 mod ipvsadm;
 mod keepalived;
@@ -29,7 +30,8 @@ pub mod subnet;
 mod tests;
 mod words;
 
-pub use ipvsadm::ipvsadm;
+pub use given_hosts::GivenHost;
+pub use ipvsadm::{ipvsadm, ipvsadm_cluster};
 pub use keepalived::{ConfigFile, Machine, Options, keepalived, keepalived_cluster};
 pub use notes::{ImportErrors, Note};
 

@@ -5,6 +5,7 @@
 //! but not certain, and a script without findings may still fail.
 
 mod addresses;
+mod harmless;
 mod servers;
 
 use std::collections::HashSet;
@@ -82,6 +83,8 @@ pub enum CannotRun {
 pub struct Analysis {
     /// Why the command cannot be started, if it cannot.
     pub cannot_run: Option<CannotRun>,
+    /// Whether it is a script without a `#!` line, which the kernel does not execute.
+    pub(crate) lacks_shebang: bool,
     /// Whether it stops, kills, starts or restarts keepalived.
     pub controls_keepalived: bool,
     /// Whether it tests that keepalived is running.
@@ -136,6 +139,7 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
 
     Analysis {
         cannot_run,
+        lacks_shebang: lacks_shebang(command, &script),
         controls_keepalived,
         tests_keepalived,
         searches_addresses: !is_adapted && addresses::searches(&code),
@@ -195,13 +199,26 @@ fn read_script(
     }
 
     let text = file.text.unwrap_or_default();
-    let interpreter = text
-        .strip_prefix("#!")
-        .and_then(|rest| rest.lines().next()?.split_whitespace().next());
-    if let Some(interpreter) = interpreter {
+    if let Some(interpreter) = interpreter(&text) {
+        if let Some(path) = interpreter.strip_suffix('\r') {
+            return Err(CannotRun::Missing(format!("{path}^M (a Windows line end)")));
+        }
         require(interpreter, &find)?;
     }
     Ok(text)
+}
+
+/// Returns the program in a script's `#!` line, as the kernel reads it.
+fn interpreter(script: &str) -> Option<&str> {
+    let line = script.strip_prefix("#!")?.split('\n').next()?;
+    line.split([' ', '\t']).find(|word| !word.is_empty())
+}
+
+fn lacks_shebang(command: &[String], script: &str) -> bool {
+    let names_interpreter = command
+        .first()
+        .is_some_and(|program| INTERPRETERS.contains(&base_name(program)));
+    !names_interpreter && !script.is_empty() && interpreter(script).is_none()
 }
 
 fn require(path: &str, find: impl Fn(&str) -> Option<File>) -> Result<File, CannotRun> {
@@ -449,6 +466,26 @@ mod tests {
             ("all=$(ip a)\ncase $all in *2001:db8::80*) ;; esac", true),
             ("if vip in check_output(['ip', 'addr']):", true),
             ("ip route | grep -q default", false),
+            (
+                "if ip a | grep -q ${V}; then\ncurl -s https://${V}:6443/ || errorExit \"no ${V}\"\nfi",
+                false,
+            ),
+            (
+                "if ip a | grep -q $V; then nc -z $V 80 || exit 1; fi",
+                false,
+            ),
+            ("if ip a | grep -q $V; then curl $V; promote; fi", true),
+            ("if ip a | grep -q $V; then curl $V || reboot; fi", true),
+            ("if ip a | grep -q $V; then curl $V; else exit 1; fi", true),
+            ("if ip a | grep -q $V; then curl -XPUT $V/promote; fi", true),
+            ("if ip a | grep -q $V; then curl localhost; fi", true),
+            ("if ! ip a | grep -q $V; then curl $V; fi", true),
+            ("ip address | logger\narping -U $VIP", false),
+            (
+                "own=$(ip a | awk '{print $4}')\nlogger $own has $VIP",
+                false,
+            ),
+            ("own=$(ip a | awk '{print $4}')\n[ $own = $VIP ]", true),
             ("ip addr add 192.0.2.9/24 dev eth1", false),
             ("ifconfig eth1 192.0.2.9 up", false),
             ("own=$(ip a | grep -v 127.0.0.1 | awk '{print $2}')", false),
@@ -457,7 +494,11 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(line(text).searches_addresses, expected, "{text}");
+            assert_eq!(
+                line(&format!("true\n{text}")).searches_addresses,
+                expected,
+                "{text}"
+            );
         }
     }
 

@@ -5,12 +5,15 @@ use onemac_config::{
 
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
 
+mod failover;
+mod hosts;
 mod limits;
 mod link;
 mod networks;
 mod nodes;
 mod notes;
 mod notify;
+mod routes;
 mod scripts;
 mod tolerance;
 mod vrrp;

@@ -610,6 +610,9 @@ pub enum Import {
     Ipvsadm {
         /// The input file, or `-` for standard input.
         file: PathBuf,
+        /// The hosts' own addresses.
+        #[command(flatten)]
+        hosts: commands::import::HostArgs,
     },
     /// Convert the VRRP instances and virtual servers in a keepalived.conf.
     Keepalived {
@@ -619,6 +622,9 @@ pub enum Import {
         /// are unknown.
         #[arg(value_name = "PEER_FILE")]
         peers: Vec<PathBuf>,
+        /// The hosts' own addresses.
+        #[command(flatten)]
+        hosts: commands::import::HostArgs,
         /// The VIPs are the clients' default gateway: the hosts forward the clients' traffic.
         #[arg(long)]
         router: bool,

@@ -162,7 +162,7 @@ fn check_health_check(report: &mut Report, name: &str, check: &Check, is_rehears
             format!("{name} stops or restarts keepalived, which causes no failover under onemac"),
             "only the exit status of a check counts",
             "copy the script, replace that command with `exit 1`, and enter the copy as the \
-             check's `command`",
+             check's `command`; leave `preempt` off, or clients return to a host that has failed",
         );
     } else if analysis.tests_keepalived {
         report.add(

@@ -112,6 +112,10 @@ impl Site<'_> {
         }
 
         self.check_servers(report);
+        for note in self.config.missing_return_paths() {
+            let why = "clients discard a reply that comes from a real server's own address";
+            report.bad(note.what, why, note.advice);
+        }
 
         // A running agent reports these itself.
         if self.agent.is_none() {

@@ -109,8 +109,7 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
         Trial::Failed(failure) => report.bad(
             "the kernel lacks a feature that the agent needs",
             failure.to_string(),
-            "load the missing module (`modprobe -a macvlan nf_tables nft_ct nf_conntrack \
-             nft_fwd_netdev nft_numgen`), or use a kernel that has it, such as Linux 5.17 or later",
+            kernel_advice(&std::fs::read_to_string("/proc/version").unwrap_or_default()),
         ),
         Trial::Skipped(why) => {
             let advice = if nix::unistd::geteuid().is_root() {
@@ -120,6 +119,19 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
             };
             report.note("the kernel's features were not tested", why, advice);
         }
+    }
+}
+
+/// Says how to get a missing feature. `version` is the text of /proc/version.
+fn kernel_advice(version: &str) -> &'static str {
+    if !version.starts_with("Linux version 5.15.") {
+        "load the missing module (`modprobe -a macvlan nf_tables nft_ct nf_conntrack \
+         nft_fwd_netdev nft_numgen`), or use a kernel that has it, such as Linux 5.17 or later"
+    } else if version.contains("Ubuntu") {
+        "Linux 5.15 is too old; on Ubuntu 22.04, install the HWE kernel (`apt install \
+         linux-generic-hwe-22.04`) and reboot"
+    } else {
+        "Linux 5.15 is too old; install Linux 5.17 or later"
     }
 }
 
@@ -179,5 +191,17 @@ fn check_clock(report: &mut Report) {
             why,
             "run chrony or systemd-timesyncd, and let it slew the clock instead of stepping it",
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_ubuntu_kernel_needs_hwe_rather_than_a_module() {
+        let old = kernel_advice("Linux version 5.15.0-91-generic #101-Ubuntu SMP");
+        assert!(old.contains("HWE") && !old.contains("modprobe"));
+        assert!(kernel_advice("Linux version 6.8.0-40-generic #40-Ubuntu").contains("modprobe"));
     }
 }

@@ -151,8 +151,8 @@ fn report_failure(report: &mut Report, name: &str, job: &Job, error: String, is_
         );
     } else if is_migration {
         let advice = "fix the server or the check. If the server runs only on the master, add \
-                      `active_only: true` to the check; if the check tests for a database's \
-                      primary, add `role: true`";
+                      `active_only: true` to the check and remove `preempt`; if the check tests \
+                      for a database's primary, add `role: true`";
         report.bad(what, error, advice);
     } else {
         report.note(

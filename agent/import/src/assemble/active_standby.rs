@@ -5,7 +5,9 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{Backends, Mode, PortRange, Protocol, Service, ServiceHost, Track};
+use onemac_config::{
+    Backends, Mode, PortRange, Protocol, Service, ServiceHost, ServiceRoute, Track,
+};
 
 use super::allocate::Taken;
 use super::text::Host;
@@ -72,9 +74,14 @@ pub(super) fn serve_on_master(
     service.hosts = template.hosts;
     service.preempt = template.preempt;
 
+    // VRRP moves an address with all of its ports.
+    service.follows = template.follows;
+    vip_group.leader.get_or_insert(service.name.clone());
+
     // The hooks must run only once, however many services use the VIPs.
     service.role_hooks.extend(template.role_hooks);
     vip_group.hooks.clear();
+    service.routes.append(&mut vip_group.routes);
 
     if service
         .backends
@@ -84,7 +91,9 @@ pub(super) fn serve_on_master(
         let what = "each node is its own only real server. When its check fails, keepalived keeps \
                     the VIP there and clients get no reply, unless a `notify_down` script stops \
                     it. onemac fails over to the next host instead. If you do not want that, \
-                    remove the service's check";
+                    remove the service's check. Without `preempt`, clients do not return to a \
+                    host that has failed. Services with `follows` move along, but keep their open \
+                    connections until `timing.drain_timeout`";
         lost.push(Note::new(*line, what));
     }
 
@@ -95,8 +104,8 @@ pub(super) fn serve_on_master(
         service.check = Vec::from_iter(backends.check);
         service.track = template.track;
     }
-    service.cut_connections =
-        service.backends.is_none() && (!service.check.is_empty() || vip_group.is_tracked());
+    let can_cut = service.backends.is_none() && service.follows.is_none();
+    service.cut_connections = can_cut && (!service.check.is_empty() || vip_group.is_tracked());
 
     if service.backends.is_none() && service.check.is_empty() {
         service.check = vip_group.checks.clone();
@@ -191,6 +200,16 @@ pub(super) fn drop_hooks(vip_group: &mut VipGroup, lost: &mut Vec<Note>) {
     }
 }
 
+/// Reports the routes of a VIP group that has only load-balanced VIPs, and removes them.
+pub(super) fn drop_routes(vip_group: &mut VipGroup, lost: &mut Vec<Note>) {
+    if !vip_group.routes.is_empty() {
+        let what = "`virtual_routes` is not imported, because every host is an active director. \
+                    Add the routes to each host's network configuration, without a VIP as `src`";
+        lost.push(Note::new(vip_group.line, what));
+        vip_group.routes.clear();
+    }
+}
+
 /// Builds the services for VIPs without virtual servers: a single one if all VIP groups follow the
 /// same rules, and otherwise one per group.
 pub(super) fn services(
@@ -212,6 +231,7 @@ pub(super) fn services(
             .iter()
             .flat_map(|group| group.further.clone())
             .collect(),
+        routes: distinct_routes(vip_groups),
         ..first.clone()
     };
     let differing = vip_groups
@@ -220,7 +240,7 @@ pub(super) fn services(
 
     let mut built = Vec::new();
     let mut default = if let Some(other) = differing {
-        for vip_group in vip_groups {
+        for vip_group in vip_groups.iter().filter(|it| !it.addresses.is_empty()) {
             built.push(all_ports_service(
                 vip_group,
                 vip_group.addresses.clone(),
@@ -229,7 +249,9 @@ pub(super) fn services(
             ));
         }
 
-        if is_router {
+        if let Some(follower) = follower_of_virtual_server(vip_groups, lost) {
+            follower
+        } else if is_router {
             let what = format_args!(
                 "instance {}: all VIPs share one MAC address, so forwarded traffic cannot be \
                  divided by gateway address. It all follows instance {}. To let every host \
@@ -267,8 +289,40 @@ pub(super) fn services(
     built
 }
 
+fn distinct_routes(vip_groups: &[VipGroup]) -> Vec<ServiceRoute> {
+    let mut routes = Vec::new();
+    for route in vip_groups.iter().flat_map(|group| &group.routes) {
+        if !routes.contains(route) {
+            routes.push(route.clone());
+        }
+    }
+    routes
+}
+
+/// Builds a service `default` that follows the first active/standby virtual server, if any.
+fn follower_of_virtual_server(vip_groups: &[VipGroup], lost: &mut Vec<Note>) -> Option<Service> {
+    let mut leaders = vip_groups
+        .iter()
+        .filter_map(|group| Some((group.line, group.leader.as_ref()?)));
+    let (_, first) = leaders.next()?;
+
+    for (line, leader) in leaders {
+        let what = format!(
+            "all ports without a virtual server move with the service {first}. If clients use \
+             other ports of this instance's VIPs, add a service for them with `follows: {leader}`"
+        );
+        lost.push(Note::new(line, what));
+    }
+    Some(Service {
+        follows: Some(first.clone()),
+        track: Track::Always,
+        ..Service::default()
+    })
+}
+
 fn has_same_rules(one: &VipGroup, other: &VipGroup) -> bool {
-    one.order == other.order
+    one.leader == other.leader
+        && one.order == other.order
         && one.preempt == other.preempt
         && one.delay == other.delay
         && one.checks == other.checks
@@ -278,7 +332,7 @@ fn has_same_rules(one: &VipGroup, other: &VipGroup) -> bool {
 
 fn follower_of(leader: &Service) -> Service {
     Service {
-        follows: Some(leader.name.clone()),
+        follows: Some(leader.follows.as_ref().unwrap_or(&leader.name).clone()),
         ..Service::default()
     }
 }
@@ -301,7 +355,7 @@ fn all_ports_service(
         all_failed: vip_group.all_failed,
         // keepalived leaves no client on a node whose check has failed, such as a former
         // database primary.
-        cut_connections: vip_group.is_tracked(),
+        cut_connections: vip_group.is_tracked() && vip_group.leader.is_none(),
         ..single_mode_service(vip_group, hosts)
     };
     Built {
@@ -313,7 +367,15 @@ fn all_ports_service(
 /// Builds the service `default` with a group's failover rules.
 fn single_mode_service(vip_group: &VipGroup, hosts: &[Host]) -> Service {
     let order = vip_group.order.iter().filter_map(|index| hosts.get(*index));
+    // A follower waits for its leader.
+    let delay = if vip_group.leader.is_none() {
+        vip_group.delay
+    } else {
+        None
+    };
+
     Service {
+        follows: vip_group.leader.clone(),
         mode: Mode::Single,
         hosts: order
             .map(|host| ServiceHost {
@@ -322,12 +384,11 @@ fn single_mode_service(vip_group: &VipGroup, hosts: &[Host]) -> Service {
             })
             .collect(),
         preempt: vip_group.preempt,
-        preempt_delay: vip_group
-            .delay
-            .map(|delay| delay.max(Duration::from_secs(1))),
+        preempt_delay: delay.map(|delay| delay.max(Duration::from_secs(1))),
         // keepalived exempts nothing from conntrack, so the host's NAT rules apply to UDP too.
         track: Track::Always,
         addresses: vip_group.further.clone(),
+        routes: vip_group.routes.clone(),
         check: vip_group.checks.clone(),
         track_interfaces: vip_group.links.clone(),
         role_hooks: vip_group

@@ -41,11 +41,11 @@ pub(super) fn nearest(gateways: &[ServerGateway], server: IpAddr) -> Option<Gate
 pub(super) fn finalize(
     built: &mut [Built],
     gateways: &[ServerGateway],
-    placeholders: &mut Vec<Note>,
+    unknown: &mut Vec<Note>,
     lost: &mut Vec<Note>,
 ) {
     let mut used: Vec<Gateway> = Vec::new();
-    for Built { service, .. } in built {
+    for Built { line, service } in built {
         let Some(backends) = &mut service.backends else {
             continue;
         };
@@ -55,11 +55,16 @@ pub(super) fn finalize(
             .iter()
             .any(|server| server.address != ServerAddress::Local);
         if backends.method == Method::Nat && backends.gateway.is_none() && forwards {
-            placeholders.push(Note::general(format_args!(
-                "`backends`: with `method: nat`, replies must return through the director that \
-                 forwarded the request. If the real servers are on another interface than the \
-                 clients, add `gateway` with their gateway address. Otherwise add {SNAT}"
-            )));
+            unknown.push(Note::new(
+                *line,
+                format_args!(
+                    "service {}: with `method: nat`, replies must return through the director that \
+                 forwarded the request, or clients are not served. If the real servers are on \
+                 another interface than the clients, add `gateway` with their gateway address to \
+                 `backends`. Otherwise add {SNAT}",
+                    service.name
+                ),
+            ));
         }
 
         backends

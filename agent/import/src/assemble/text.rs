@@ -72,10 +72,13 @@ fn note_missing_host_details(
     placeholders: &mut Vec<Note>,
 ) {
     let lacks_address = known.iter().any(|director| director.address.is_none());
-    if known.len() < 2 || interface.is_none() || lacks_address {
+    let lacks_interface =
+        interface.is_none() && known.iter().any(|director| director.interface.is_none());
+    if known.len() < 2 || lacks_interface || lacks_address {
         placeholders.push(Note::general(
             "`hosts`: enter each host's name, its own IP address (`gossip`) and the interface on \
-             which clients arrive. `onemac check` fails until every address is filled in",
+             which clients arrive, or import again with `--host NAME=ADDRESS` for each host. \
+             `onemac check` fails until every address is filled in",
         ));
     } else if known.iter().any(|director| director.name.is_none()) {
         placeholders.push(Note::general(
@@ -125,7 +128,7 @@ fn sanitize(director: &Director, vips: &[IpAddr]) -> Director {
 }
 
 /// Replaces the characters that a hostname cannot have. Returns `None` if it is still invalid.
-fn valid_hostname(name: &str) -> Option<String> {
+pub(crate) fn valid_hostname(name: &str) -> Option<String> {
     let mut name = name.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
     name.truncate(63);
 
@@ -165,6 +168,8 @@ pub(super) enum Part {
     Hooks(usize),
     /// The `addresses` of the service with this index.
     Addresses(usize),
+    /// The `routes` of the service with this index.
+    Routes(usize),
     Service(usize),
 }
 
@@ -261,6 +266,7 @@ impl ConfigText {
             ["addresses:", ..] | ["-", "{", "address:", _, "interface:", ..] => {
                 Part::Addresses(index)
             }
+            ["routes:", ..] | ["-", "{", "to:", ..] => Part::Routes(index),
             _ => Part::Service(index),
         })
     }
@@ -304,6 +310,14 @@ impl ConfigText {
                         "the addresses of the service {} on other interfaces",
                         service.name
                     ),
+                ))
+            }
+            Part::Routes(index) => {
+                let Built { line, service } = self.built.get_mut(index)?;
+                service.routes.clear();
+                Some((
+                    Some(*line),
+                    format!("the routes of the service {}", service.name),
                 ))
             }
             Part::Service(index) => {

@@ -13,17 +13,18 @@ use super::election::{self, Candidate};
 use super::nodes::{self, Node};
 use super::tracking::Kind;
 use super::vrrp::{Instance, Vip};
-use super::{Options, gateway, link, notify, real_servers};
+use super::{Options, gateway, link, notify, real_servers, routes};
 use crate::assemble::{ServerGateway, Source};
+use crate::given_hosts;
 use crate::lvs::VirtualService;
 use crate::notes::{ImportErrors, Note};
 
 const SEPARATE_AGENTS: &str = "these VIPs move together with VIPs on another interface. Omit \
                                --interface to keep that. Otherwise, both agents get the group's \
                                checks, links and notify scripts, so a fault moves both. Keep the \
-                               `role_hooks` in only one config, keep `preempt: true` so that both \
-                               choose the same host, and run `onemac switchover` and `onemac \
-                               drain` for both";
+                               `role_hooks` and `routes` in only one config, keep `preempt: true` \
+                               so that both choose the same host, and run `onemac switchover` and \
+                               `onemac drain` for both";
 
 const FURTHER: &str = "`addresses`: these move with the active host. Unlike under keepalived, \
                        packets that arrive on their interfaces cannot reach the `vips`. See \
@@ -40,6 +41,10 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
     let layout = Layout::new(&instances, &source, options);
     source.interface.clone_from(&layout.chosen);
     source.directors = nodes::hosts(&nodes, layout.chosen.as_ref());
+    let mut vips: Vec<IpAddr> = all_vips(&instances).map(|vip| vip.address).collect();
+    vips.extend(source.services.iter().filter_map(|it| it.target.address()));
+    given_hosts::apply(options.hosts, &mut source.directors, &vips)?;
+
     let served_vips: Vec<Vec<IpAddr>> = instances
         .iter()
         .map(|instance| layout.assign_vips(instance, &mut source))
@@ -52,8 +57,10 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
         if addresses.is_empty() {
             // The other members of a sync group have the scripts too, and so does the import for
             // another interface.
-            if router[0].instance.group.is_none() && !layout.is_explicit {
-                notify::report_unused(&router[0].instance.scripts, &mut source);
+            let instance = &router[0].instance;
+            if instance.group.is_none() && !layout.is_explicit {
+                notify::report_unused(&instance.scripts, &mut source);
+                routes::report_unused(instance.line, &instance.routes, &mut source);
             }
             continue;
         }
@@ -117,7 +124,10 @@ fn set_service_interfaces(router: &mut [Candidate], addresses: &[IpAddr], source
         instance.trackers.retain(|tracker| {
             !matches!(tracker.kind, Kind::Interface) || Some(&tracker.name) != interface.as_ref()
         });
-        source.directors[*host].interface = interface;
+        let director = &mut source.directors[*host];
+        if director.interface.is_none() {
+            director.interface = interface;
+        }
     }
 }
 

@@ -123,6 +123,9 @@ impl Reader<'_> {
         let without_state = words.iter().filter(|word| !is_vrrp_state(word)).cloned();
         if self.examined.insert(without_state.collect()) {
             self.report_cannot_run(statement, &analysis, owner, purpose);
+            if analysis.lacks_shebang {
+                self.report_missing_shebang(statement, owner, purpose);
+            }
             self.report_keepalived_use(statement, &analysis, owner, purpose);
             if analysis.searches_addresses {
                 self.report_address_search(statement, owner, purpose);
@@ -166,12 +169,22 @@ impl Reader<'_> {
                 statement.line,
                 format_args!(
                     "{owner}: {file} is not executable here. keepalived ignores such a script, so \
-                     {setting} was left out. If it is executable on the nodes, or should be, run \
-                     `chmod +x {file}` and import again"
+                     {setting} was left out for this node. If it is executable on the nodes, or \
+                     should be, run `chmod +x {file}` and import again"
                 ),
             )),
             None => {}
         }
+    }
+
+    fn report_missing_shebang(&mut self, statement: &Statement, owner: &str, purpose: Purpose) {
+        let setting = purpose.setting();
+        let what = format_args!(
+            "{owner} does not start with a valid `#!` line. Debian's keepalived counts such a \
+             script as passed without running it, but onemac runs it with /bin/sh. Test it and \
+             give it a first line such as `#!/bin/bash`, or remove {setting}"
+        );
+        self.report_unsupported(statement, what);
     }
 
     fn report_keepalived_use(
@@ -188,7 +201,7 @@ impl Reader<'_> {
                      Copy the script, replace that command with `exit 1`, and enter the copy as \
                      the check's `command`. If the script sleeps or restarts the server, also \
                      raise `timeout` above its longest run, because a timeout now counts as a \
-                     failure"
+                     failure. Leave `preempt` off, or clients return to the failed host"
                 }
                 _ => {
                     "That has no effect on onemac, and a keepalived that is started again would \
@@ -283,7 +296,7 @@ fn mask_quoted(text: &str) -> String {
 }
 
 /// Splits a command into words, of which the first is an absolute path.
-fn split_command(text: &str) -> Result<Vec<String>, String> {
+pub(super) fn split_command(text: &str) -> Result<Vec<String>, String> {
     let mut words = words(text).map_err(|what| format!("`{text}`: {what}"))?;
     match words.first() {
         None => return Err("the command is empty".into()),

@@ -12,9 +12,9 @@ use std::time::Duration;
 use onemac_config::AllFailed;
 
 use super::command::{PER_HOST_ADVICE, shell_join};
-use super::tracking::Tracker;
-use super::vrrp::{DEFAULT_PRIORITY, Instance};
-use super::{Machine, hooked_servers, notify};
+use super::tracking::{AT_OWNER_PRIORITY, Kind, Tracker, banned_weight_note};
+use super::vrrp::{DEFAULT_PRIORITY, Instance, OWNER_PRIORITY};
+use super::{Machine, failback, hooked_servers, notify, routes};
 use crate::assemble::{Director, Source, VipGroup};
 use crate::notes::Note;
 
@@ -57,7 +57,7 @@ pub(super) fn vip_group(
     let is_blocked_by_script = trackers.iter().any(|tracker| {
         tracker.active_only && why_no_failover(tracker, &ranked, node_count).is_none()
     });
-    if is_blocked_by_script {
+    if preempt && (is_blocked_by_script || failback::is_manual(preferred, trackers, source)) {
         preempt = false;
     }
     let delay = if preempt {
@@ -94,6 +94,8 @@ pub(super) fn vip_group(
         group: first.group,
         addresses,
         further: Vec::new(),
+        routes: routes::common(&ranked, source),
+        leader: None,
         order,
         preempt,
         delay,
@@ -140,9 +142,9 @@ fn host_order(
         unknown.extend(needs_other_files(first, is_first, order.len()));
     } else if !unread.is_empty() {
         order.extend(unread);
-        let what = "`unicast_peer` lists more nodes than there are files, so the priorities of \
-                    some nodes are unknown. They were placed last in the service's `hosts`. Pass \
-                    the files of all nodes";
+        let what = "`unicast_peer` or --host lists more nodes than there are files, so the \
+                    priorities of some nodes are unknown. They were placed last in the service's \
+                    `hosts`. Pass the files of all nodes";
         unknown.push(Note::new(first.line, what));
     }
     order
@@ -175,7 +177,8 @@ fn report_new_failovers(
         let what = format_args!(
             "keepalived does not fail over when {} fails, because {reason}. onemac will fail \
              over. If you do not want that, remove it from the service's `check` or \
-             `track_interfaces`. A script that stops keepalived must `exit 1` instead",
+             `track_interfaces`. A script that stops keepalived must `exit 1` instead, with \
+             `preempt` off",
             tracker.title()
         );
         source.lost.push(Note::new(tracker.line, what));
@@ -314,6 +317,19 @@ fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] 
     };
 
     for other in instances.filter(|other| effects(other) != effects(chosen)) {
+        let mut explained = effects(other);
+        if other.priority == OWNER_PRIORITY {
+            for tracker in chosen.trackers.iter().filter(|it| is_weighted_script(it)) {
+                if other.trackers.iter().all(|own| own.name != tracker.name) {
+                    report_script_ignored_by_owner(tracker, other, source);
+                    explained.insert(effect(tracker));
+                }
+            }
+        }
+        if explained == effects(chosen) {
+            continue;
+        }
+
         let what = format_args!(
             "instance {}: the nodes track different scripts or interfaces: this one tracks {} \
              where another tracks {}. All hosts run the same `check`, which was taken from the \
@@ -325,6 +341,24 @@ fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] 
         source.lost.push(Note::new(other.line, what));
     }
     &chosen.trackers
+}
+
+fn is_weighted_script(tracker: &Tracker) -> bool {
+    tracker.weight > 0 && matches!(tracker.kind, Kind::Script { .. })
+}
+
+/// Replaces the note that a script was left out, because another node brings it into the config.
+fn report_script_ignored_by_owner(tracker: &Tracker, owner: &Instance, source: &mut Source) {
+    let left_out = banned_weight_note(&tracker.name, AT_OWNER_PRIORITY);
+    source.to_fill_in.retain(|note| note.what != left_out);
+
+    let what = format!(
+        "keepalived does not fail over when {} fails, because it ignores a script with a `weight` \
+         {AT_OWNER_PRIORITY}. Another node tracks the script, so the config has it, and onemac \
+         will fail over. If you do not want that, remove it from the service's `check`",
+        tracker.title()
+    );
+    source.lost.push(Note::new(owner.line, what));
 }
 
 /// Returns what must be the same on all nodes: the command, and whether a failure means FAULT.

@@ -39,7 +39,9 @@ pub(super) fn mark(trackers: &mut [Tracker], scripts: &[Script], source: &mut So
             let what = format_args!(
                 "a notify script starts {server}. If {title} fails on the backup for that reason, \
                  add `active_only: true` to its check. Otherwise the standby would count as \
-                 unhealthy, and not take over when {server} crashes"
+                 unhealthy, and not take over when {server} crashes. Then also remove `preempt` \
+                 and any `preempt_delay`, or a host whose {server} cannot start takes the clients \
+                 from a working one"
             );
             source.unknown.push(Note::new(tracker.line, what));
         }

@@ -18,6 +18,8 @@ use crate::scripts::Analysis;
 const MAX_TRACKERS: usize = 64;
 /// Maximum check interval, in seconds.
 const INTERVAL_MAX: f64 = 3600.0;
+/// Describes the instance of an address owner in [`banned_weight_note`].
+pub(super) const AT_OWNER_PRIORITY: &str = "at priority 255";
 /// Maximum of `fall` and `rise`.
 pub(super) const COUNT_MAX: u8 = 100;
 /// Timing of a check for something that keepalived is notified of, and that onemac has to poll.
@@ -163,7 +165,7 @@ impl<'a> Reader<'a> {
         // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in
         // keepalived's vrrp.c.
         let bans_weights = if keeps_weights {
-            is_owner.then_some("at priority 255")
+            is_owner.then_some(AT_OWNER_PRIORITY)
         } else {
             Some("in a sync group's members without `sync_group_tracking_weight`")
         };
@@ -274,8 +276,8 @@ impl<'a> Reader<'a> {
         };
 
         let what = format!(
-            "the {keyword} `{}` {why}, so keepalived ignores it, and it was left out. If it \
-             should cause a failover, define it above this block and import again",
+            "the {keyword} `{}` {why}, so keepalived ignores it, and it was left out for this \
+             node. If it should cause a failover, define it above this block and import again",
             entry.keyword()
         );
         self.report_ignored(entry, what);
@@ -289,11 +291,7 @@ impl<'a> Reader<'a> {
         if let Some(place) = bans_weights
             && self.weight(entry, script.get("weight")) != 0
         {
-            let what = format_args!(
-                "script {name} was left out, because keepalived ignores a script with a `weight` \
-                 {place}. If it should cause a failover, remove the `weight` and import again"
-            );
-            self.report_ignored(entry, what);
+            self.report_ignored(entry, banned_weight_note(name, place));
             return None;
         }
 
@@ -389,6 +387,13 @@ impl<'a> Reader<'a> {
             _ => self.fall_back_to_seconds(statement, default),
         }
     }
+}
+
+pub(super) fn banned_weight_note(script: &str, place: &str) -> String {
+    format!(
+        "script {script} was left out, because keepalived ignores a script with a `weight` \
+         {place}. If it should cause a failover, remove the `weight` and import again"
+    )
 }
 
 /// Returns the reason why keepalived ignores the weight of an instance's tracker, if it does.

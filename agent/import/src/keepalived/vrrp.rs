@@ -5,6 +5,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use onemac_config::ServiceRoute;
+
 use super::keywords::ACCEPT_MODE_NOTE;
 use super::notify::{self, Script};
 use super::syntax::Statement;
@@ -39,6 +41,8 @@ pub(super) struct Instance {
     /// The notify scripts of the instance or, in a sync group, of all its members and of the group
     /// itself.
     pub(super) scripts: Vec<Script>,
+    /// The `virtual_routes` of the instance or, in a sync group, of all its members.
+    pub(super) routes: Vec<ServiceRoute>,
     /// The node's own address, from `unicast_src_ip` or `mcast_src_ip`.
     pub(super) source: Option<IpAddr>,
     pub(super) peers: Vec<IpAddr>,
@@ -107,8 +111,10 @@ impl Reader<'_> {
         let source = self.source_address(block);
         let peers = self.unicast_peers(block);
 
-        self.sync_daemon_interface(block);
-        self.report_routes(block);
+        if self.has_virtual_servers {
+            self.sync_daemon_interface(block);
+        }
+        let routes = self.routes(block, group);
         let adverts = self.adverts(block);
         let trackers = self.trackers(block, group, is_owner);
         let scripts = self.instance_scripts(block, group);
@@ -127,6 +133,7 @@ impl Reader<'_> {
             adverts,
             trackers,
             scripts,
+            routes,
             source,
             peers,
             has_routing_settings: has_routing_settings(block)

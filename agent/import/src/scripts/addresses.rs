@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use super::{base_name, is_message, simple_commands};
+use super::{base_name, harmless, is_message, simple_commands};
 
 /// Parts of the commands, endpoints and API calls that move an address, in lower case and without
 /// `-` and `_`.
@@ -43,19 +43,29 @@ pub(super) fn calls_provider(code: &str) -> bool {
 /// them only to extract the host's own address.
 pub(super) fn searches(code: &str) -> bool {
     let names_address = words(code).any(is_address);
-    let mut listings = code
-        .lines()
-        .filter(|line| simple_commands(line).any(|words| lists_addresses(&words)));
+    let lines: Vec<&str> = code.lines().collect();
 
-    listings.any(|line| {
+    for (index, line) in lines.iter().enumerate() {
+        if !simple_commands(line).any(|words| lists_addresses(&words)) {
+            continue;
+        }
+        if harmless::only_probes(&lines[index..]) || harmless::only_logs(line) {
+            continue;
+        }
+
         let extracts = ["awk", "cut ", "sed ", "grep -o"]
             .iter()
             .any(|tool| line.contains(tool));
-        names_address
-            || words(line).any(is_label)
+        let reads_own_address =
+            extracts && !words(line).any(is_address) && harmless::is_never_tested(line, &lines);
+        let selects = words(line).any(is_label)
             || line.contains(" to ")
-            || (line.contains("grep") && !extracts)
-    })
+            || (line.contains("grep") && !extracts);
+        if selects || (names_address && !reads_own_address) {
+            return true;
+        }
+    }
+    false
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {

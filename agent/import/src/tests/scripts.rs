@@ -9,8 +9,10 @@ fn find_file(path: &str) -> Option<File> {
         "/stops" => "#!/bin/sh\npidof nginx || systemctl stop keepalived\n",
         "/sockets" => "#!/bin/sh\nss -ltnp | grep -q nginx\n",
         "/etc/passwd" => "root:x:0:0\nkeepalived_script:x:9:9\n",
-        "/needs" => "pidof keepalived",
-        "b/probe" => "ip address | grep -q 192.0.2.80 && promote",
+        "/needs" => "#!/bin/sh\npidof keepalived",
+        "/bare" => "\n#!/bin/sh\nfalse\n",
+        "/windows" => "#!/bin/sh\r\nfalse\r\n",
+        "b/probe" => "#!/bin/sh\nip address | grep -q 192.0.2.80 && promote",
         "/etc/keepalived/probe" | "/fine" | "/plain" | "/bin/sh" => "",
         _ => return None,
     };
@@ -24,6 +26,9 @@ fn find_file(path: &str) -> Option<File> {
 fn reports_scripts_that_would_not_work() {
     for (script, expected) in [
         ("/fine", ""),
+        ("/bare", "a valid `#!` line"),
+        ("\"/bin/sh /bare\"", ""),
+        ("/windows", "a Windows line end"),
         ("/fine\nuser bob", "bob, who is not in"),
         ("/needs", "tests whether keepalived is running"),
         ("/gone", "/gone does not exist on this machine"),
@@ -102,8 +107,8 @@ fn reports_weights_that_add_up() {
 }
 
 #[test]
-fn virtual_routes_come_with_hooks_that_parse() {
-    let route = "virtual_routes {\nsrc 192.0.2.7 to 10.0.0.0/8 gw 192.0.2.1 no_track\n}";
+fn unsupported_routes_come_with_hooks_that_parse() {
+    let route = "virtual_routes {\nsrc 192.0.2.7 to 10.0.0.0/8 gw 192.0.2.1 mtu 900 no_track\n}";
     let imported = keepalived(&instance("one", route, "192.0.2.7")).unwrap();
     let hooks: Vec<&str> = imported.lost[0]
         .what
@@ -117,7 +122,7 @@ fn virtual_routes_come_with_hooks_that_parse() {
     ));
     let add = &config.services[0].role_hooks[0].command[2];
     assert!(
-        add.ends_with("; ip route prepend src 192.0.2.7 to 10.0.0.0/8 via 192.0.2.1"),
+        add.ends_with("; ip route prepend src 192.0.2.7 to 10.0.0.0/8 via 192.0.2.1 mtu 900"),
         "{add}"
     );
 }

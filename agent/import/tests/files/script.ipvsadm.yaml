@@ -2,7 +2,7 @@
 #   differs: real server 198.51.100.6: skipped, because it uses the method nat while the others use direct. A service has only one method, so move it to a separate service
 #   differs: `--mcast-ttl` is not supported; the kernel's default is used
 #   review: `vips`: replace 192.0.2.1 with the address whose packets get the firewall mark 7
-#   review: `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive. `onemac check` fails until every address is filled in
+#   review: `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive, or import again with `--host NAME=ADDRESS` for each host. `onemac check` fails until every address is filled in
 #   review: service mark-7: replace port 1 with the `ports` and `protocols` that get the firewall mark 7, and remove `mode: off`; onemac sets the mark itself
 # Choose a name for `cluster`, and create the `secret_file` with `onemac keygen secret.key`.
 

@@ -2,7 +2,7 @@
 #   differs: cannot read the included file /etc/keepalived/conf.d/*.conf. Copy it to this machine, or paste its contents here
 #   unknown: instance VI_1: which node is preferred (this one was placed last) depends on the other nodes' priorities. Pass the files of all nodes: `onemac import keepalived FILE PEER_FILE...`
 #   review: `role_hooks`: hooks run one at a time, and each is killed after its `timeout` (60 s). A script must start anything that runs for longer in the background
-#   review: `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive. `onemac check` fails until every address is filled in
+#   review: `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive, or import again with `--host NAME=ADDRESS` for each host. `onemac check` fails until every address is filled in
 # Choose a name for `cluster`, and create the `secret_file` with `onemac keygen secret.key`.
 # VIPs that clients use as their gateway must be imported with --router. See docs/how-to/migrate-from-keepalived.md.
 

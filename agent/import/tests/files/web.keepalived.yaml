@@ -3,10 +3,10 @@
 #   differs: the timeout of 9999999 s is reduced to the maximum of 1728000 s
 #   differs: tunnel checksum options are not supported; the tunnel is used without checksums
 #   differs: real server 198.51.100.13: skipped, because it uses the method tunnel (gre) while the others use tunnel (gue, port 6080). A service has only one method, so move it to a separate service
+#   unknown: service https: with `method: nat`, replies must return through the director that forwarded the request, or clients are not served. If the real servers are on another interface than the clients, add `gateway` with their gateway address to `backends`. Otherwise add `snat: true`, which hides the clients' addresses and needs a `scheduler` that nftables supports, such as `mh`
 #   review: `link`: unlike keepalived, this config needs a switch that floods unknown unicast, which VMware, Hyper-V and clouds do not. Relay mode was not chosen because there are virtual servers. See docs/getting-started/switches.md, and choose with --link
 #   review: `hosts`: replace the placeholder names with the hostnames, here and in `services`
 #   review: `services`: every host is an active director. Ports of the VIP that have no virtual server are spread over the hosts too; to keep them on one host, add the service `{ name: default, mode: single }`
-#   review: `backends`: with `method: nat`, replies must return through the director that forwarded the request. If the real servers are on another interface than the clients, add `gateway` with their gateway address. Otherwise add `snat: true`, which hides the clients' addresses and needs a `scheduler` that nftables supports, such as `mh`
 # Choose a name for `cluster`, and create the `secret_file` with `onemac keygen secret.key`.
 # VIPs that clients use as their gateway must be imported with --router. See docs/how-to/migrate-from-keepalived.md.
 

@@ -4,11 +4,14 @@ mod input;
 
 use std::path::{Path, PathBuf};
 
+use clap::Args;
 use onemac_import::{
-    ConfigFile, ImportErrors, Machine, Note, Options, ipvsadm, keepalived_cluster,
+    ConfigFile, GivenHost, ImportErrors, Machine, Note, Options, ipvsadm_cluster,
+    keepalived_cluster,
 };
 
 use self::input::{Input, copied_directory};
+use super::init::Peer;
 use crate::cli::Import;
 use crate::doctor::find_program;
 use crate::util::addresses;
@@ -20,12 +23,37 @@ const MAX_NOTES: usize = 200;
 /// input.
 const MAX_NOTE_LENGTH: usize = 1000;
 
+/// The hosts of the imported cluster.
+#[derive(Args, Debug)]
+pub struct HostArgs {
+    /// A host's own address, as [NAME=]ADDRESS[%INTERFACE]. Repeat the option for each host.
+    ///
+    /// It applies to the node that has this name or address, and otherwise to the next file.
+    #[arg(long, value_name = "HOST")]
+    host: Vec<Peer>,
+}
+
+impl HostArgs {
+    fn given(&self) -> Vec<GivenHost> {
+        self.host
+            .iter()
+            .map(|host| GivenHost {
+                name: host.name.clone(),
+                address: host.address,
+                interface: host.interface.clone(),
+            })
+            .collect()
+    }
+}
+
 /// Prints the config to standard output and the notes to standard error. Fails if the config may
 /// behave differently from the original.
 pub fn import(source: &Import) -> Result<()> {
     let mut input = Input::default();
     let imported = match source {
-        Import::Ipvsadm { file } => ipvsadm(&input.read(file, false)?),
+        Import::Ipvsadm { file, hosts } => {
+            ipvsadm_cluster(&input.read(file, false)?, &hosts.given())
+        }
         Import::Keepalived {
             file,
             peers,
@@ -33,6 +61,7 @@ pub fn import(source: &Import) -> Result<()> {
             router,
             no_router,
             link,
+            hosts,
         } => {
             let paths: Vec<&PathBuf> = std::iter::once(file).chain(peers).collect();
             let texts = read_node_files(&mut input, &paths)?;
@@ -51,6 +80,7 @@ pub fn import(source: &Import) -> Result<()> {
                 interface: interface.as_deref(),
                 router: is_router_specified.then_some(*router),
                 link: *link,
+                hosts: &hosts.given(),
                 machine,
                 find_file: Some(find_program),
             };

@@ -7,7 +7,7 @@ mod backend_table;
 mod doctor;
 mod events;
 mod explain;
-mod import;
+pub mod import;
 pub mod init;
 mod inspect;
 mod keygen;
@@ -25,7 +25,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_config::{ClusterConfig, Method, Mode, ServerAddress, Service};
+use onemac_config::ClusterConfig;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::plan;
@@ -230,15 +230,8 @@ fn print_config_notes(config: &ClusterConfig) {
         eprintln!("note: `run` and `plan` will reject {key}");
     }
 
-    for service in &config.services {
-        if config.hosts.len() > 1 && lacks_return_path(service) {
-            eprintln!(
-                "note: service {}: with `method: nat`, each reply must return through the \
-                 director that forwarded the request; set `gateway` to the real servers' default \
-                 gateway address, or set `snat: true`",
-                service.name
-            );
-        }
+    for note in config.missing_return_paths() {
+        eprintln!("note: {note}");
     }
 
     for note in crate::director::advice::notes(config) {
@@ -261,22 +254,6 @@ fn print_secret_note(secret: &Path) {
     } else if let Err(why) = Secrets::load(secret) {
         eprintln!("note: {why}");
     }
-}
-
-/// Whether several directors NAT to real servers whose replies can return through at most one of
-/// them.
-fn lacks_return_path(service: &Service) -> bool {
-    let Some(backends) = &service.backends else {
-        return false;
-    };
-
-    let has_several_directors = service.mode == Mode::Shared && service.hosts.len() != 1;
-    let has_remote_server = backends
-        .servers
-        .iter()
-        .any(|server| server.address != ServerAddress::Local);
-    let has_return_path = backends.snat || backends.gateway.is_some();
-    backends.method == Method::Nat && has_several_directors && has_remote_server && !has_return_path
 }
 
 fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<plan::Plan> {

@@ -42,11 +42,13 @@ macro_rules! tests {
 
 tests! {
     added_weights crossed database dual_stack equal_priorities gateway gateway_script group_weight
-    interface_and_script master_backup master_with_low_priority missing_script negative_weight nopreempt
+    interface_and_script master_backup master_with_low_priority missing_script negative_weight
+    no_shebang nopreempt
     nopreempt_on_master notify notify_general notify_on_master_only notify_repeated notify_sync_group
-    one_failure own_real_server positive_weight preempt_delay reversed_script script script_below
+    one_failure own_real_server owner_weight positive_weight preempt_delay reversed_script script script_below
     script_on_master_only second_preferred second_subnet shared_file shared_file_parameters stops_keepalived
     sync_group three_nodes track_interface two_scripts unicast virtual_mac virtual_routes
+    virtual_routes_mtu
     weight_in_sync_group weight_on_one_member weight_too_small weight_with_nopreempt weighted_interface
 }
 

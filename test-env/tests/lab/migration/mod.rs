@@ -1,6 +1,7 @@
 //! Tests migration from keepalived: imported configs behave like the originals, and the guide's
 //! cutover and rollback work.
 
+mod advice;
 mod compare;
 mod cutover;
 mod probe;
@@ -31,13 +32,23 @@ fn write_config(host: &Host, index: usize, template: &str) -> Result<()> {
     )?)
 }
 
+/// Returns the options that give `onemac import` the hosts' addresses.
+fn host_options(hosts: &[Host]) -> impl Iterator<Item = String> {
+    hosts
+        .iter()
+        .map(|host| format!("--host={}={}", host.name(), host.v4()))
+}
+
 fn config_path(host: &Host) -> PathBuf {
     host.dir().join("keepalived.conf")
 }
 
+/// Reads a setup, in which `SCRIPT` stands for the path of the script with the same name.
 fn read_template(name: &str) -> Result<String> {
     let setups = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/migration/setups");
-    Ok(fs::read_to_string(setups.join(format!("{name}.conf")))?)
+    let template = fs::read_to_string(setups.join(format!("{name}.conf")))?;
+    let script = setups.join(format!("{name}.script"));
+    Ok(template.replace("SCRIPT", &script.display().to_string()))
 }
 
 /// Starts only keepalived's VRRP process, because the lab does not require a kernel with IPVS.

@@ -152,18 +152,36 @@ pub fn all() -> Vec<Setup> {
         Setup {
             options: &["--no-router"],
             route: Some("203.0.113.0/24"),
+            ..same("virtual-routes", FAILS_BACK)
+        },
+        Setup {
+            options: &["--no-router"],
+            route: Some("203.0.113.0/24"),
             ..advised(
-                "virtual-routes",
+                "virtual-routes-mtu",
                 FAILS_BACK,
                 "add these two entries",
                 add_hooks_from_note,
             )
         },
+        advised(
+            "no-shebang",
+            FAILS_BACK,
+            "a valid `#!` line",
+            |config, _| without_line(&config, "check: {"),
+        ),
+        advised(
+            "owner-weight",
+            NEVER_MOVES,
+            "at priority 255",
+            |config, _| without_line(&config, "check: {"),
+        )
+        .fault(Service),
         Setup {
             keepalived: "h1 h2 - - - - h1",
             ..advised(
                 "stops-keepalived",
-                FAULT_STATE,
+                "h1 h2 - h2 h2 h1 h1",
                 "replace that command with `exit 1`",
                 exit_instead_of_kill,
             )

@@ -121,7 +121,15 @@ impl Input {
         self.bytes_read += read.map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
 
         ensure_size(file, self.bytes_read)?;
-        Ok(decode(bytes))
+        let text = decode(bytes);
+        if has_bare_cr_line_ends(&text) {
+            return Err(usage!(
+                "nothing was imported: the lines of {} end in a bare carriage return (CR), so it \
+                 reads as one line. Convert it with `tr '\\r' '\\n'`",
+                file.display()
+            ));
+        }
+        Ok(text)
     }
 
     /// Records that the next lines come from `file`, starting at `file_line`.
@@ -302,6 +310,15 @@ fn decode(bytes: Vec<u8>) -> String {
         Err(_) => String::from_utf8_lossy(&bytes).into_owned(),
     };
     text.trim_start_matches('\u{feff}').to_owned()
+}
+
+fn has_bare_cr_line_ends(text: &str) -> bool {
+    let bare_count: usize = text
+        .lines()
+        .map(|line| line.trim().matches('\r').count())
+        .sum();
+    let is_binary = text.contains('\0');
+    !is_binary && bare_count >= text.lines().count().max(1)
 }
 
 fn parse_include(line: &str) -> Option<Include<'_>> {
@@ -527,6 +544,13 @@ mod tests {
             ("more", "priority 150\n"),
         ]);
         assert_eq!(text.unwrap(), "@lb1 state MASTER\n@lb1 priority 150\n");
+    }
+
+    #[test]
+    fn names_bare_carriage_returns() {
+        let error = read(&[("a", "one\rtwo\r")]).0.unwrap_err();
+        assert!(error.to_string().contains("carriage return"));
+        assert!(read(&[("a", "one\r\r\n# t\rwo\r\n")]).0.is_ok());
     }
 
     #[test]
