@@ -15,6 +15,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const PAGE: &str = include_str!("../../../docs/how-to/nameservers.md");
 /// The address that both clusters serve. It is outside both segments' subnets.
 const ANYCAST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 53);
+/// The file with which the operator withdraws the route.
+const WITHDRAW_FILE: &str = "/etc/bird/withdraw";
 /// Address of the client behind the router that connects the segments.
 const CLIENT: &str = "100.64.0.1";
 
@@ -102,7 +104,11 @@ fn announce(host: &Host, dir: &std::path::Path) -> Result<Process> {
     let birdc = format!("birdc -s {}", dir.join("bird.ctl").display());
     let script = block("/usr/local/sbin/announce")?
         .replace("onemac status", &program)
-        .replace("birdc", &birdc);
+        .replace("birdc", &birdc)
+        .replace(
+            WITHDRAW_FILE,
+            &host.dir().join("withdraw").display().to_string(),
+        );
     let mut command = host.netns().command("sh");
     command.args(["-c", &script]);
     Process::start(command, "announce", &dir.join("announce.log"), false)
@@ -169,5 +175,15 @@ fn anycast_route_is_withdrawn_when_cluster_stops_serving() -> Result<()> {
         "still announced: {route}"
     );
     near.lab.host(1).start_agent()?;
-    served_by("near", "when one of its hosts is back").map(drop)
+    served_by("near", "when one of its hosts is back")?;
+
+    let withdraw = near.lab.host(1).dir().join("withdraw");
+    fs::write(&withdraw, "")?;
+    served_by("far", "when the operator withdraws the route")?;
+    fs::remove_file(&withdraw)?;
+    served_by("near", "after the maintenance")?;
+
+    // BIRD's default hold time is longer than this test waits.
+    near.lab.host(1).power_off()?;
+    served_by("far", "after a power cut").map(drop)
 }

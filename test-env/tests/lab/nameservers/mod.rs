@@ -1,8 +1,9 @@
-//! Verifies each statement in the nameserver guide (docs/how-to/nameservers.md). Each of Debian's
-//! nameservers runs on three hosts with the configuration from the guide, and is queried both
+//! Verifies each statement in docs/reference/dns-servers.md. Each of Debian's
+//! nameservers runs on three hosts with the configuration from that page, and is queried both
 //! through the VIPs and on the hosts' own addresses.
 
 mod generated_check;
+mod guide;
 mod page;
 mod primary;
 mod program;

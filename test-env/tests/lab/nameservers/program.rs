@@ -164,7 +164,7 @@ fn listening(host: &Host) -> Result<String> {
 /// Adapts the guide's text, which is written for host ns1, to the given host. On the second host
 /// the kernel chooses the server's source addresses, so that both variants are tested.
 fn on_host(text: &str, host: &Host) -> String {
-    let kept = |line: &&str| host.name() != "h2" || !line.contains("or leave it to the kernel");
+    let kept = |line: &&str| host.name() != "h2" || !line.contains(" optional");
     let lines: Vec<&str> = text.lines().filter(kept).collect();
     in_lab(&lines.join("\n"))
         .replace("192.0.2.11", &host.v4().to_string())
