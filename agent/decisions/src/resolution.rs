@@ -262,10 +262,13 @@ impl ResolutionMonitor {
             None
         };
 
-        // The VIPs take turns, except that a joining host keeps asking for one that another machine
-        // holds.
+        // The last result for a VIP that a reload has removed would otherwise stand forever.
         let mut vips = local.config().vips.clone();
         vips.truncate(ADDRESSES_MAX);
+        self.vip_probes.retain(|vip, _| vips.contains(vip));
+
+        // The VIPs take turns, except that a joining host keeps asking for one that another machine
+        // holds.
         vips.sort_by_key(|vip| (Some(*vip) != held, self.last_request_for(vip)));
 
         // The holder's silence counts only once it has been asked for a VIP that it may hold.
