@@ -61,6 +61,8 @@ def boot(lab: Lab) -> None:
 
     for name in HOSTS:
         host = lab.boot(name)
+        # Knot uses the hostname as its NSID only if it resolves.
+        host.run(f"echo 127.0.1.1 {name} >>/etc/hosts")
         host.run("mount -t tmpfs tmpfs /var/lib/knot && install -d -o knot /run/knot")
         write(host, "/etc/unbound/unbound.conf", UNBOUND_IN_LAB.format(name=name))
         host.spawn("resolved", STUB_LISTENER)
