@@ -14,3 +14,6 @@ services:
     track: always
     addresses:
       - { address: 203.0.113.80/24, interface: eth1 }
+    routes:
+      - { to: default, via: 203.0.113.1, interface: eth1 }
+    check: { type: exec, command: [/usr/bin/ping, -c1, -W1, 203.0.113.1], user: root, interval: 2s, timeout: 2s, active_only: true }

@@ -35,6 +35,7 @@ jobs:
           - test-env/release-tests/package
           - test-env/release-tests/migration
           - test-env/release-tests/recipes
+          - test-env/release-tests/netplan
           - test-env/fresh
     container:
       image: rust:1.95.0-bookworm

@@ -21,6 +21,8 @@ ADDRESSES = {
     "cp3": "192.0.2.33",
     "web3": "192.0.2.14",
     "workstation": "192.0.2.40",
+    "fw1": "192.0.2.2",
+    "fw2": "192.0.2.3",
 }
 VIP = "192.0.2.80"
 # The secret, and so the client hash, is random. With this many clients, every server is sure to get some.
