@@ -201,10 +201,6 @@ impl Statement {
                 load_tcp_flags(TCP_FIN | TCP_SYN | TCP_RST | TCP_ACK, known, code);
                 code.push(compare(Op::Ne, vec![TCP_SYN]));
             }
-            Self::TcpFinOrRst => {
-                load_tcp_flags(TCP_FIN | TCP_RST, known, code);
-                code.push(compare(Op::Ne, vec![0]));
-            }
 
             Self::CtEstablished => {
                 let states = CT_ESTABLISHED | CT_RELATED;

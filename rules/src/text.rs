@@ -290,7 +290,6 @@ impl Statement {
             Self::SetMarkFrom(expr) => format!("meta mark set {}", expr.to_nft()),
             Self::SetMarkFromMap(key, map) => format!("meta mark set {} map @{map}", key.to_nft()),
 
-            Self::TcpFinOrRst => "tcp flags fin,rst".into(),
             Self::TcpSyn => "tcp flags syn / fin,syn,rst,ack".into(),
             Self::TcpNotSyn => "tcp flags != syn / fin,syn,rst,ack".into(),
             Self::CtEstablished => "ct state established,related".into(),

@@ -18,6 +18,7 @@ use super::{
     goto, hooked, is, is_in, is_not, join,
     lookup::INGRESS_PRIORITY,
     ports::verdicts,
+    quick::{DESTINATION_MAC, has_fin_or_rst, set_destination_mac, set_macs},
     quotes::Quote,
     rule,
     sets::fixed,
@@ -232,7 +233,7 @@ impl Plan<'_> {
 
     /// Returns the rule that passes an accepted frame on to [`Self::dispatch_chain`].
     pub(super) fn pass_to_dispatch(&self) -> Rule {
-        let tag = Statement::SetMac(Field::EtherDaddr, self.dispatch_tag());
+        let tag = set_destination_mac(self.dispatch_tag());
         rule(
             "Tag the frame for the next base chain.",
             "continue in chain dispatch",
@@ -247,7 +248,7 @@ impl Plan<'_> {
     /// that a map element can reach once for each element, so taking over the slices would outlast
     /// the lease.
     pub(super) fn dispatch_chain(&self) -> Chain {
-        let is_untagged = is_not(Field::EtherDaddr, Value::Mac(self.dispatch_tag()));
+        let is_untagged = is_not(DESTINATION_MAC, Value::Raw(self.dispatch_tag().0.to_vec()));
         let untagged = rule(
             "Only frames that a slice has accepted continue.",
             "",
@@ -296,10 +297,7 @@ impl Plan<'_> {
     }
 
     fn match_service_packet(&self, version: &IpVersion) -> Vec<Statement> {
-        let mut matches = vec![version.match_protocol()];
-        matches.extend(self.exclude_transit(version));
-        matches.push(version.has_ports.clone());
-        matches
+        join(version.match_with_ports(), self.exclude_transit(version))
     }
 
     fn match_service_error(&self, version: &IpVersion) -> Vec<Statement> {
@@ -371,12 +369,13 @@ impl Plan<'_> {
                 "A connection stays with its server, even if the slots have changed since it \
                  began.",
                 "existing connection",
-                vec![
-                    version.match_protocol(),
-                    Statement::TcpNotSyn,
-                    Statement::SetMarkFromMap(version.endpoints(), map.into()),
-                    Statement::Vmap(Expr::Mark, forward.object_name("servers")),
-                ],
+                join(
+                    version.match_not_syn(),
+                    [
+                        Statement::SetMarkFromMap(version.endpoints(), map.into()),
+                        Statement::Vmap(Expr::Mark, forward.object_name("servers")),
+                    ],
+                ),
             ));
         }
 
@@ -573,7 +572,7 @@ impl Plan<'_> {
         let mut rules = vec![rule(
             "A closing connection gets a shorter timeout.",
             "",
-            vec![Statement::TcpFinOrRst, goto(&forward.closing_chain(server))],
+            vec![has_fin_or_rst(), goto(&forward.closing_chain(server))],
         )];
         rules.extend(forward.remember_client(server, self));
         rules.extend(self.store_and_forward(server, server.id, None));
@@ -624,7 +623,7 @@ impl Plan<'_> {
                 "The connection stays with this server.",
                 "",
                 join(
-                    [version.match_protocol(), store],
+                    [version.match_header(), store],
                     forwarding.statements.clone(),
                 ),
             ));
@@ -726,8 +725,7 @@ fn send(why: &str, to: MacAddr, from: MacAddr) -> Rule {
         vec![
             Statement::Counter,
             Statement::SetMark(0),
-            Statement::SetMac(Field::EtherDaddr, to),
-            Statement::SetMac(Field::EtherSaddr, from),
+            set_macs(to, from),
             Statement::ForwardToIngress,
         ],
     )

@@ -1,7 +1,10 @@
 //! Rules for outgoing frames: lease renewals from the agent, source MAC masking, and guards for the
 //! VIPs.
 
-use super::{EGRESS, ND_ANNOUNCING, Plan, VIPS4, VIPS6, drop, is, is_in, is_not, ports::has, rule};
+use super::{
+    EGRESS, ND_ANNOUNCING, Plan, VIPS4, VIPS6, drop, is, is_in, is_not, ports::has,
+    quick::prefilter_from_mac, rule,
+};
 use crate::model::*;
 
 /// Run after the chains of other software, so that their changes are masked too.
@@ -130,6 +133,7 @@ impl Plan<'_> {
             why,
             "replace the cluster MAC with this host's MAC",
             vec![
+                prefilter_from_mac(self.shared_mac()),
                 is(Field::EtherSaddr, Value::Mac(self.shared_mac())),
                 Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),
             ],

@@ -280,8 +280,6 @@ pub(super) struct IpVersion {
     pub inherited: &'static str,
     /// Fields that identify a connection.
     pub ends: (RawField, RawField),
-    /// Match that excludes fragments without ports.
-    pub has_ports: Statement,
     /// Match that excludes all fragments.
     pub unfragmented: Statement,
     pub errors: &'static str,
@@ -306,7 +304,6 @@ pub(super) const V4: IpVersion = IpVersion {
     connections: [CONNECTIONS4, MORE_CONNECTIONS4],
     inherited: INHERITED4,
     ends: (ENDPOINTS4, PORTS),
-    has_ports: Statement::Compare(Expr::Ip4FragmentOffset, Op::Eq, Value::Zero),
     unfragmented: UNFRAGMENTED4,
     errors: DIRECTED_ERRORS4,
     vips: VIPS4,
@@ -330,7 +327,6 @@ pub(super) const V6: IpVersion = IpVersion {
     connections: [CONNECTIONS6, MORE_CONNECTIONS6],
     inherited: INHERITED6,
     ends: (ENDPOINTS6, PORTS),
-    has_ports: UNFRAGMENTED6,
     unfragmented: UNFRAGMENTED6,
     errors: DIRECTED_ERRORS6,
     vips: VIPS6,

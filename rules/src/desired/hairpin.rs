@@ -17,6 +17,7 @@ use super::{
     forward::{IpVersion, TCP, UDP},
     goto, hooked, is, is_in, join, jump,
     local_clients::is_remote,
+    quick::DESTINATION_MAC,
     rule,
 };
 use crate::model::*;
@@ -35,13 +36,8 @@ const CLIENT_PORTS_MAX: u32 = 65_536;
 /// packet from a VIP.
 const CLIENT_PORTS_KEPT: Duration = Duration::from_secs(600);
 
-/// Raw fields, because nft's named fields imply a check for an Ethernet interface, which `lo`
+/// A raw field, because nft's named fields imply a check for an Ethernet interface, which `lo`
 /// fails.
-const DESTINATION_MAC: RawField = RawField {
-    base: Base::Link,
-    offset: 0,
-    len: 6,
-};
 const SOURCE_MAC: RawField = RawField {
     base: Base::Link,
     offset: 6,

@@ -13,7 +13,7 @@ use crate::model::*;
 /// Run before the chains of other software, so that they spend no time on packets dropped here.
 pub(super) const INGRESS_PRIORITY: i32 = -500;
 
-const IPPROTO_ICMP: u8 = 1;
+pub(super) const IPPROTO_ICMP: u8 = 1;
 
 impl Plan<'_> {
     pub(super) fn ingress(&self) -> Chain {
@@ -21,6 +21,11 @@ impl Plan<'_> {
         rules.extend(self.relay_ingress_rules());
         rules.extend(self.peer_director_rule());
         rules.extend(self.misdirected_rule());
+        // With flooding, the shortcuts are behind that rule, where VIP traffic skips them.
+        if self.wanted.is_relay_mode() {
+            rules.extend(self.own_traffic_shortcuts());
+        }
+
         rules.extend(self.addresses_first());
         rules.extend(self.ports_first());
 

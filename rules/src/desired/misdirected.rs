@@ -83,7 +83,10 @@ impl Plan<'_> {
                 OTHER_MAC,
                 "finds misdirected VIP traffic",
                 why,
-                for_vip.collect(),
+                self.own_traffic_shortcuts()
+                    .into_iter()
+                    .chain(for_vip)
+                    .collect(),
             ),
             chain(
                 RELAY,

@@ -206,8 +206,7 @@ impl Plan<'_> {
     fn input_interface_checks(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for version in self.versions() {
-            // If there is only one VIP of an IP version, the host's own traffic of that version
-            // leaves the rule at the first comparison.
+            // Most of the host's own traffic leaves the rule at the first comparison.
             let prefilter = self.prefilter_to_vip(&version);
             let divert = [
                 is_not(Expr::InputName, Value::Name(self.wanted.interface.clone())),

@@ -111,26 +111,6 @@ impl Plan<'_> {
         }
     }
 
-    /// Returns a pre-filter that matches every packet to the only VIP of an IP version, and few
-    /// other packets. It is cheaper than checking the IP version first.
-    pub(super) fn prefilter_to_vip(&self, version: &IpVersion) -> Option<Statement> {
-        self.prefilter(version, version.pick([IP4_DADDR, IP6_DADDR_END]))
-    }
-
-    /// Returns the same pre-filter for packets from the only VIP.
-    pub(super) fn prefilter_from_vip(&self, version: &IpVersion) -> Option<Statement> {
-        self.prefilter(version, version.pick([IP4_SADDR, IP6_SADDR_END]))
-    }
-
-    /// Compares `field` with the last four bytes of the only VIP.
-    fn prefilter(&self, version: &IpVersion, field: RawField) -> Option<Statement> {
-        if version.is_v4 {
-            Some(has(field, &self.only_vip(&self.vips4)?.octets()))
-        } else {
-            Some(has(field, &self.only_vip(&self.vips6)?.octets()[12..]))
-        }
-    }
-
     /// Matches IPv6 packets addressed to a VIP.
     pub(super) fn match_vip6(&self) -> Statement {
         let daddr = Expr::Field(Field::Ip6Daddr);

@@ -6,9 +6,11 @@ use super::{
     Service, TAKING, WITH_PORTS, accept, chain,
     direct::LOCAL,
     drop,
-    fields::{ARP, IP, IP6},
-    forward::{IpVersion, TCP, UDP},
-    goto, is, is_in, is_not, join, jump, rule,
+    fields::ARP,
+    forward::{IpVersion, TCP, UDP, V4, V6},
+    goto, is, is_in, is_not, join, jump,
+    quick::set_destination_mac,
+    rule,
 };
 use crate::model::*;
 
@@ -146,8 +148,8 @@ impl Plan<'_> {
 
     /// Returns the rules that hand an accepted frame to this host's network stack.
     fn host_delivery_rules(&self) -> Vec<Rule> {
-        let ipv4 = (!self.vips4.is_empty()).then(|| self.deliver_as_own(IP));
-        let ipv6 = (!self.vips6.is_empty()).then(|| self.deliver_as_own(IP6));
+        let ipv4 = (!self.vips4.is_empty()).then(|| self.deliver_as_own(&V4));
+        let ipv6 = (!self.vips6.is_empty()).then(|| self.deliver_as_own(&V6));
         let discovery = (!self.vips6.is_empty()).then(|| self.deliver_neighbour_discovery());
         let reenter = self.reenter();
 
@@ -171,14 +173,14 @@ impl Plan<'_> {
         rules
     }
 
-    fn deliver_as_own(&self, protocol: Value) -> Rule {
+    fn deliver_as_own(&self, version: &IpVersion) -> Rule {
         rule(
             "Deliver it through the service interface, as if it had been sent to this host's \
              own MAC address.",
             "deliver as if sent to this host's MAC",
             vec![
-                is(Expr::Protocol, protocol),
-                Statement::SetMac(Field::EtherDaddr, self.wanted.interface_mac),
+                version.match_header(),
+                set_destination_mac(self.wanted.interface_mac),
                 Statement::SetPacketTypeHost,
                 accept(),
             ],

@@ -7,10 +7,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::{
     Plan, Service, accept, chain, drop,
+    fields::IP4_PROTOCOL,
     forward::{IpVersion, TCP, UDP, V4, V6},
     goto,
     hairpin::LOOPBACK,
-    hooked, is, is_in, is_not, join, rule,
+    hooked, is, is_in, is_not, join,
+    lookup::IPPROTO_ICMP,
+    rule,
     sets::fixed,
 };
 use crate::{jhash::jhash, model::*};
@@ -218,11 +221,17 @@ impl Plan<'_> {
         }
 
         let to_loopback = is(Expr::OutputName, Value::Name(LOOPBACK.into()));
-        let mut rules = vec![rule(
-            "Health checks, local clients and their replies.",
-            "",
-            vec![to_loopback, goto(LOCAL)],
-        )];
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            rules.push(rule(
+                "Health checks, and replies to local clients.",
+                "",
+                join(
+                    self.prefilter_from_vip(&version),
+                    [to_loopback.clone(), goto(LOCAL)],
+                ),
+            ));
+        }
         rules.extend(self.untracked(Direction::Outgoing));
 
         Some(hooked(
@@ -340,14 +349,13 @@ impl Plan<'_> {
         }
 
         if !self.datagrams_tracked() {
-            let exempt = [
-                // Check the protocol before the address, so that TCP packets skip the set lookup.
-                is_not(Expr::L4Proto, TCP),
-                is_vip,
-                is_not(Expr::L4Proto, version.icmp.clone()),
-                Statement::NoTrack,
-            ];
-            rules.push(rule("Neither TCP nor ICMP.", "", join(prefilter, exempt)));
+            let mut statements = join(prefilter, neither_tcp_nor_icmp(version));
+            // The pre-filter has compared the whole address of a single IPv4 VIP.
+            if !version.is_v4 || self.vips4.len() > 1 {
+                statements.push(is_vip);
+            }
+            statements.push(Statement::NoTrack);
+            rules.push(rule("Neither TCP nor ICMP.", "", statements));
         }
         rules
     }
@@ -372,15 +380,35 @@ fn untracked_gossip(direction: Direction, gossip: SocketAddr) -> Rule {
         IpAddr::V6(address) => is(direction.local_address(&V6), Value::Ipv6(address)),
     };
 
+    let mut statements = vec![
+        is(direction.local_port(), Value::Number2(gossip.port())),
+        is(Expr::L4Proto, UDP),
+        is_gossip_address,
+    ];
+    if let Direction::Outgoing = direction {
+        statements.push(is_not(Expr::OutputName, Value::Name(LOOPBACK.into())));
+    }
+    statements.push(Statement::NoTrack);
+
     rule(
         "Gossip is untracked, so that a full conntrack table does not cut this host off \
          from the others.",
         "gossip",
-        vec![
-            is(direction.local_port(), Value::Number2(gossip.port())),
-            is(Expr::L4Proto, UDP),
-            is_gossip_address,
-            Statement::NoTrack,
-        ],
+        statements,
     )
+}
+
+fn neither_tcp_nor_icmp(version: &IpVersion) -> Vec<Statement> {
+    if !version.is_v4 {
+        return vec![
+            is_not(Expr::L4Proto, TCP),
+            is_not(Expr::L4Proto, version.icmp.clone()),
+        ];
+    }
+
+    vec![
+        is_not(IP4_PROTOCOL, Value::Raw(vec![Protocol::Tcp.number()])),
+        is_not(IP4_PROTOCOL, Value::Raw(vec![IPPROTO_ICMP])),
+        version.match_header(),
+    ]
 }

@@ -68,8 +68,6 @@ pub enum Statement {
     SetMarkFromMap(Expr, String),
     /// `tcp flags syn / fin,syn,rst,ack`: matches TCP segments that open a new connection.
     TcpSyn,
-    /// `tcp flags fin,rst`: matches TCP segments that close a connection, or one direction of it.
-    TcpFinOrRst,
     /// `tcp flags != syn / fin,syn,rst,ack`: matches TCP segments that do not open a new
     /// connection. Beware of non-initial fragments, in which the kernel reads an arbitrary byte as
     /// the flags.

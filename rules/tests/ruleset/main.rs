@@ -21,6 +21,7 @@ mod probes;
 mod saved;
 mod service_addresses;
 mod services;
+mod shortcuts;
 mod slice_states;
 mod structure;
 mod successor;

@@ -75,12 +75,13 @@ impl ResolutionProbes {
         }
 
         let ProbeContext { context, path, .. } = probe_context;
+        let has_ipv6 = context.config.vips.iter().any(IpAddr::is_ipv6);
         let was_open = self
             .sockets
             .as_ref()
-            .is_some_and(|sockets| sockets.is_bound_to(path.index));
+            .is_some_and(|sockets| sockets.is_open_for(path.index, has_ipv6));
         if !was_open && path.carrier {
-            self.sockets = ReplySockets::open(path.index).ok();
+            self.sockets = ReplySockets::open(path.index, has_ipv6).ok();
         }
         if path.carrier {
             self.read(probe_context);

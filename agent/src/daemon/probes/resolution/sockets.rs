@@ -24,11 +24,12 @@ const ICMPV6_TYPE: u32 = 54;
 /// overhead.
 pub struct ReplySockets {
     arp: PacketSocket,
-    advertisements: PacketSocket,
+    /// Open only with an IPv6 VIP, because it adds a cost to all of the host's IPv6 packets.
+    advertisements: Option<PacketSocket>,
 }
 
 impl ReplySockets {
-    pub fn open(index: u32) -> io::Result<Self> {
+    pub fn open(index: u32, has_ipv6: bool) -> io::Result<Self> {
         let arp_replies = [
             load(2, ARP_OPERATION),
             jump_if_equal(REPLY, 0, 1),
@@ -44,26 +45,30 @@ impl ReplySockets {
             capture(0),
         ];
 
+        let arp = PacketSocket::open_with_filter(index, libc::ETH_P_ARP as u16, &arp_replies)?;
+        let advertisements = has_ipv6
+            .then(|| {
+                PacketSocket::open_with_filter(index, libc::ETH_P_IPV6 as u16, &advertisements)
+            })
+            .transpose()?;
         Ok(ReplySockets {
-            arp: PacketSocket::open_with_filter(index, libc::ETH_P_ARP as u16, &arp_replies)?,
-            advertisements: PacketSocket::open_with_filter(
-                index,
-                libc::ETH_P_IPV6 as u16,
-                &advertisements,
-            )?,
+            arp,
+            advertisements,
         })
     }
 
-    pub fn is_bound_to(&self, index: u32) -> bool {
-        self.arp.is_bound_to(index) && self.advertisements.is_bound_to(index)
+    pub fn is_open_for(&self, index: u32, has_ipv6: bool) -> bool {
+        self.advertisements.is_some() == has_ipv6
+            && self.sockets().all(|socket| socket.is_bound_to(index))
+    }
+
+    fn sockets(&self) -> impl Iterator<Item = &PacketSocket> {
+        std::iter::once(&self.arp).chain(&self.advertisements)
     }
 
     /// Returns the frames that have been received.
     pub fn read(&self) -> Vec<Vec<u8>> {
-        [&self.arp, &self.advertisements]
-            .into_iter()
-            .flat_map(frames)
-            .collect()
+        self.sockets().flat_map(frames).collect()
     }
 
     /// Sends a frame. Errors caused by a full queue or a down interface are ignored, since clients
