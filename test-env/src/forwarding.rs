@@ -211,7 +211,11 @@ pub fn measure_rounds(
     Ok(())
 }
 
-fn read_counter(switch: &Netns, name: &str) -> Result<usize> {
+/// Returns the number of frames that have reached a sink.
+///
+/// # Errors
+/// Returns an error if the sink does not exist.
+pub fn read_counter(switch: &Netns, name: &str) -> Result<usize> {
     let text = switch.run("nft", &["list", "counter", "netdev", "bench", name])?;
     let packets = text
         .split_whitespace()
@@ -220,7 +224,11 @@ fn read_counter(switch: &Netns, name: &str) -> Result<usize> {
     packets.context("no counter")?.parse().context("no number")
 }
 
-fn pin_to_one_cpu() -> Result<()> {
+/// Pins the calling thread to one CPU.
+///
+/// # Errors
+/// Returns an error if that CPU is not available.
+pub fn pin_to_one_cpu() -> Result<()> {
     let mut last = CpuSet::new();
     last.set(std::thread::available_parallelism()?.get() - 1)?;
     sched_setaffinity(Pid::from_raw(0), &last).context("could not stay on one processor")
