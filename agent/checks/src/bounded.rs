@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::clock::Deadline;
-use crate::failure::io_text;
+use crate::failure::{REFUSED, io_text};
 
 /// Maximum amount of data read from a server in one attempt, in KiB. This is enough for a handshake
 /// with a long certificate chain, the headers and a 64 KiB body, which is also the maximum size of
@@ -32,7 +32,7 @@ impl BoundedStream {
         // A socket may connect to itself if the target port is in the ephemeral range and has no
         // listener.
         if stream.local_addr().ok() == stream.peer_addr().ok() {
-            return Err("connection refused".to_owned());
+            return Err(REFUSED.to_owned());
         }
         Ok(BoundedStream { stream, read: 0 })
     }

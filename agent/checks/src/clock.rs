@@ -37,6 +37,11 @@ impl Deadline {
         self.deadline - self.limit.mul_f64(1.0 - part)
     }
 
+    /// Returns whether this fraction of the time limit has elapsed.
+    pub(crate) fn has_reached(&self, part: f64) -> bool {
+        Instant::now() >= self.at_fraction(part)
+    }
+
     fn limit(&self) -> String {
         let ms = self.limit.as_millis();
         if ms.is_multiple_of(1000) {

@@ -7,10 +7,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use onemac_config::Protocol;
+use onemac_core::attempt::Ending;
 use onemac_core::report::OTHER_FAILURES;
 
 /// Maximum length of text quoted from a server or command, in bytes. It has to fit on one log line.
 pub(crate) const MAX_EXCERPT_LEN: usize = 200;
+
+/// The error of an endpoint whose port is closed.
+pub(crate) const REFUSED: &str = "connection refused";
 
 /// The reason why an attempt failed, with the address and protocol if the check has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +24,7 @@ pub struct Failure {
     /// The other endpoints that also failed.
     others: Vec<(SocketAddr, Protocol)>,
     exit_code: Option<i32>,
+    pub(crate) ending: Ending,
 }
 
 impl Failure {
@@ -27,6 +32,15 @@ impl Failure {
     #[must_use]
     pub fn exit_code(&self) -> Option<i32> {
         self.exit_code
+    }
+
+    /// Returns the endpoints that failed.
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = (SocketAddr, Protocol)> {
+        self.place.iter().chain(&self.others).copied()
+    }
+
+    pub(crate) fn with_ending(self, ending: Ending) -> Self {
+        Failure { ending, ..self }
     }
 
     pub(crate) fn of_command(why: String, exit_code: Option<i32>) -> Self {
@@ -62,6 +76,7 @@ impl From<String> for Failure {
             why,
             others: Vec::new(),
             exit_code: None,
+            ending: Ending::Failed,
         }
     }
 }
@@ -96,7 +111,7 @@ impl Error for Failure {}
 /// Returns the message of an I/O error, without the error number.
 pub(crate) fn io_text(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
+        io::ErrorKind::ConnectionRefused => REFUSED.to_owned(),
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => "connection reset".to_owned(),
         io::ErrorKind::AddrNotAvailable => "the address is not on this host".to_owned(),
         io::ErrorKind::UnexpectedEof => "connection closed".to_owned(),

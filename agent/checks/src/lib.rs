@@ -37,10 +37,12 @@ mod request_first;
 mod runner;
 mod sandbox;
 mod smtp;
+mod sockets;
 mod spare_reader;
 mod stop_jobs;
 mod tls;
 mod udp;
+mod watch;
 
 pub use checker::{Checker, Target, check_once};
 pub use exec::{Hook, run_role_hook};
@@ -49,6 +51,7 @@ pub use launch::{Account, Launch, command_environment, command_path, look_up_use
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
 pub use runner::{Job, Outcome, Runner, drop_realtime_priority};
 pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};
+pub use sockets::{ServicePorts, SocketInfo, listeners};
 
 #[cfg(fuzzing)]
 pub use dns::fuzz::reply as fuzz_dns;

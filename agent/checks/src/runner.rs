@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use nix::libc;
-use onemac_config::{Check, ClusterConfig, Protocol, Service};
+use onemac_config::{Check, ClusterConfig, Mode, Protocol, Service};
+use onemac_core::attempt::Attempt;
 use onemac_core::time::Time;
 use tokio::runtime;
 use tokio::sync::Semaphore;
@@ -27,6 +28,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::checker::{Checker, Target};
+use crate::sockets::ServicePorts;
+use crate::watch::{self, Watch};
 
 /// Maximum number of sockets that all checks may have open at once. By default the agent may open
 /// 1,024 files, and it needs a few dozen itself.
@@ -54,6 +57,8 @@ pub struct Job {
     pub check: Check,
     /// The addresses to check.
     pub target: Target,
+    /// The local server to observe while an attempt is slow, if any.
+    pub watched: Option<ServicePorts>,
 }
 
 impl Job {
@@ -87,6 +92,7 @@ impl Job {
                 index,
                 check: check.clone(),
                 target,
+                watched: ServicePorts::of(config, service).filter(|_| service.mode == Mode::Shared),
             });
         }
         jobs
@@ -106,6 +112,8 @@ pub struct Outcome {
     pub at: Time,
     /// See [`Checker::percentage`].
     pub percentage: Option<u8>,
+    /// How the attempt ended, and what the server did meanwhile.
+    pub attempt: Attempt,
 }
 
 /// Handle to the thread that runs the checks. The thread stops when this is dropped.
@@ -141,6 +149,7 @@ impl Runner {
             results,
             lost: Arc::clone(&lost),
             sockets: Arc::new(Semaphore::new(SOCKETS)),
+            watch_sockets: Arc::new(Semaphore::new(watch::SOCKETS)),
             clock,
         };
 
@@ -185,6 +194,7 @@ struct SharedResources {
     results: Sender<Outcome>,
     lost: Arc<AtomicU64>,
     sockets: Arc<Semaphore>,
+    watch_sockets: Arc<Semaphore>,
     clock: fn() -> Time,
 }
 
@@ -207,6 +217,7 @@ impl SharedResources {
 
     async fn run_job(self, job: Job, mut random: Rng) {
         let interval = job.check.interval;
+        let mut watch = Watch::new(job.clone(), Arc::clone(&self.watch_sockets));
         let mut checker = Checker::new(job.check.kind, job.target);
         let permits = match checker.sockets() {
             0 => COMMAND,
@@ -228,7 +239,7 @@ impl SharedResources {
             let Ok(held) = self.sockets.acquire_many(permits).await else {
                 return;
             };
-            let result = checker.check_once().await;
+            let (result, attempt) = watch.check(&mut checker).await;
             drop(held);
 
             let outcome = Outcome {
@@ -237,6 +248,7 @@ impl SharedResources {
                 result: result.map_err(|failure| failure.to_string()),
                 at: (self.clock)(),
                 percentage: checker.percentage(),
+                attempt,
             };
             match self.results.try_send(outcome) {
                 Ok(()) => {}

@@ -2,6 +2,7 @@
 //! service health.
 
 mod load;
+mod overload;
 mod probing;
 mod requests;
 
@@ -29,6 +30,7 @@ use crate::frames::Frames;
 use crate::health::HealthTracker;
 use crate::message::{Message, VERSION};
 use crate::operator::OperatorOverrides;
+use crate::overload::Overloads;
 use crate::reachability::Reachability;
 use crate::refusal::CommandResult;
 use crate::roles::{SplitBrains, holds};
@@ -85,6 +87,8 @@ pub struct Agent {
     pub configs: Configs,
     /// Health of the services.
     pub healths: HealthTracker,
+    /// Load of the services.
+    pub overloads: Overloads,
     /// State of the router probes.
     pub reachability: Reachability,
     /// The faults that affect this host's clients, which are sent with its next report.
@@ -138,6 +142,7 @@ impl Agent {
             exchange,
             configs,
             healths: HealthTracker::default(),
+            overloads: Overloads::default(),
             faults: Vec::new(),
             split_brains: SplitBrains::default(),
             started: now,
@@ -227,20 +232,6 @@ impl Agent {
 
     fn handle_all(&mut self, now: Time, inputs: Vec<Input>) {
         for input in inputs {
-            self.handle(now, input);
-        }
-    }
-
-    /// Records the result of a health check that finished at `at`. `check` is the service and the
-    /// check's index.
-    pub fn record_check(
-        &mut self,
-        now: Time,
-        at: Time,
-        check: (&str, usize),
-        result: Result<(), String>,
-    ) {
-        if let Some(input) = self.healths.record_check_result(at, check, result) {
             self.handle(now, input);
         }
     }
@@ -483,7 +474,7 @@ impl Agent {
         });
         self.handle_all(now, inputs);
 
-        let inputs = self.healths.end_damping(now, &self.node);
+        let inputs = self.healths.end_damping(now, &self.node, &self.overloads);
         self.handle_all(now, inputs);
 
         let config = self.configs.active();
@@ -510,6 +501,8 @@ impl Agent {
         checked: Option<&BTreeSet<String>>,
     ) {
         let config = self.configs.active();
+        self.overloads.sync(config);
+
         let mut inputs = self.healths.sync_forwarded_services(config, forwarded);
         inputs.extend(self.healths.sync_checks(now, config, checked));
         self.handle_all(now, inputs);

@@ -25,6 +25,7 @@ use onemac_core::unhealthy::Unhealthy;
 use self::check::{CheckState, Update};
 use self::links::TrackedLinks;
 use self::preempt_delay::PreemptDelays;
+use crate::overload::Overloads;
 
 /// Returns whether the service's own health check applies to this host. If the service has real
 /// servers, this is only the case for an `exec` check that is configured in addition to their
@@ -303,11 +304,18 @@ impl HealthTracker {
         self.passing(finished).map(healthy_input).collect()
     }
 
-    /// Ends the flap damping of services that pass their check again and that no peer can serve.
-    /// Returns inputs for the core.
-    pub(crate) fn end_damping(&mut self, now: Time, node: &Node) -> Vec<Input> {
+    /// Ends the flap damping of services that pass their check again, if no peer can serve them or
+    /// a peer is overloaded. Returns inputs for the core.
+    pub(crate) fn end_damping(
+        &mut self,
+        now: Time,
+        node: &Node,
+        overloads: &Overloads,
+    ) -> Vec<Input> {
         self.update_checks(now, |service, check| {
-            let is_needed = check.is_held_down(now) && !node.peer_can_serve(service);
+            let is_needed = check.is_held_down(now)
+                && (!node.peer_can_serve(service)
+                    || overloads.waives_hold_down(now, service, &check.check));
             if is_needed {
                 check.end_hold_down(now)
             } else {

@@ -29,6 +29,7 @@ pub mod frames;
 pub mod health;
 pub mod message;
 pub mod operator;
+pub mod overload;
 pub mod reachability;
 pub mod refusal;
 pub mod relay;

@@ -1,15 +1,58 @@
-//! Manages the thread that runs this host's service health checks at normal priority.
+//! Manages the threads that check this host's services and measure their load.
+
+mod load_meter;
 
 use std::path::Path;
 
-use onemac_checks::{Job, Outcome, Runner};
+use onemac_checks::{Job, Outcome, Runner, Target};
+use onemac_config::{Check, CheckKind, ClusterConfig, Service};
+use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
 use onemac_decisions::health::{HealthTracker, check_applies_to_host};
+use onemac_decisions::overload::{READING_INTERVAL, SignalError};
 use tokio::sync::mpsc::Receiver;
 
+use self::load_meter::Readings;
 use super::context::Context;
+use super::event_counts::EventCounts;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 use crate::util::random;
+
+/// The [`Job::index`] of a `load_signal` command, which runs like a check.
+const LOAD_COMMAND: usize = usize::MAX;
+
+/// A result from one of the threads.
+pub enum Measurement {
+    Check(Outcome),
+    LoadCommand(Outcome),
+    Sockets(Readings),
+}
+
+impl Measurement {
+    /// Passes the result to the agent.
+    pub fn record(self, now: Time, agent: &mut Agent, counts: &mut EventCounts) {
+        match self {
+            Self::Check(outcome) => {
+                counts.record_check(&outcome);
+                let check = (outcome.service.as_str(), outcome.index);
+                agent.record_check(now, outcome.at, check, outcome.result, outcome.attempt);
+            }
+            Self::LoadCommand(outcome) => {
+                let percent = match outcome.result {
+                    Ok(()) => outcome.percentage.ok_or(SignalError::InvalidOutput),
+                    Err(error) => Err(SignalError::CommandFailed(error)),
+                };
+                agent.record_load_command(&outcome.service, percent);
+            }
+            Self::Sockets(readings) => {
+                for (service, reading) in readings {
+                    agent.record_sockets(now, &service, reading);
+                }
+            }
+        }
+    }
+}
 
 /// The health check thread and its jobs.
 #[derive(Default)]
@@ -18,6 +61,7 @@ pub struct Checks {
     thread: Option<(Runner, Receiver<Outcome>)>,
     /// Every configured check.
     jobs: Vec<ConfiguredJob>,
+    readings: Option<Receiver<Readings>>,
 }
 
 struct ConfiguredJob {
@@ -35,7 +79,12 @@ impl Checks {
             .iter()
             .filter(|service| check_applies_to_host(service));
         let jobs = services.flat_map(|service| Job::for_service(config, service, base));
+        let commands = config
+            .services
+            .iter()
+            .filter_map(|service| load_command(config, service, base));
         self.jobs = jobs
+            .chain(commands)
             .map(|job| ConfiguredJob {
                 is_running: !job.check.active_only || self.running_jobs().any(|old| *old == job),
                 job,
@@ -48,6 +97,7 @@ impl Checks {
             self.thread = Some(started.map_err(cannot!("start the health checks"))?);
         }
 
+        self.readings = load_meter::start(config)?;
         self.send_jobs();
         Ok(())
     }
@@ -81,15 +131,19 @@ impl Checks {
             .map(|entry| &entry.job)
     }
 
-    /// Waits for the next result. Never completes if there are no checks.
-    pub async fn next_outcome(&mut self) -> Result<Outcome> {
-        let Some((_, outcomes)) = &mut self.thread else {
-            return std::future::pending().await;
-        };
-        outcomes
-            .recv()
-            .await
-            .ok_or_else(|| Failure::failed("the health check thread exited unexpectedly"))
+    /// Waits for the next result. Never completes if there is nothing to check or measure.
+    pub async fn next_measurement(&mut self) -> Result<Measurement> {
+        let outcomes = self.thread.as_mut().map(|(_, outcomes)| outcomes);
+        tokio::select! {
+            outcome = receive(outcomes) => match outcome {
+                Some(outcome) if outcome.index == LOAD_COMMAND => {
+                    Ok(Measurement::LoadCommand(outcome))
+                }
+                Some(outcome) => Ok(Measurement::Check(outcome)),
+                None => Err(Failure::failed("the health check thread exited unexpectedly")),
+            },
+            Some(readings) = receive(self.readings.as_mut()) => Ok(Measurement::Sockets(readings)),
+        }
     }
 
     /// Returns the number of results that were dropped because the agent was busy.
@@ -98,4 +152,40 @@ impl Checks {
             .as_ref()
             .map_or(0, |(runner, _)| runner.dropped_results())
     }
+}
+
+async fn receive<T>(channel: Option<&mut Receiver<T>>) -> Option<T> {
+    match channel {
+        Some(channel) => channel.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns the job that runs a service's `load_signal` command.
+fn load_command(config: &ClusterConfig, service: &Service, base: &Path) -> Option<Job> {
+    let signal = service.load_signal.clone()?;
+    let kind = CheckKind::Exec {
+        command: signal.command,
+        user: signal.user,
+    };
+    let vip = service.vips.first().or(config.vips.first());
+
+    Some(Job {
+        service: service.name.clone(),
+        index: LOAD_COMMAND,
+        check: Check {
+            interval: READING_INTERVAL,
+            timeout: signal.timeout,
+            ..Check::new(kind)
+        },
+        target: Target {
+            addresses: Vec::from_iter(vip.copied()),
+            remote: false,
+            port: service.probe_port(None).unwrap_or(0),
+            protocols: Vec::new(),
+            timeout: signal.timeout,
+            base: base.to_owned(),
+        },
+        watched: None,
+    })
 }

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use onemac_checks::Outcome;
 use onemac_core::node::{ConntrackScan, Input};
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
@@ -31,7 +30,7 @@ use self::config_jobs::DiskResult;
 use self::inputs::Notice;
 pub use self::inputs::{Inputs, NoticeSources};
 pub use self::requests::Requests;
-use super::checks::Checks;
+use super::checks::{Checks, Measurement};
 use super::connection_lists::Connections;
 use super::conntrack_scan::Clients;
 use super::context::Context;
@@ -99,7 +98,7 @@ enum Event {
     Datagrams,
     Notice(Notice),
     InstallationEnded,
-    CheckOutcome(Result<Outcome>),
+    Measured(Result<Measurement>),
     LinksChanged(Result<BTreeSet<String>>),
     RealServerSyncDue,
     RealServerUpdate(Option<Update>),
@@ -169,7 +168,7 @@ impl Driver {
                     }
                 }
                 Event::InstallationEnded => self.finish_installation().await,
-                Event::CheckOutcome(outcome) => self.record_check(outcome?),
+                Event::Measured(measurement) => self.record_measurement(measurement?),
                 Event::LinksChanged(up) => self.set_links(up?),
                 Event::RealServerSyncDue => self.sync_next_host(),
                 Event::RealServerUpdate(update) => self.handle_real_server_update(update)?,
@@ -208,7 +207,7 @@ impl Driver {
             1.. = inputs.incoming.recv_many(datagrams, MAX_DATAGRAM_BATCH) => Event::Datagrams,
             Some(notice) = inputs.notices.next() => Event::Notice(notice),
             () = self.activation.wait() => Event::InstallationEnded,
-            outcome = self.checks.next_outcome(), if is_installed => Event::CheckOutcome(outcome),
+            result = self.checks.next_measurement(), if is_installed => Event::Measured(result),
             up = self.links.changed(), if is_installed => Event::LinksChanged(up),
             () = until(self.real_servers.due()) => Event::RealServerSyncDue,
             update = self.real_servers.next_update(), if is_installed => {
@@ -225,15 +224,9 @@ impl Driver {
         }
     }
 
-    fn record_check(&mut self, outcome: Outcome) {
+    fn record_measurement(&mut self, measurement: Measurement) {
         let now = self.now();
-        self.housekeeping.counts.record_check(&outcome);
-        self.agent.record_check(
-            now,
-            outcome.at,
-            (&outcome.service, outcome.index),
-            outcome.result,
-        );
+        measurement.record(now, &mut self.agent, &mut self.housekeeping.counts);
     }
 
     fn set_links(&mut self, up: BTreeSet<String>) {

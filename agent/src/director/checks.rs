@@ -34,6 +34,7 @@ pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) ->
             index: 0,
             check: check.clone(),
             target,
+            watched: None,
         });
     }
     jobs

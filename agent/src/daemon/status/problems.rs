@@ -3,6 +3,7 @@
 
 mod absence;
 mod config;
+mod load;
 mod membership;
 mod network;
 mod services;
@@ -38,6 +39,7 @@ impl Snapshot<'_> {
             detector.lease_and_agreement(lease_ms),
             detector.unhealthy_services(),
             detector.unhealthy_real_servers(),
+            detector.load_faults(),
             detector.pending_config(),
             detector.rejected_messages(),
         ];

@@ -22,6 +22,7 @@ pub mod event;
 mod firewall;
 mod hold;
 mod kernel;
+mod load;
 mod local;
 mod peer;
 mod probe;
@@ -43,6 +44,7 @@ use self::codes::{cluster, config, network, service};
 pub use self::firewall::{DropDetails, FirewallFault, Traffic};
 pub use self::hold::HoldContext;
 pub use self::kernel::KernelFault;
+pub use self::load::LoadFault;
 pub use self::local::{LocalFault, RecordingFailure};
 pub use self::peer::ReportedFault;
 pub use self::probe::ProbeFault;
@@ -151,6 +153,8 @@ pub enum Condition {
         server: String,
         reason: String,
     },
+    /// A service is overloaded, or its load is unknown.
+    Load(LoadFault),
     /// A subsystem of this agent has a fault.
     Local(LocalFault),
     /// This host's packet path has a fault.
@@ -264,6 +268,7 @@ impl Condition {
             Self::LastResort { .. } => &service::LAST_RESORT,
             Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
             Self::RealServerUnhealthy { .. } => &service::REAL_SERVER_UNHEALTHY,
+            Self::Load(fault) => fault.code(),
             Self::Local(fault) => fault.code(),
             Self::Kernel(fault) => fault.code(),
             Self::Client(fault) => fault.code(),

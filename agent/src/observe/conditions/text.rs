@@ -40,6 +40,7 @@ impl Condition {
             Self::Client(fault) => fault.text(),
             Self::Probe(fault) => fault.text(),
             Self::Server(fault) => fault.text(),
+            Self::Load(fault) => fault.text(),
             Self::Peer { hosts, fault } => fault.text(hosts),
             Self::ConfigAdvice(text) => text.clone(),
             Self::SecretRotation {

@@ -1,0 +1,122 @@
+//! Observes for a moment what a server does for its clients. These calls block.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::thread::sleep;
+use std::time::Instant;
+
+use onemac_config::Protocol;
+use onemac_core::attempt::{Activity, SEVERAL};
+
+use super::replies::ReplyTap;
+use crate::sockets::{ServicePorts, SocketInfo};
+
+/// Bounds the time that listing the connections takes on a host that is already overloaded.
+const MAX_LISTED_CONNECTIONS: usize = 20_000;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Observation {
+    replies: u8,
+    connections: Option<u8>,
+    /// The protocol of the long queue that the server is working through.
+    backlog: Option<Protocol>,
+}
+
+impl Observation {
+    /// Returns the activity that may explain why a check was slow over this protocol.
+    pub(super) fn explaining(self, protocol: Protocol) -> Activity {
+        match protocol {
+            Protocol::Tcp => Activity {
+                replies: self.replies,
+                connections: self.connections,
+                has_backlog: self.backlog.is_some(),
+            },
+            // Connections also pile up at a resolver that has lost its upstream.
+            Protocol::Udp => Activity {
+                replies: self.replies,
+                connections: None,
+                has_backlog: self.backlog == Some(Protocol::Udp),
+            },
+        }
+    }
+}
+
+/// Observes a server until `end` at the latest.
+pub(super) fn observe(
+    service: &ServicePorts,
+    checked_port: u16,
+    end: Instant,
+) -> io::Result<Observation> {
+    let listeners = service.listeners()?;
+
+    // A hung server has a long queue too, so replies from other ports must not count for it.
+    let congested = listeners
+        .iter()
+        .filter(|socket| socket.has_long_queue())
+        .max_by_key(|socket| {
+            (
+                socket.local.port() == checked_port,
+                socket.protocol == Protocol::Udp,
+            )
+        });
+    if let Some(socket) = congested {
+        return observe_queue(&service.narrowed_to(socket), socket.protocol, end);
+    }
+
+    let mut observation = Observation {
+        replies: ReplyTap::open(service)?.count(end)?,
+        ..Observation::default()
+    };
+    if observation.replies > 0
+        && listeners
+            .iter()
+            .any(|socket| socket.protocol == Protocol::Tcp)
+    {
+        observation.connections = Some(service.connections(SEVERAL.into())?.len() as u8);
+    }
+    Ok(observation)
+}
+
+/// Observes one port at which many requests are waiting.
+fn observe_queue(port: &ServicePorts, protocol: Protocol, end: Instant) -> io::Result<Observation> {
+    let queued_before = total_queued(&port.listeners()?);
+    let connections_before = connections(port, protocol)?;
+
+    let replies = ReplyTap::open(port)?.count(end)?;
+    if replies == 0 {
+        return Ok(Observation::default());
+    }
+    sleep(end.saturating_duration_since(Instant::now()));
+
+    let connections = connections(port, protocol)?;
+    let listeners = port.listeners()?;
+
+    // TCP keeps sending what a server wrote before it hung. But then every new connection stays in
+    // the queue.
+    let arrivals = connections.difference(&connections_before).count();
+    let is_accepting = total_queued(&listeners) < queued_before + arrivals;
+    if protocol == Protocol::Tcp && !is_accepting {
+        return Ok(Observation::default());
+    }
+
+    Ok(Observation {
+        replies,
+        connections: (protocol == Protocol::Tcp)
+            .then_some(connections.len().min(SEVERAL.into()) as u8),
+        backlog: listeners
+            .iter()
+            .any(SocketInfo::has_long_queue)
+            .then_some(protocol),
+    })
+}
+
+fn connections(port: &ServicePorts, protocol: Protocol) -> io::Result<BTreeSet<u64>> {
+    match protocol {
+        Protocol::Tcp => port.connections(MAX_LISTED_CONNECTIONS),
+        Protocol::Udp => Ok(BTreeSet::new()),
+    }
+}
+
+fn total_queued(listeners: &[SocketInfo]) -> usize {
+    listeners.iter().map(|socket| socket.queued as usize).sum()
+}

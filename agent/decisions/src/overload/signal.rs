@@ -1,0 +1,65 @@
+//! The measurements from which a host's load signal is derived.
+
+use std::fmt;
+
+/// The signal of a server that does not keep up, if it is unknown by how much.
+pub(super) const UNQUANTIFIED_PER_MILLE: u16 = 200;
+
+/// Drops are compared with at least this many packets, so that one corrupt datagram does not make
+/// an idle server look overloaded.
+const MIN_PACKETS: u64 = 200;
+
+/// What has happened at a service's sockets since the previous reading.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SocketReading {
+    /// Packets that the kernel dropped at the sockets.
+    pub dropped: u64,
+    /// Packets that the host accepted for the service. They are only counted after recent drops.
+    pub accepted: Option<u64>,
+    /// Whether a TCP listener has dropped connections and still has a long queue.
+    pub has_listen_overflow: bool,
+}
+
+impl SocketReading {
+    pub(super) fn per_mille(self) -> u16 {
+        // A connection has any number of packets, so the ratio would mean little.
+        if self.has_listen_overflow {
+            return UNQUANTIFIED_PER_MILLE;
+        }
+
+        match self.accepted {
+            Some(accepted) => (self.dropped * 1000 / accepted.max(MIN_PACKETS)).min(1000) as u16,
+            None => 0,
+        }
+    }
+}
+
+/// Why a service has no load signal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SignalError {
+    /// The service names no ports.
+    NoPorts,
+    /// Nothing listens on its ports in the agent's network namespace.
+    NoSockets,
+    /// Listing the sockets failed with this error.
+    Unreadable(String),
+    /// The `load_signal` command failed with this error.
+    CommandFailed(String),
+    /// The command printed something other than a percentage.
+    InvalidOutput,
+}
+
+impl fmt::Display for SignalError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoPorts => f.write_str("neither the service nor its check names a port"),
+            Self::NoSockets => f.write_str("no socket of this host listens on its VIPs and ports"),
+            Self::Unreadable(error) => write!(f, "cannot list the sockets: {error}"),
+            Self::CommandFailed(error) => write!(f, "the `load_signal` command failed: {error}"),
+            Self::InvalidOutput => f.write_str(
+                "the output of the `load_signal` command does not begin with a whole number from \
+                 0 to 100",
+            ),
+        }
+    }
+}

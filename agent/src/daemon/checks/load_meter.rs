@@ -1,0 +1,146 @@
+//! Reads how many packets the kernel drops at each service's sockets, on a thread with normal
+//! priority.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use onemac_checks::{ServicePorts, SocketInfo, drop_realtime_priority, listeners};
+use onemac_config::{Balance, ClusterConfig, Protocol};
+use onemac_decisions::overload::{READING_INTERVAL, SignalError, SocketReading};
+use onemac_rules::PacketCounts;
+use onemac_rules::netlink::Netfilter;
+use tokio::sync::mpsc;
+
+use crate::config::instance::open_netfilter;
+use crate::util::error;
+use crate::util::runtime::thread;
+
+/// Counting the accepted packets means listing all rules, so it stops this long after a drop.
+const COUNTING_PERIOD: Duration = Duration::from_secs(30);
+
+/// One reading for each service.
+pub type Readings = BTreeMap<String, Result<SocketReading, SignalError>>;
+
+/// Starts measuring, unless there is nothing to measure. Dropping the receiver stops the thread.
+pub fn start(config: &ClusterConfig) -> error::Result<Option<mpsc::Receiver<Readings>>> {
+    let mut services = BTreeMap::new();
+    for service in &config.services {
+        let ports = ServicePorts::of(config, service);
+        if ports.is_some() || service.balance == Balance::Load || service.load_signal.is_some() {
+            services.insert(service.name.clone(), ports);
+        }
+    }
+    if services.is_empty() {
+        return Ok(None);
+    }
+
+    let (sender, readings) = mpsc::channel(1);
+    thread("load", move || {
+        let _ = drop_realtime_priority();
+        let mut meter = Meter {
+            services,
+            ..Meter::default()
+        };
+
+        while !sender.is_closed() {
+            let _ = sender.try_send(meter.read());
+            sleep(READING_INTERVAL);
+        }
+    })?;
+    Ok(Some(readings))
+}
+
+#[derive(Default)]
+struct Meter {
+    services: BTreeMap<String, Option<ServicePorts>>,
+    /// The drop counters at the previous reading, by socket cookie.
+    drops: BTreeMap<u64, u32>,
+    last_drop: Option<Instant>,
+    /// The packet counters at the previous reading, if they were read.
+    packets: BTreeMap<String, PacketCounts>,
+    netfilter: Option<Netfilter>,
+}
+
+impl Meter {
+    fn read(&mut self) -> Readings {
+        let sockets = self.list_sockets();
+        let mut readings = Readings::new();
+        for (service, ports) in &self.services {
+            let reading = match (ports, &sockets) {
+                (None, _) => Err(SignalError::NoPorts),
+                (_, Err(error)) => Err(SignalError::Unreadable(error.to_string())),
+                (Some(ports), Ok(sockets)) => self.count_drops(&ports.select(sockets)),
+            };
+            readings.insert(service.clone(), reading);
+        }
+        self.drops = sockets
+            .iter()
+            .flatten()
+            .map(|socket| (socket.cookie, socket.drops))
+            .collect();
+
+        if readings
+            .values()
+            .flatten()
+            .any(|reading| reading.dropped > 0)
+        {
+            self.last_drop = Some(Instant::now());
+        }
+        self.add_accepted_packets(&mut readings);
+        readings
+    }
+
+    fn list_sockets(&self) -> io::Result<Vec<SocketInfo>> {
+        let services = self.services.values().flatten();
+        let protocols: BTreeSet<&Protocol> = services.flat_map(|ports| &ports.protocols).collect();
+
+        let mut sockets = Vec::new();
+        for protocol in protocols {
+            sockets.extend(listeners(*protocol)?);
+        }
+        Ok(sockets)
+    }
+
+    fn count_drops(&self, sockets: &[SocketInfo]) -> Result<SocketReading, SignalError> {
+        if sockets.is_empty() {
+            return Err(SignalError::NoSockets);
+        }
+
+        let mut reading = SocketReading::default();
+        for socket in sockets {
+            let before = self.drops.get(&socket.cookie).unwrap_or(&socket.drops);
+            let dropped = socket.drops.wrapping_sub(*before);
+
+            reading.dropped += u64::from(dropped);
+            reading.has_listen_overflow |=
+                socket.protocol == Protocol::Tcp && dropped > 0 && socket.has_long_queue();
+        }
+        Ok(reading)
+    }
+
+    fn add_accepted_packets(&mut self, readings: &mut Readings) {
+        let packets = self.count_packets().unwrap_or_default();
+        for (service, current) in &packets {
+            if let Some(Ok(reading)) = readings.get_mut(service)
+                && let Some(previous) = self.packets.get(service)
+            {
+                reading.accepted = current.accepted.checked_sub(previous.accepted);
+            }
+        }
+        self.packets = packets;
+    }
+
+    fn count_packets(&mut self) -> Option<BTreeMap<String, PacketCounts>> {
+        if self.last_drop?.elapsed() > COUNTING_PERIOD {
+            return None;
+        }
+
+        // The socket is closed after a failed request, which may leave replies in it.
+        let mut netfilter = self.netfilter.take().or_else(|| open_netfilter().ok())?;
+        let packets = netfilter.packet_counts().ok()?;
+        self.netfilter = Some(netfilter);
+        Some(packets)
+    }
+}

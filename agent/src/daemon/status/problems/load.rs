@@ -1,0 +1,53 @@
+//! Detects overloaded servers and missing load signals.
+
+use onemac_config::{Balance, Service};
+
+use super::Detector;
+use crate::observe::conditions::{Condition, LoadFault};
+
+impl Detector<'_> {
+    pub(super) fn load_faults(&self) -> Vec<Condition> {
+        let mut faults = Vec::new();
+        for service in &self.snapshot.context.config.services {
+            faults.extend(self.overload(service));
+            faults.extend(self.missing_signal(service));
+        }
+        faults.into_iter().map(Condition::Load).collect()
+    }
+
+    fn overload(&self, service: &Service) -> Option<LoadFault> {
+        let state = self.snapshot.agent.overloads.get(&service.name)?;
+        let hosts = state.overloaded_hosts();
+        if hosts.is_empty() {
+            return None;
+        }
+
+        let config = &self.snapshot.context.config;
+        let leader = service
+            .follows
+            .as_ref()
+            .and_then(|name| config.service(name));
+        Some(LoadFault::Overloaded {
+            service: service.name.clone(),
+            hosts,
+            hosts_with_room: state.hosts_with_room(),
+            balance: leader.unwrap_or(service).balance,
+        })
+    }
+
+    fn missing_signal(&self, service: &Service) -> Option<LoadFault> {
+        if service.balance == Balance::Fixed && service.load_signal.is_none() {
+            return None;
+        }
+        let agent = self.snapshot.agent;
+        let error = agent.overloads.get(&service.name)?.signal_error()?;
+
+        // A host that gets no clients need not run the server.
+        let host = self.snapshot.context.host.name.as_str();
+        let gets_clients = agent.eligible_hosts(&service.name).contains(&host);
+        gets_clients.then(|| LoadFault::NoSignal {
+            service: service.name.clone(),
+            error: error.clone(),
+        })
+    }
+}
