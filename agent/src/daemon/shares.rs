@@ -1,8 +1,11 @@
 //! Describes this host's share of the clients, for the log and `systemctl status`.
 
+mod reductions;
+
 use onemac_core::slices::SliceSet;
 use onemac_decisions::agent::Agent;
 
+use self::reductions::Reductions;
 use crate::config::setup;
 use crate::observe::overview::{self, clients_of};
 
@@ -11,7 +14,10 @@ const MAX_GROUPS: usize = 3;
 
 /// The share of each service's clients that this host serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shares(Vec<Share>);
+pub struct Shares {
+    services: Vec<Share>,
+    reductions: Reductions,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Share {
@@ -34,13 +40,16 @@ impl Shares {
                 service,
             });
         }
-        Shares(shares)
+        Shares {
+            services: shares,
+            reductions: Reductions::current(agent),
+        }
     }
 
     /// Returns a phrase such as "serving 50 % of the clients of web".
     pub fn describe(&self) -> String {
         let served = self
-            .0
+            .services
             .iter()
             .filter(|share| !share.is_incidental && share.percent > 0);
         let phrases = self.phrases(served.map(|share| (share, None)));
@@ -52,10 +61,21 @@ impl Shares {
         }
     }
 
-    /// Describes what has changed since `before`, if anything has.
+    /// Describes what has changed since `before`, if anything has. Of the steps of `slow_start` and
+    /// `balance: load`, only the first and the last count.
     pub fn describe_change(&self, before: &Shares) -> Option<String> {
+        if self.reductions.is_further_step(&before.reductions) {
+            return None;
+        }
+
+        let mut parts = Vec::from_iter(self.describe_percentages(before));
+        parts.extend(self.reductions.describe_change(&before.reductions));
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    fn describe_percentages(&self, before: &Shares) -> Option<String> {
         let changed = self
-            .0
+            .services
             .iter()
             .filter(|share| share.percent != before.percent_of(&share.service));
         let (incidental, main): (Vec<&Share>, Vec<&Share>) =
@@ -76,7 +96,7 @@ impl Shares {
     }
 
     fn percent_of(&self, service: &str) -> u32 {
-        let share = self.0.iter().find(|share| share.service == service);
+        let share = self.services.iter().find(|share| share.service == service);
         share.map_or(0, |share| share.percent)
     }
 
@@ -89,7 +109,7 @@ impl Shares {
         let mut phrases = Vec::new();
         for ((percent, was), services) in groups.iter().take(MAX_GROUPS) {
             let was = was.map(|was| format!(" (was {was} %)")).unwrap_or_default();
-            let clients = clients_of(services, self.0.len());
+            let clients = clients_of(services, self.services.len());
             phrases.push(format!("{percent} % of {clients}{was}"));
         }
         if groups.len() > MAX_GROUPS {
@@ -108,7 +128,10 @@ impl Shares {
             percent,
             is_incidental: service != "web",
         };
-        Shares(vec![share("web", web), share("default", default)])
+        Shares {
+            services: vec![share("web", web), share("default", default)],
+            ..Shares::default()
+        }
     }
 }
 

@@ -110,6 +110,18 @@ const METRICS: &[Metric] = &[
         host_slices,
     ),
     metric(
+        "onemac_host_weight_ratio",
+        "Part of its weight that a host has for a service; below 1 during `slow_start` or with \
+         `balance: load`",
+        weight_ratios,
+    ),
+    metric(
+        "onemac_host_share_reduced",
+        "Present with the value 1 while a host has a reduced share of a service, by reason: \
+         slow-start or load",
+        reduced_shares,
+    ),
+    metric(
         "onemac_host_service_healthy",
         "Whether a service is healthy on a host; 1 if it has no health check",
         host_service_health,
@@ -374,6 +386,35 @@ fn host_slices(status: &Status) -> Samples {
         for (service, count) in &host.slices {
             let labels = [("host", host.name.as_str()), ("service", service)];
             samples.push(sample(&labels, *count));
+        }
+    }
+    samples
+}
+
+fn weight_ratios(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for host in &status.hosts {
+        for (service, state) in &host.services {
+            let labels = [("host", host.name.as_str()), ("service", service)];
+            let percent = state.reduced_share.map_or(100, |share| share.percent);
+            samples.push(sample(&labels, f64::from(percent) / 100.0));
+        }
+    }
+    samples
+}
+
+fn reduced_shares(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for host in &status.hosts {
+        for (service, state) in &host.services {
+            if let Some(share) = state.reduced_share {
+                let labels = [
+                    ("host", host.name.as_str()),
+                    ("service", service),
+                    ("reason", share.reason.name()),
+                ];
+                samples.push(sample(&labels, true));
+            }
         }
     }
     samples

@@ -10,7 +10,9 @@ use onemac_config::{ClusterConfig, Mode};
 pub use self::verdict::{Level, Verdict};
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::observe::conditions::codes::{Code, network};
-use crate::observe::status::{CheckState, Exclusion, Host, Service, ServiceMode, State, Status};
+use crate::observe::status::{
+    CheckState, Exclusion, Host, ReducedShare, Service, ServiceMode, State, Status,
+};
 use crate::util::names::{format_age, join_with_and, pluralize};
 
 /// What a host is doing for a service. When a host has several roles, the first in this order
@@ -114,7 +116,9 @@ impl Standing {
         } else if host.alive && needs_reason(role, excluded, check) {
             state.and_then(|state| state.why.clone())
         } else {
-            None
+            state
+                .and_then(|state| state.reduced_share)
+                .map(share_remark)
         };
 
         Some(Standing {
@@ -176,6 +180,14 @@ fn needs_reason(role: Role, excluded: Option<Exclusion>, check: CheckState) -> b
         Some(Exclusion::Check) => !matches!(check, CheckState::Failing | CheckState::Pending),
         _ => matches!(role, Role::OutOfService | Role::HeldDown) && check != CheckState::Failing,
     }
+}
+
+fn share_remark(share: ReducedShare) -> String {
+    format!(
+        "weight reduced to {} % ({})",
+        share.percent,
+        share.reason.label()
+    )
 }
 
 fn hold_down_remark(check: CheckState, seconds: u64) -> String {

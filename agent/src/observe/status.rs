@@ -11,7 +11,7 @@ mod state;
 
 pub use self::address::ServiceAddress;
 pub use self::fault::{Problem, Subject, Warning};
-pub use self::standing::{CheckState, Exclusion};
+pub use self::standing::{CheckState, Exclusion, ReducedShare, ShareReason};
 pub use self::state::{ServiceMode, State};
 
 use std::collections::BTreeMap;
@@ -345,6 +345,9 @@ pub struct ServiceEligibility {
     /// Number of the service's slices that have been handed over but may still have connections on
     /// the host. `None` if the response came from an older agent.
     pub moving: Option<u32>,
+    /// Set while `slow_start` or `balance: load` gives the host only a part of its weight.
+    #[serde(default)]
+    pub reduced_share: Option<ReducedShare>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

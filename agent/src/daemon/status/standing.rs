@@ -10,7 +10,7 @@ use onemac_core::slices::SliceSet;
 use super::Snapshot;
 use super::problems::excluded;
 use crate::config::setup;
-use crate::control::messages::{CheckState, Exclusion, ServiceEligibility, State};
+use crate::control::messages::{CheckState, Exclusion, ReducedShare, ServiceEligibility, State};
 use crate::observe::conditions::Unhealthy;
 
 /// Returns the ports and protocols of a service, such as `80/tcp`.
@@ -98,6 +98,12 @@ impl Snapshot<'_> {
             0
         };
 
+        // A slow start begins only when the check passes.
+        let mut share = self.agent.share_of(&host.name, service);
+        if reason.is_some() {
+            share.slow_start = 100;
+        }
+
         ServiceEligibility {
             eligible: matches!(
                 exclusion,
@@ -108,6 +114,7 @@ impl Snapshot<'_> {
             excluded: exclusion,
             check: Some(self.check_state(host, service, reason)),
             moving: Some(moving),
+            reduced_share: ReducedShare::of(share),
         }
     }
 

@@ -1,5 +1,6 @@
 //! The state of one service on one host, in a form that scripts and displays can match on.
 
+use onemac_core::load::Share;
 use serde::{Deserialize, Serialize};
 
 /// The result of a service's health checks on a host.
@@ -39,4 +40,52 @@ pub enum Exclusion {
     /// release knows.
     #[serde(other)]
     Absent,
+}
+
+/// The part of its weight that a host has for a service, if that is not all of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReducedShare {
+    pub percent: u8,
+    pub reason: ShareReason,
+}
+
+impl ReducedShare {
+    /// Returns `None` for the full share. If both reasons apply, the load is the one to act on.
+    pub fn of(share: Share) -> Option<Self> {
+        let reason = if share.balance < 100 {
+            ShareReason::Load
+        } else {
+            ShareReason::SlowStart
+        };
+        let percent = share.percent();
+        (percent < 100).then_some(ReducedShare { percent, reason })
+    }
+}
+
+/// The reason why a host has a reduced share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ShareReason {
+    SlowStart,
+    /// The server did not keep up, or the reason is one that only a later release knows.
+    #[serde(other)]
+    Load,
+}
+
+impl ShareReason {
+    /// Returns the name used in JSON and in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::SlowStart => "slow-start",
+            Self::Load => "load",
+        }
+    }
+
+    /// Returns the name used in text.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::SlowStart => "slow start",
+            Self::Load => "overload",
+        }
+    }
 }

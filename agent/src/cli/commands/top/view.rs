@@ -193,12 +193,21 @@ fn cells(status: &Status, host: &Host) -> [String; 7] {
         _ => 3,
     });
 
+    let mut health = worst.map_or("-", |standing| standing.health()).to_owned();
+    let reduced = host
+        .services
+        .values()
+        .filter_map(|state| state.reduced_share);
+    if let Some(share) = reduced.min_by_key(|share| share.percent) {
+        health = format!("{health}, {} {} %", share.reason.label(), share.percent);
+    }
+
     [
         host.name.clone(),
         overview::host_role(status, host).to_string(),
         format!("{:.1} %", status.share(host) * 100.0),
         overview::packet_rate(&[host], &services),
-        worst.map_or("-", |standing| standing.health()).into(),
+        health,
         host.weight.to_string(),
         status::format_last_seen(host, &status.host),
     ]
