@@ -64,6 +64,7 @@ fn documented_examples_are_valid() {
         "docs/how-to/default-gateway",
         "docs/how-to/several-networks",
         "docs/how-to/active-standby",
+        "docs/how-to/load",
         "docs/reference/roles",
         "docs/reference/health-checks",
         "docs/reference/events",

@@ -13,6 +13,7 @@ mod phases;
 mod relay;
 mod returns;
 mod scenarios;
+mod shares;
 mod successors;
 mod uplink;
 mod versions;
