@@ -21,6 +21,7 @@ use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::exchange::Via;
+use onemac_decisions::shares::OwnShares;
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 
@@ -58,10 +59,10 @@ const MAX_DATAGRAM_BATCH: usize = 256;
 const RECORDER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the agent exited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExitState {
-    /// The host is no longer serving any traffic.
-    HandedOver,
+    /// The host is no longer serving any traffic. It had these shares before.
+    HandedOver(OwnShares),
     /// No host could take over, so the kernel keeps serving until its lease expires or a new agent
     /// resumes.
     KernelStillServing,
@@ -135,7 +136,9 @@ impl Driver {
             return Ok(ExitState::KernelStillServing);
         }
 
-        Ok(ExitState::HandedOver)
+        Ok(ExitState::HandedOver(
+            self.agent.shares_while_serving().clone(),
+        ))
     }
 
     async fn run(&mut self, mut inputs: Inputs) -> Result<()> {

@@ -199,6 +199,11 @@ pub async fn run(
             if matches!(served, Ok(ExitState::KernelStillServing)) {
                 exit_if_state_may_remain(run_dir, &mut restart, &table, &kernel);
             }
+            if let Ok(ExitState::HandedOver(shares)) = &served
+                && restart.is_restart()
+            {
+                run_files::save_shares(run_dir, shares.clone());
+            }
             let torn_down = tear_down(&kernel).await;
             served.and(torn_down)
         }
@@ -384,6 +389,7 @@ async fn serve(
         leftover.lease_until,
         run_files::load_overrides(&context.run_dir),
     );
+    agent.restore_shares(clock::now(), run_files::take_shares(&context.run_dir));
     agent.restore_persistent_drain(clock::now(), files.drain.stored().clone());
 
     let path = kernel.spawn_monitor(path_state.clone());

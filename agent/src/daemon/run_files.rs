@@ -8,6 +8,7 @@ use onemac_config::ClusterConfig;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::configs::{SavedState, needs_restart};
 use onemac_decisions::operator::OperatorOverrides;
+use onemac_decisions::shares::OwnShares;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -30,6 +31,8 @@ const LEAVING: &str = "leaving.json";
 const APPLIED: &str = "applied.json";
 /// Operator overrides (drains and weights).
 const OVERRIDES: &str = "operator.json";
+/// The shares of an agent that systemd is restarting.
+const SHARES: &str = "shares.json";
 
 /// The files that an agent keeps open.
 pub struct RunFiles {
@@ -123,12 +126,26 @@ pub fn save_overrides(agent: &Agent, context: &Context) {
     context.warnings.set(Slot::OVERRIDES, fault);
 }
 
+/// Saves the shares of an agent that has left, so that a restart does not cause a slow start.
+pub fn save_shares(run_dir: &Path, shares: OwnShares) {
+    if let Err(error) = store(run_dir, SHARES, shares) {
+        tracing::warn!("cannot save this host's shares for the next agent: {error}");
+    }
+}
+
+/// Returns the saved shares, which are valid only for one start.
+pub fn take_shares(run_dir: &Path) -> OwnShares {
+    let shares = load(run_dir, SHARES);
+    let _ = fs::remove_file(run_dir.join(SHARES));
+    shares
+}
+
 /// Removes the files that describe the kernel state once that state has been torn down, so that the
 /// next agent starts from its config file. If `all` is set, the operator overrides are removed too.
 pub fn remove(run_dir: &Path, all: bool) {
     let mut names = vec![checkpoint::FILE, active_config::FILE];
     if all {
-        names.extend([OVERRIDES, APPLIED]);
+        names.extend([OVERRIDES, SHARES, APPLIED]);
     }
 
     for name in names {
