@@ -28,6 +28,9 @@ const NEW_HOST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Sends a configuration to every other live host and then to this one. It takes effect once all of
 /// them have it. If any host fails to confirm it, all hosts are rolled back.
 pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
+    // This comes first, so that any change after the start of this command counts as concurrent.
+    let active = concurrent::active(run_dir);
+
     let text = setup::read_text(file)?;
     let config = setup::load_config_text(file, &text)?;
     if text.len() > MAX_CONFIG_BYTES {
@@ -41,7 +44,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let status: Status = query(run_dir, "/status")?;
     require_apply_support(&status)?;
 
-    let active = concurrent::active(run_dir)?;
+    let active = active?;
     for change in describe(&active, &config) {
         println!("{change}");
     }
@@ -60,6 +63,10 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     }
 
     admin::wait_until_config_active(run_dir)?;
+    transition
+        .ensure_not_superseded()
+        .map_err(|why| failed!("the file was applied, but has already been replaced: {why}"))?;
+
     report_other_hosts(run_dir, &config, &status, &hosts);
     Ok(())
 }
