@@ -267,10 +267,92 @@ fn all_hosts_report_vip_conflict() -> Result<()> {
                 vip.split('/').next().unwrap_or_default(),
             ],
         )?;
+        ensure!(lab.host(1).status()?.to_string().contains("cold start"));
         lab.neighbour().ip(&format!("addr del {vip} dev eth0"))?;
         wait_no_warning(&lab, addr::NEIGHBOUR_MAC)?;
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn advice_after_a_failed_cold_start_serves_the_other_vips() -> Result<()> {
+    let mut plan = Plan::hosts(1).lease("3s");
+    plan.config.vips.push(OTHER_VIP.into());
+    let lab = Lab::build(&plan)?;
+    let host = lab.host(1);
+    lab.neighbour()
+        .ip(&format!("addr add {OTHER_VIP}/32 dev eth0"))?;
+
+    host.start_agent()?;
+    ensure!(host.wait_agent_exit(PATIENCE)?.code() == Some(1));
+    let log = host.agent_log(10);
+    ensure!(
+        log.contains(&format!("remove {OTHER_VIP} from `vips`")),
+        "{log}"
+    );
+
+    let mut config = lab.config().clone();
+    config.vips.pop();
+    host.write_config(&config)?;
+    host.start_agent()?;
+    lab.wait_settled().map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn removing_a_vip_ends_the_warning_about_its_arp_replies() -> Result<()> {
+    let mut plan = Plan::hosts(2).lease("3s");
+    plan.config.vips.push(OTHER_VIP.into());
+    // h1 sends the requests, and h2 must be the one to reply.
+    plan.config.hosts[0].weight = 0;
+    let lab = Lab::start(&plan)?;
+
+    let inspect = format!(
+        "table bridge inspection {{ chain forward {{ type filter hook forward priority 0; arp \
+         saddr ip {OTHER_VIP} drop; }}; }}"
+    );
+    lab.switch().netns().run("nft", &[&inspect])?;
+    wait_all_warn(&lab, &["ARP replies from h2 do not reach"])?;
+
+    let mut config = lab.config().clone();
+    config.vips.pop();
+    // h1 comes last, because a probe between the two hosts' switches would reset its results.
+    for host in lab.hosts().iter().rev() {
+        host.write_config(&config)?;
+        ensure!(host.onemac(&["reload"])?.code == 0);
+    }
+    lab.wait_settled()?;
+    wait_no_warning(&lab, "do not reach")
+}
+
+/// Such a neighbour, for example a node with a pod network, may be cut off together with the host.
+#[test]
+#[ignore = "needs root"]
+fn next_hop_of_a_specific_route_is_not_probed_as_a_router() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1).lease("3s"))?;
+    let next_hops = [201, 202, 203, 204].map(|last| Ipv4Addr::new(192, 0, 2, last));
+    for (subnet, hop) in next_hops.iter().enumerate() {
+        lab.neighbour().ip(&format!("addr add {hop}/32 dev eth0"))?;
+        lab.host(1)
+            .netns()
+            .ip(&format!("route add 10.244.{subnet}.0/24 via {hop}"))?;
+    }
+
+    let capture = Capture::start(lab.host(1).netns(), "eth0")?;
+    lab.start_agents()?;
+    lab.wait_until("the router has been probed repeatedly", PATIENCE, || {
+        Ok(count_arp_for(&capture, &[addr::ROUTER4]) >= 4)
+    })?;
+    ensure!(
+        count_arp_for(&capture, &next_hops) == 0,
+        "a neighbour was probed"
+    );
+    Ok(())
+}
+
+fn count_arp_for(capture: &Capture, targets: &[Ipv4Addr]) -> usize {
+    capture.count(|frame| frames::arp(&frame.data).is_some_and(|arp| targets.contains(&arp.target)))
 }
 
 /// Running agents watch only the first eight VIPs, so this depends on the probes of `doctor` and of
