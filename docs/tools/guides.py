@@ -55,8 +55,8 @@ def change_the_configuration(lab: Lab) -> None:
 
 def director_mode(lab: Lab) -> None:
     web1, web2 = lab.machines["web1"], lab.machines["web2"]
-    (services,) = blocks("director-mode.md", "yaml")
-    enable, reload, show, drain, restore = commands("director-mode.md")
+    services, nat_services = blocks("director-mode.md", "yaml")
+    enable, reload, show, drain, _restart, restore = commands("director-mode.md")
     config = (web1.etc / "cluster.yaml").read_text().split("services:\n")[0] + services
 
     # There is no systemd here, so the unit's command is run directly.
@@ -77,6 +77,12 @@ def director_mode(lab: Lab) -> None:
     web1.run(show)
     lab.wait_until_served_by({"real2"})
     web1.run(restore)
+    lab.wait_until_served_by(REAL_SERVERS)
+
+    for host in web1, web2:
+        (host.etc / "cluster.yaml").write_text(config.replace(services, nat_services))
+        host.run(reload)
+    wait_for("NAT to be active", lambda: "nft (nat" in web1.run("onemac status --json"))
     lab.wait_until_served_by(REAL_SERVERS)
 
 

@@ -4,20 +4,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{FailedServer, connection, tuple_to_delete};
+use super::connection;
 
 /// Parses `data` as the attributes of a conntrack entry.
 pub fn entry(data: &[u8]) {
     let vip = IpAddr::from([192, 0, 2, 53]);
     let _ = connection(data, Duration::from_secs(1 << 30))
         .and_then(|connection| connection.oriented_to_vip(&[vip]));
-    let _ = tuple_to_delete(
-        data,
-        &[vip],
-        &[FailedServer {
-            address: vip,
-            port: None,
-            all: true,
-        }],
-    );
 }

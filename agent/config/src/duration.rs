@@ -45,6 +45,18 @@ const OTHER_UNITS: [(&str, &str); 17] = [
     ("hours", "h"),
 ];
 
+/// Parses a duration on the command line, where a number without a unit means seconds.
+///
+/// # Errors
+/// Returns a message that shows the accepted form.
+pub fn parse_argument(text: &str) -> Result<Duration, &'static str> {
+    let parsed = match parse(text) {
+        Err(ParseDurationError::NoUnit) => parse(&format!("{text}s")),
+        other => other,
+    };
+    parsed.map_err(|_| "expected a duration such as 30s, 5m or 1h")
+}
+
 /// Parses a duration.
 pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
     let split = text

@@ -54,6 +54,7 @@ pub use address::unreachable_reason as address_fault;
 pub use bytes::BytePattern;
 pub use companions::Companion;
 pub use decode::decode;
+pub use duration::parse_argument as parse_duration;
 pub use ineffective_keys::IneffectiveKey;
 pub use json_schema::json_schema;
 pub use keywords::{

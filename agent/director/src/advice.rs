@@ -94,7 +94,7 @@ fn selection_difference(ours: &Backends, theirs: &Backends) -> Option<&'static s
 fn weights(backends: &Backends) -> Vec<(Option<IpAddr>, u16)> {
     let mut servers = Vec::new();
     for server in &backends.servers {
-        let weight = slots::scheduled_weight(backends, server.weight);
+        let weight = slots::scheduled_weight(backends.scheduler, server.weight);
         servers.push((pool::ip(server.address), server.port, weight));
     }
     servers.sort_unstable();

@@ -2,6 +2,8 @@
 //! and the latest change to a server wins regardless of arrival order, so all hosts converge on the
 //! same set.
 
+mod drains;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,6 +11,8 @@ use onemac_config::{ServerAddress, Service};
 use onemac_decisions::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::drains::Drain;
+pub use self::drains::Drains;
 use super::pool::{self, Key, Server};
 
 /// Maximum number of changes to keep, so that they fit in one datagram. Larger sets of changes
@@ -43,6 +47,9 @@ pub struct Entry {
     /// The configured weight at the time of the change. Configuring a different weight undoes the
     /// change.
     over: Option<u16>,
+    /// Serialised as [`Drains`]. An entry that has it wins over a copy that has lost it.
+    #[serde(skip)]
+    drain: Option<Drain>,
 }
 
 /// New state of a server.
@@ -65,12 +72,14 @@ impl Entry {
             by: by.into(),
             to,
             over: defined.or(Some(0)),
+            drain: None,
         }
     }
 
     /// Applies this change to the server with this address and port, adding it if necessary.
     fn apply(&self, servers: &mut Vec<Server>, address: ServerAddress, port: Option<u16>) {
         let removed = self.to == Change::Removed;
+        let moves_clients = self.drain.is_some_and(|drain| drain.moves_clients);
         let weight = match self.to {
             Change::Weight(weight) => weight,
             Change::Removed => 0,
@@ -83,11 +92,13 @@ impl Entry {
             Some(server) if Some(server.weight) == self.over => {
                 server.weight = weight;
                 server.removed = removed;
+                server.moves_clients = moves_clients;
             }
             // The configuration has changed or added this server since the runtime change was made.
             Some(_) => {}
             None => servers.push(Server {
                 weight,
+                moves_clients,
                 // A server that used to be in the configuration counts as removed.
                 removed: removed || self.over.is_some(),
                 ..Server::removed(address, port)
@@ -238,6 +249,7 @@ impl Changes {
         service: &Service,
         server: String,
         to: Change,
+        drain: Option<Drain>,
     ) -> Result<(), Refusal> {
         let over = configured_weight(service, &server);
         let key = (service.name.clone(), server);
@@ -257,6 +269,7 @@ impl Changes {
             by: me.into(),
             to,
             over,
+            drain,
         };
         self.0.insert(key, entry);
         Ok(())

@@ -5,7 +5,8 @@ use onemac_core::delivery::IpVersion;
 use onemac_decisions::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 
-use super::changes::{Change, Changes, parse};
+use super::changes::{Change, Changes, Drain, parse};
+use super::names;
 use super::pool::{self, Server};
 use super::status::Servers;
 
@@ -17,6 +18,10 @@ pub enum BackendCommand {
     Weight(u16),
     /// Sets the weight to 0.
     Drain,
+    /// Sets the weight to 0, and moves the server's UDP and persistent clients to other servers.
+    DrainAndMove,
+    /// Restores the weight that the server had before it was drained.
+    Resume,
     /// Adds a server with this weight.
     Add(u16),
     /// Removes the server, which keeps its existing connections.
@@ -62,6 +67,10 @@ impl Changes {
         let known = find_server(&servers, address, port, service_port);
         let port = known.map_or(port, |server| server.port);
         let server = pool::format_server(address, port);
+        let label = names::label(
+            known.and_then(|known| names::name_of(service, known)),
+            &server,
+        );
 
         let change = match (command, known) {
             // Handled above.
@@ -78,20 +87,46 @@ impl Changes {
             }
             (_, None) => return Err(unknown_server(name, &server, &servers)),
             (BackendCommand::Weight(weight), Some(_)) => Change::Weight(weight),
-            (BackendCommand::Drain, Some(_)) => Change::Weight(0),
+            (BackendCommand::Drain | BackendCommand::DrainAndMove, Some(_)) => Change::Weight(0),
+            (BackendCommand::Resume, Some(known)) if known.weight > 0 => {
+                return Ok(format!(
+                    "{label} is not drained in {name}; its weight is {}",
+                    known.weight
+                ));
+            }
+            (BackendCommand::Resume, Some(known)) => self.resumption(service, known)?,
             (BackendCommand::Remove, Some(_)) => Change::Removed,
         };
 
         if let Some(known) = known
             && matches!(change, Change::Weight(0) | Change::Removed)
         {
-            ensure_removable(name, backends, &servers, known)?;
+            ensure_removable(service, backends, &servers, known)?;
             ensure_connections_survive(name, reported, known)?;
         }
 
-        let reply = confirmation(command, change, name, &server);
-        self.set(me, service, server, change)?;
+        let drain = match known {
+            Some(known) if change == Change::Weight(0) => Some(Drain {
+                previous_weight: self.undrained_weight(service, known),
+                moves_clients: known.moves_clients || command == BackendCommand::DrainAndMove,
+            }),
+            _ => None,
+        };
+        self.set(me, service, server, change, drain)?;
+
+        let reply = confirmation(command, change, name, &label);
         Ok(with_table_warning(reply, reported))
+    }
+
+    fn resumption(&self, service: &Service, server: &Server) -> Result<Change, Refusal> {
+        match self.undrained_weight(service, server) {
+            0 => Err(Refusal::Failed(format!(
+                "{} has no earlier weight in {} to restore; set one with `onemac backend weight`",
+                server.text(),
+                service.name
+            ))),
+            weight => Ok(Change::Weight(weight)),
+        }
     }
 }
 
@@ -130,6 +165,13 @@ fn confirmation(command: BackendCommand, change: Change, service: &str, server: 
     }
 
     match change {
+        Change::Weight(weight) if command == BackendCommand::Resume => {
+            format!("resumed {server} in {service} with weight {weight}")
+        }
+        Change::Weight(0) if command == BackendCommand::DrainAndMove => format!(
+            "drained {server} in {service}: it keeps its TCP connections, and all other clients \
+             move to other servers"
+        ),
         Change::Weight(0) => format!(
             "drained {server} in {service}: it gets no new connections and keeps its existing ones"
         ),
@@ -173,7 +215,7 @@ fn with_table_warning(message: String, reported: &Servers) -> String {
 /// Rejects draining or removing a server unless another server, other than the sorry server, can
 /// take its clients.
 fn ensure_removable(
-    service: &str,
+    service: &Service,
     backends: &Backends,
     servers: &[Server],
     target: &Server,
@@ -182,8 +224,9 @@ fn ensure_removable(
     let mut others = servers.to_vec();
     others.retain(|other| other != target && !other.removed && other.weight > 0);
 
-    let substitutes = substitutes_per_version(backends.method, target, &others);
-    if substitutes.iter().all(Vec::is_empty) {
+    let substitutes = substitutes_per_version(service, backends.method, target, &others);
+    let service = &service.name;
+    if others.is_empty() || (target.weight > 0 && substitutes.iter().any(Vec::is_empty)) {
         return Err(Refusal::Failed(format!(
             "{server} is the last server of {service} that accepts new connections; add another \
              server or give one a non-zero weight first"
@@ -196,7 +239,7 @@ fn ensure_removable(
     }
 
     for group in substitutes {
-        if !group.is_empty() && group.iter().all(|other| !other.healthy) {
+        if group.iter().all(|other| !other.healthy) {
             let unhealthy: Vec<String> = group.into_iter().map(Server::text).collect();
             return Err(Refusal::Failed(format!(
                 "{server} is the last healthy server of {service} (the health check is failing on \
@@ -219,15 +262,22 @@ fn ensure_removable(
 /// Returns, for each IP version that `target` serves, those of `others` that serve it too. An IPv4
 /// client cannot be forwarded to an IPv6-only server, except through a tunnel.
 fn substitutes_per_version<'a>(
+    service: &Service,
     method: Method,
     target: &Server,
     others: &'a [Server],
 ) -> Vec<Vec<&'a Server>> {
     IpVersion::BOTH
         .into_iter()
+        .filter(|&version| has_vip(service, version))
         .filter(|&version| pool::serves(method, target.address, version))
         .map(|version| pool::serving(method, others, version).collect())
         .collect()
+}
+
+fn has_vip(service: &Service, version: IpVersion) -> bool {
+    let is_ipv4 = version == IpVersion::V4;
+    service.vips.is_empty() || service.vips.iter().any(|vip| vip.is_ipv4() == is_ipv4)
 }
 
 fn quorum_refusal(service: &str, server: &str, quorum: Quorum, others: &[Server]) -> Refusal {

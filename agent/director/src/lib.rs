@@ -2,11 +2,12 @@
 //!
 //! The [`selector`] takes health check results and the time, and decides which servers are healthy.
 //! [`pool`] turns that into weights, applying the quorum and the sorry server, and [`slots`] maps
-//! clients to servers by those weights.
+//! clients to servers by those weights. [`ramp`] scales them during slow start, and [`flows`]
+//! decides which existing clients must move.
 //!
-//! Directors send each other three things: the runtime [`changes`] that operators make with a
-//! [`command`], the [`pinned`] connections that the slots do not predict, and their [`shares`] of
-//! each server's traffic.
+//! Directors send each other the runtime [`changes`] that operators make with a [`command`], the
+//! [`pinned`] connections that the slots do not predict, their [`shares`] of each server's traffic,
+//! and the [`remaining`] clients of drained servers.
 //!
 //! `agent/src/director` runs the checks and installs the result in the kernel.
 #![forbid(unsafe_code)]
@@ -27,12 +28,16 @@ pub mod command;
 pub mod engine;
 #[cfg(test)]
 mod example;
+pub mod flows;
 pub mod hosts;
 mod maglev;
 pub mod meters;
+pub mod names;
 pub mod overflow;
 pub mod pinned;
 pub mod pool;
+pub mod ramp;
+pub mod remaining;
 pub mod selector;
 mod server_health;
 pub mod shares;

@@ -36,6 +36,8 @@ pub struct Server {
     /// Whether an operator has removed the server. It stays in the list for the sake of its
     /// existing connections.
     pub removed: bool,
+    /// Whether the server is drained and also gives up its UDP and persistent clients.
+    pub moves_clients: bool,
     /// Whether the server's machine has stopped responding. Its connections are lost, even if the
     /// clients have not noticed yet.
     pub down: bool,
@@ -54,6 +56,7 @@ impl Server {
             slow_start_progress: SLOW_START_COMPLETE,
             feedback_percent: 100,
             removed: true,
+            moves_clients: false,
             down: false,
         }
     }
@@ -130,12 +133,14 @@ pub struct Target {
     pub weight: PerVersion<u16>,
     /// The weight that the server returns to once it is healthy again.
     pub usual_weight: u16,
+    /// Whether the weights are scaled for a [ramp](crate::ramp).
+    pub is_scaled: bool,
     /// Number of connections at which IPVS stops sending new ones, or 0 for no limit.
     pub u_threshold: u32,
     /// Number of connections below which IPVS sends new ones again.
     pub l_threshold: u32,
     /// Whether clients bound to this server by `persistence` stay on it. This is true for a drained
-    /// server.
+    /// server, unless the drain moves its clients.
     pub keeps_clients: bool,
     /// Whether the server is no longer one of the service's regular servers, or never was.
     pub removed: bool,
@@ -151,9 +156,10 @@ impl Target {
             port: server.port,
             weight: PerVersion::default(),
             usual_weight: server.weight,
+            is_scaled: false,
             u_threshold: server.u_threshold,
             l_threshold: server.l_threshold,
-            keeps_clients: server.healthy && !server.removed,
+            keeps_clients: server.healthy && !server.removed && !server.moves_clients,
             removed: server.removed,
             down: server.down,
         }

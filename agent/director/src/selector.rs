@@ -11,13 +11,15 @@ use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
 use super::changes::{self, Changes};
-use super::client_probe;
+use super::flows::Fates;
 use super::hosts::Hosts;
 use super::meters::Meters;
 use super::overflow::Overflow;
 use super::pool::{self, Key, Server, Target, health_check_for};
+use super::remaining::RemainingClients;
 use super::server_health::{ServerHealth, round_to_tens, slow_start_progress};
-use super::status::{Backend, ClusterShare, HealthChange, Servers};
+use super::status::{Backend, ChangedServer, ClusterShare, HealthChange, Servers};
+use super::{client_probe, names, ramp};
 
 /// Minimum time to keep a server that a reload has removed, so that its connections have been
 /// counted before it is forgotten.
@@ -32,6 +34,11 @@ pub struct Selector {
     pub hosts: Hosts,
     /// Operators' runtime changes to the servers.
     pub changes: Changes,
+    /// Whether slow start scales weights and covers added and resumed servers. Directors must choose
+    /// the same servers, so this is only set while all of them support it.
+    pub scales_ramps: bool,
+    /// What happens to each server's flows, for the services whose servers have all been checked.
+    pub fates: BTreeMap<String, Fates>,
     known: BTreeMap<Key, ServerHealth>,
     /// Servers that were unhealthy when the previous agent exited.
     previously_unhealthy: BTreeSet<Key>,
@@ -48,6 +55,8 @@ pub struct Selector {
     configured_at: Time,
     /// Number of live TCP connections per server.
     pub connections: BTreeMap<Key, u32>,
+    /// The UDP and persistent clients of each drained server.
+    pub remaining: BTreeMap<Key, RemainingClients>,
     /// Traffic per server.
     pub meters: Meters,
     /// State of the connection table, which only direct routing with nftables uses.
@@ -153,7 +162,10 @@ impl Selector {
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
                 let was_unhealthy = self.previously_unhealthy.remove(&key);
-                let mut known = before.remove(&key).unwrap_or_default();
+                let mut known = before.remove(&key).unwrap_or_else(|| ServerHealth {
+                    is_cold: self.fully_checked.contains(&service.name),
+                    ..ServerHealth::default()
+                });
 
                 known.health =
                     check.map(|check| self.resume_health(known.health, check, was_unhealthy, now));
@@ -301,6 +313,7 @@ impl Selector {
         let service_port = service.ports.first().map(|range| range.first);
 
         Backend {
+            name: names::name_of(service, server).map(str::to_owned),
             address: pool::format_server(server.address, None),
             port: server.port.or(service_port),
             weight: server.weight,
@@ -315,6 +328,11 @@ impl Selector {
             per_second: meter.per_second,
             // The event loop adds the counts reported by the other hosts.
             cluster: ClusterShare::default(),
+            remaining_clients: self
+                .remaining
+                .get(&key)
+                .filter(|_| server.weight == 0)
+                .cloned(),
         }
     }
 
@@ -383,11 +401,36 @@ impl Evaluation<'_> {
 
         let status = self.status(listed);
         let fault = self.update_quorum(&status);
-        let targets = pool::targets(self.backends, &self.servers);
+        let targets = if self.selector.scales_ramps {
+            ramp::targets(self.backends, &self.servers)
+        } else {
+            pool::targets(self.backends, &self.servers)
+        };
+        self.update_fates(&status, &targets);
 
         self.selection.unhealthy.insert(name.clone(), fault);
         self.selection.servers.insert(name.clone(), status);
         self.selection.targets.insert(name.clone(), targets);
+    }
+
+    fn update_fates(&mut self, status: &Servers, targets: &[Target]) {
+        if self.is_starting() {
+            return;
+        }
+
+        let port = self.service.ports.first().map(|range| range.first);
+        let fates = self
+            .selector
+            .fates
+            .entry(self.service.name.clone())
+            .or_default();
+        fates.update(
+            self.backends,
+            &self.servers,
+            targets,
+            |server| !server.healthy && status.is_unhealthy(server, port),
+            self.now,
+        );
     }
 
     /// Copies the known health into `servers`, reports its changes, and returns the servers as
@@ -410,6 +453,9 @@ impl Evaluation<'_> {
             let why = reason.map(Unhealthy::encode);
 
             server.healthy = why.is_none();
+            if known.record_availability(server) && self.selector.scales_ramps {
+                known.recovered_at = Some(self.now);
+            }
             server.slow_start_progress =
                 slow_start_progress(known.recovered_at, self.backends.slow_start, self.now);
             server.feedback_percent = known.feedback_percent.unwrap_or(100);
@@ -418,10 +464,10 @@ impl Evaluation<'_> {
             // just because its weight is 0.
             if !is_fault {
                 if known.record_recovery() {
-                    recovered.push((server.text(), None));
+                    recovered.push(changed_server(self.service, server, None));
                 }
             } else if server.weight > 0 && known.record_failure(self.now) {
-                failed.push((server.text(), why.clone()));
+                failed.push(changed_server(self.service, server, why.clone()));
             }
 
             listed.push(self.selector.listing(self.service, server, why));
@@ -528,6 +574,14 @@ impl Evaluation<'_> {
             reason += &format!("; new connections go to {last_resort}");
         }
         Some(reason)
+    }
+}
+
+fn changed_server(service: &Service, server: &Server, why: Option<String>) -> ChangedServer {
+    ChangedServer {
+        address: server.text(),
+        name: names::name_of(service, server).map(str::to_owned),
+        why,
     }
 }
 

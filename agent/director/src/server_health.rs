@@ -15,7 +15,7 @@ use super::selector::Machines;
 /// How long a server must be unhealthy before it is reported.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Number of steps in which slow start ramps a server up to its full weight.
-const STEPS: u16 = 10;
+pub const STEPS: u16 = 10;
 
 /// Health state of one server. The default is a server that has not been checked yet.
 #[derive(Default)]
@@ -25,8 +25,10 @@ pub struct ServerHealth {
     pub client_probe: Option<Health>,
     /// Most recent health check error.
     pub why: Option<String>,
-    /// Time at which the server last recovered.
+    /// Time at which the server last recovered, or otherwise began its slow start.
     pub recovered_at: Option<Time>,
+    /// Whether the server is new or out of service, so that it starts slowly once it is available.
+    pub is_cold: bool,
     /// Percentage of its weight that the server requests, if its health check provides feedback.
     pub feedback_percent: Option<u8>,
     pub outage: Option<Outage>,
@@ -40,6 +42,12 @@ pub struct Outage {
 }
 
 impl ServerHealth {
+    /// Records whether the server is in service, and returns whether it has just entered it.
+    pub fn record_availability(&mut self, server: &Server) -> bool {
+        self.is_cold |= server.weight == 0 || self.outage.is_some_and(|outage| outage.is_reported);
+        server.is_available() && std::mem::take(&mut self.is_cold)
+    }
+
     /// Records that the server is unhealthy, and returns whether to report that to operators now.
     /// Brief failures are not reported, because it takes a moment to resolve a new server's MAC
     /// address.

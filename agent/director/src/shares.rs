@@ -11,7 +11,7 @@ use crate::status::{Backend, ClusterShare, Servers, Traffic};
 
 /// Interval at which each director reports its counts, and how long a report remains valid.
 pub const INTERVAL: Duration = Duration::from_secs(2);
-const REPORT_TTL: Duration = Duration::from_secs(15);
+pub(crate) const REPORT_TTL: Duration = Duration::from_secs(15);
 /// Maximum number of servers per message. Each takes up to about 150 bytes.
 const MAX_PER_MESSAGE: usize = 200;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use onemac_config::{Affinity, Backends, Flag, Netmask, Scheduler, ServerAddress, Service};
 use onemac_core::delivery::IpVersion;
 
-use crate::maglev;
 use crate::pool::{self, Target};
+use crate::{maglev, ramp};
 
 /// Number of slots. Maglev hashing requires a prime.
 pub const SLOTS: u32 = 1021;
@@ -36,6 +36,7 @@ pub fn assign(
         None => targets.iter().map(name).collect(),
     };
 
+    let scheduler = ramp::scheduler(backends, targets);
     let mut current_weights = Vec::new();
     let mut usual_weights = Vec::new();
     for (name, target) in names.into_iter().zip(targets) {
@@ -50,16 +51,16 @@ pub fn assign(
             current
         };
 
-        current_weights.push((name.clone(), scheduled_weight(backends, current)));
-        usual_weights.push((name, scheduled_weight(backends, usual)));
+        current_weights.push((name.clone(), scheduled_weight(scheduler, current)));
+        usual_weights.push((name, scheduled_weight(scheduler, usual)));
     }
 
     maglev::slots_with_failover(&usual_weights, &current_weights, SLOTS)
 }
 
 /// Returns the weight as the scheduler sees it. Round robin treats all non-zero weights alike.
-pub(crate) fn scheduled_weight(backends: &Backends, weight: u16) -> u16 {
-    if backends.scheduler == Scheduler::Rr {
+pub(crate) fn scheduled_weight(scheduler: Scheduler, weight: u16) -> u16 {
+    if scheduler == Scheduler::Rr {
         weight.min(1)
     } else {
         weight

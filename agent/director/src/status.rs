@@ -5,6 +5,7 @@ use onemac_core::unhealthy::Unhealthy;
 use serde::{Deserialize, Serialize};
 
 use crate::pool::{self, Server};
+use crate::remaining::RemainingClients;
 
 /// The real servers of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,13 +44,26 @@ pub struct HealthChange {
     pub service: String,
     /// Whether the servers became unhealthy, as opposed to healthy.
     pub unhealthy: bool,
-    /// The servers, each with the reason if it is unhealthy.
-    pub servers: Vec<(String, Option<String>)>,
+    /// The servers.
+    pub servers: Vec<ChangedServer>,
+}
+
+/// A real server whose health has changed.
+pub struct ChangedServer {
+    /// The server's address, with its port if that differs from the service's.
+    pub address: String,
+    /// The server's name, if it has one.
+    pub name: Option<String>,
+    /// Reason why the server is unhealthy.
+    pub why: Option<String>,
 }
 
 /// A real server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
+    /// The server's name in the configuration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// IP address, or `local` for the director itself.
     pub address: String,
     /// Service port on the server, or `None` if the service covers all ports.
@@ -75,6 +89,9 @@ pub struct Backend {
     /// The server's connections and traffic, summed over all hosts.
     #[serde(default)]
     pub cluster: ClusterShare,
+    /// The UDP and persistent clients of a drained server, once they have been counted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remaining_clients: Option<RemainingClients>,
 }
 
 /// Connections and traffic of a real server, summed over all hosts in the cluster.

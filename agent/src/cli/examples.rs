@@ -187,9 +187,22 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     ),
     (
         "backend drain",
+        &[
+            (
+                "onemac backend drain 192.0.2.21",
+                "Stop sending new connections to a server",
+            ),
+            (
+                "onemac backend drain real1 --move-clients --wait",
+                "Empty a machine before a restart",
+            ),
+        ],
+    ),
+    (
+        "backend resume",
         &[(
-            "onemac backend drain 192.0.2.21",
-            "Stop sending new connections to a server",
+            "onemac backend resume real1",
+            "Return a drained machine to service",
         )],
     ),
     (

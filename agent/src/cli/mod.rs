@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
@@ -505,7 +506,7 @@ pub enum Backend {
     },
     /// Change the weight of a real server.
     Weight {
-        /// The server's address, with its port if the configuration specifies one, or `local`.
+        /// The server's name, its address (with its port if it has its own), or `local`.
         server: String,
         /// The weight, from 0 to 65535; a server's share of new connections is proportional to it.
         weight: u16,
@@ -515,11 +516,32 @@ pub enum Backend {
     },
     /// Drain a real server: send it no new connections and keep its existing ones.
     Drain {
-        /// The server's address, with its port if the configuration specifies one, or `local`.
+        /// The server's name, its address (with its port if it has its own), or `local`.
         server: String,
-        /// Wait until the server has no connections left through any director.
+        /// Also move its UDP and persistent clients to other servers. TCP connections are kept.
+        #[arg(long)]
+        move_clients: bool,
+        /// Wait until the server has no TCP connections left through any director, and no clients
+        /// left to move. Counting them takes at least 8 seconds.
         #[arg(long)]
         wait: bool,
+        /// Stop waiting after this time, such as 90s or 5m, and exit with status 1.
+        #[arg(long, value_name = "TIME", requires = "wait", value_parser = onemac_config::parse_duration)]
+        timeout: Option<Duration>,
+        /// Selects the service.
+        #[command(flatten)]
+        of: BackendServiceArgs,
+    },
+    /// Undo the drain of a real server, restoring the weight that it had.
+    Resume {
+        /// The server's name, its address (with its port if it has its own), or `local`.
+        server: String,
+        /// Wait until the server passes its health checks on this director.
+        #[arg(long)]
+        wait: bool,
+        /// Stop waiting after this time, such as 90s or 5m, and exit with status 1.
+        #[arg(long, value_name = "TIME", requires = "wait", value_parser = onemac_config::parse_duration)]
+        timeout: Option<Duration>,
         /// Selects the service.
         #[command(flatten)]
         of: BackendServiceArgs,
@@ -537,7 +559,7 @@ pub enum Backend {
     },
     /// Remove a real server; its existing connections are kept until they close.
     Remove {
-        /// The server's address, with its port if the configuration specifies one, or `local`.
+        /// The server's name, its address (with its port if it has its own), or `local`.
         server: String,
         /// Selects the service.
         #[command(flatten)]
@@ -554,7 +576,7 @@ pub enum Backend {
 /// The service that a real server belongs to.
 #[derive(Debug, Args)]
 pub struct BackendServiceArgs {
-    /// The service; optional if only one service has real servers.
+    /// The service; optional if only one has real servers. A server's name selects all by default.
     #[arg(long, value_name = "NAME")]
     pub service: Option<String>,
     /// Selects the agent.

@@ -11,6 +11,7 @@ use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
 use onemac_core::time::Time;
 use onemac_decisions::core_config::check_service;
 use onemac_director::pinned::PinnedConnections;
+use onemac_director::remaining::{self, PeerReports, RemainingReport};
 use onemac_director::shares::{self, PeerShares, Share};
 use onemac_rules::Forward;
 use tokio::sync::mpsc::{Receiver, UnboundedSender};
@@ -54,6 +55,10 @@ pub struct RealServers {
     /// reported its own counts.
     peer_shares: PeerShares,
     shares_sent_at: Time,
+    peer_clients: PeerReports,
+    /// The running hosts whose release can neither move clients nor scale weights. `None` until the
+    /// worker thread has been told.
+    older_hosts: Option<Vec<String>>,
 }
 
 impl RealServers {
@@ -72,6 +77,8 @@ impl RealServers {
             outbox: Vec::new(),
             peer_shares: PeerShares::default(),
             shares_sent_at: Time::default(),
+            peer_clients: PeerReports::default(),
+            older_hosts: None,
         }
     }
 
@@ -128,6 +135,14 @@ impl RealServers {
         Ok(())
     }
 
+    /// Records which running hosts can neither move clients nor scale weights.
+    pub fn set_older_hosts(&mut self, hosts: Vec<String>) {
+        if self.older_hosts.as_ref() != Some(&hosts) {
+            self.instruct(Instruction::ScaleRamps(hosts.is_empty()));
+            self.older_hosts = Some(hosts);
+        }
+    }
+
     fn instruct(&self, instruction: Instruction) {
         if let Some((instructions, _)) = &self.worker {
             let _ = instructions.send(instruction);
@@ -170,6 +185,9 @@ impl RealServers {
             for batch in shares::local_shares(&self.reported) {
                 self.outbox.push(PeerMessage::Shares(batch));
             }
+            for report in remaining::local_reports(&self.reported) {
+                self.outbox.push(PeerMessage::RemainingClients(report));
+            }
         }
 
         Ok(update.unhealthy.into_iter().collect())
@@ -191,6 +209,7 @@ impl RealServers {
 
         for server in &mut servers.listed {
             server.cluster = self.peer_shares.sum(now, service, server, hosts);
+            server.remaining_clients = self.peer_clients.total(now, service, server, hosts);
         }
         let uncounted = self.peer_shares.missing_hosts(now, hosts.iter().copied());
         (servers, uncounted)
@@ -201,25 +220,78 @@ impl RealServers {
         self.peer_shares.record(clock::now(), from, shares);
     }
 
+    /// Records the clients that a drained server still has through another director.
+    pub fn record_remaining(&mut self, from: &str, report: RemainingReport) {
+        self.peer_clients.record(clock::now(), from, report);
+    }
+
     /// Applies an operator command on this host. The change is then sent to the other hosts
     /// immediately.
     pub fn apply_command(&mut self, context: &Context, request: BackendRequest) -> Result<String> {
-        let service = select_service(&context.config, request.service.as_deref())?;
+        if request.command == BackendCommand::DrainAndMove {
+            self.ensure_all_can_move_clients()?;
+        }
+
+        let is_name =
+            request.command != BackendCommand::Reset && changes::parse(&request.server).is_none();
+        let reply = if is_name {
+            self.apply_by_name(context, &request)?
+        } else {
+            self.apply_to_service(context, &request)?
+        };
+        for line in reply.lines() {
+            tracing::info!("operator command: {line}");
+        }
+
+        self.instruct(Instruction::Changes(self.changes.clone()));
+        Ok(reply)
+    }
+
+    fn ensure_all_can_move_clients(&self) -> Result<()> {
+        match &self.older_hosts {
+            Some(hosts) if !hosts.is_empty() => Err(Failure::failed(format!(
+                "the release on {} cannot move clients; upgrade it, or drain without --move-clients",
+                hosts.join(", ")
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn apply_by_name(&mut self, context: &Context, request: &BackendRequest) -> Result<String> {
+        let config = &context.config;
+        let services = match &request.service {
+            Some(name) => vec![with_vips(config, select_service(config, Some(name))?)],
+            None => config
+                .services
+                .iter()
+                .map(|service| with_vips(config, service))
+                .collect(),
+        };
+
+        let me = &context.host.name;
+        Ok(self.changes.apply_by_name(
+            me,
+            &services,
+            &self.reported,
+            &request.server,
+            request.command,
+        )?)
+    }
+
+    fn apply_to_service(&mut self, context: &Context, request: &BackendRequest) -> Result<String> {
+        let config = &context.config;
+        let service = with_vips(config, select_service(config, request.service.as_deref())?);
         if let BackendCommand::Add(_) = request.command
             && let Some((ServerAddress::Ip(ip), _)) = changes::parse(&request.server)
         {
-            validate_new_server(&context.config, service, ip)?;
+            validate_new_server(config, &service, ip)?;
         }
 
         let reported = self.for_service(&service.name);
         let me = &context.host.name;
-        let reply =
-            self.changes
-                .apply_command(me, service, &reported, &request.server, request.command)?;
-        tracing::info!("operator command: {reply}");
-
-        self.instruct(Instruction::Changes(self.changes.clone()));
-        Ok(reply)
+        Ok(self
+            .changes
+            .apply_command(me, &service, &reported, &request.server, request.command)?)
     }
 
     /// Merges the runtime changes received from another host.
@@ -241,9 +313,12 @@ impl RealServers {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Returns a message containing all runtime changes, for the other hosts.
-    pub fn changes_message(&self) -> PeerMessage {
-        PeerMessage::RealServers(self.changes.clone())
+    /// Returns the messages that contain all runtime changes, for the other hosts.
+    pub fn change_messages(&self) -> [PeerMessage; 2] {
+        [
+            PeerMessage::Drains(self.changes.drains()),
+            PeerMessage::RealServers(self.changes.clone()),
+        ]
     }
 
     /// Returns when the changes are next due to be sent to a host, or `None` if there are no
@@ -267,6 +342,15 @@ impl RealServers {
 
 fn is_forwarded(service: &Service) -> bool {
     service.backends.is_some()
+}
+
+/// Returns the service with its VIPs spelled out, so that a command knows its IP versions.
+fn with_vips(config: &ClusterConfig, service: &Service) -> Service {
+    let mut service = service.clone();
+    if service.vips.is_empty() {
+        service.vips.clone_from(&config.vips);
+    }
+    service
 }
 
 /// Returns the service that the operator has named, or else the only one with real servers.

@@ -1,18 +1,20 @@
 //! Tracks real server connections that pass through this host. It counts connections and traffic
-//! per server, and finds the clients whose datagrams must be moved to another server.
+//! per server, and finds the clients that remain on drained servers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use onemac_config::{Method, ServerAddress, Service};
+use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
 use onemac_director::pinned::Entry;
-use onemac_rules::netlink::{Error, FailedServer, Netfilter};
+use onemac_director::remaining::RemainingClients;
+use onemac_rules::netlink::{Connection, Error, Netfilter};
 use onemac_rules::{Forward, ForwardedConnection, Protocol};
 
-use super::forwards;
 use super::ipvs::ServerUsage;
 use super::pinned::{Slots, client_entry, connection_entry};
-use super::pool::{self, Key, Server};
+use super::pool::{Key, Server};
+use super::snat_ports::PortUsage;
+use super::{forwards, nat_flows};
 use crate::observe::status::Traffic;
 
 /// Connections and traffic, by server.
@@ -20,6 +22,9 @@ use crate::observe::status::Traffic;
 pub struct ConnectionCounts {
     /// Number of live TCP connections.
     pub live: BTreeMap<Key, u32>,
+    /// The UDP and persistent clients of each drained server.
+    pub remaining: BTreeMap<Key, RemainingClients>,
+    pub snat_ports: PortUsage,
     /// Total traffic since the kernel started counting.
     pub traffic: BTreeMap<Key, Traffic>,
     /// Utilisation of the kernel's connection maps, as a percentage.
@@ -55,10 +60,11 @@ pub fn forwarded_traffic(
 }
 
 /// Counts the live TCP connections per server for services forwarded by nftables, and finds those
-/// that other directors would forward to a different server.
+/// that other directors would forward to a different server. `tracked` holds conntrack's entries.
 pub fn count(
+    config: &ClusterConfig,
     services: &[(Service, Vec<Server>)],
-    vips: &[IpAddr],
+    tracked: &[Connection],
     slots: &Slots<'_>,
 ) -> Result<ConnectionCounts, Error> {
     let mut rules = crate::config::instance::open_netfilter()?;
@@ -67,10 +73,12 @@ pub fn count(
     if with_method(services, Method::Direct).next().is_some() {
         counter.count_direct(&mut rules)?;
     }
-    if with_method(services, Method::Nat).next().is_some() {
-        counter.count_nat(&mut rules, vips)?;
+    for connection in tracked {
+        if let Some(service) = nat_flows::service_of(config, connection) {
+            counter.count_nat(service, connection);
+        }
     }
-    counter.find_pinned_clients(&mut rules)?;
+    counter.find_persistent_clients(&mut rules)?;
 
     Ok(counter.counts)
 }
@@ -91,6 +99,17 @@ impl<'a> Counter<'a> {
         for (service, servers) in direct.chain(nat) {
             for server in servers {
                 counts.live.insert(server.key(service), 0);
+            }
+        }
+
+        for (service, servers) in services {
+            for server in servers
+                .iter()
+                .filter(|server| server.weight == 0 && !server.removed)
+            {
+                counts
+                    .remaining
+                    .insert(server.key(service), RemainingClients::default());
             }
         }
 
@@ -123,22 +142,21 @@ impl<'a> Counter<'a> {
         Ok(())
     }
 
-    /// Counts the connections of method `nat`, which are in conntrack.
-    fn count_nat(&mut self, rules: &mut Netfilter, vips: &[IpAddr]) -> Result<(), Error> {
-        for connection in rules.connections(vips, false)? {
-            if connection.protocol != Protocol::Tcp || !connection.is_live() {
-                continue;
+    /// Counts a connection or UDP flow of method `nat`.
+    fn count_nat(&mut self, service: &Service, connection: &Connection) {
+        let server = servers_of(self.services, &service.name)
+            .iter()
+            .find(|server| nat_flows::leads_to(connection, server.address, server.port));
+        self.counts.snat_ports.record(connection);
+        let Some(server) = server else { return };
+
+        if connection.protocol == Protocol::Udp {
+            if connection.client != connection.vip
+                && let Some(remaining) = self.remaining_on(service, server)
+            {
+                remaining.udp.insert(connection.client);
             }
-
-            let destination = self.find_server(Method::Nat, connection.port, |server| {
-                let address = pool::ip(server.address).unwrap_or(connection.vip);
-                let port = server.port.unwrap_or(connection.port);
-                (address, port) == connection.server
-            });
-            let Some((service, server)) = destination else {
-                continue;
-            };
-
+        } else if connection.is_live() {
             let forwarded = ForwardedConnection {
                 client: (connection.client, connection.client_port),
                 at: (connection.vip, connection.port),
@@ -147,12 +165,23 @@ impl<'a> Counter<'a> {
             *self.counts.live.entry(server.key(service)).or_default() += 1;
             self.record_if_pinned(service, server, &forwarded);
         }
-        Ok(())
     }
 
-    /// Records the persistent clients that other directors would forward to a different server.
-    fn find_pinned_clients(&mut self, rules: &mut Netfilter) -> Result<(), Error> {
-        for (service, _) in self.services {
+    fn remaining_on(
+        &mut self,
+        service: &Service,
+        server: &Server,
+    ) -> Option<&mut RemainingClients> {
+        if server.weight > 0 {
+            return None;
+        }
+        self.counts.remaining.get_mut(&server.key(service))
+    }
+
+    /// Records the persistent clients of drained servers, and those that other directors would
+    /// forward to a different server.
+    fn find_persistent_clients(&mut self, rules: &mut Netfilter) -> Result<(), Error> {
+        for (service, servers) in self.services {
             let forward = self
                 .slots
                 .forwards
@@ -162,7 +191,21 @@ impl<'a> Counter<'a> {
                 continue;
             };
 
+            let by_id: BTreeMap<u32, &Server> = servers
+                .iter()
+                .map(|server| (id_of(server), server))
+                .collect();
             for client in rules.persistent_clients(forward)? {
+                if let Some(server) = by_id.get(&client.server) {
+                    // The rules replace this entry when the client next connects.
+                    if server.moves_clients {
+                        continue;
+                    }
+                    if let Some(remaining) = self.remaining_on(service, server) {
+                        remaining.persistent.insert(client.client);
+                    }
+                }
+
                 if self.slots.misdirects_client(service, &client) {
                     let entry = client_entry(&client);
                     self.counts.pinned.push((service.name.clone(), entry));
@@ -172,33 +215,19 @@ impl<'a> Counter<'a> {
         Ok(())
     }
 
+    /// Finds a connection's server in the service for its port, or else in the one for all ports.
     fn direct_server(&self, connection: &ForwardedConnection) -> Option<(&'a Service, &'a Server)> {
-        let (_, port) = connection.at;
-        self.find_server(Method::Direct, port, |server| {
-            id_of(server) == connection.server
+        let by_port = with_method(self.services, Method::Direct)
+            .filter(|(service, _)| has_tcp_endpoint(service, connection.at));
+        let catch_all = with_method(self.services, Method::Direct)
+            .filter(|(service, _)| service.ports.is_empty());
+
+        by_port.chain(catch_all).find_map(|(service, servers)| {
+            let server = servers
+                .iter()
+                .find(|server| id_of(server) == connection.server)?;
+            Some((service, server))
         })
-    }
-
-    /// Finds the matching server in the service for `port`, or else in the service for all ports.
-    fn find_server(
-        &self,
-        method: Method,
-        port: u16,
-        matches: impl Fn(&Server) -> bool,
-    ) -> Option<(&'a Service, &'a Server)> {
-        // Several services may use the same port on different addresses.
-        for (service, servers) in with_method(self.services, method) {
-            if service.ports.iter().any(|range| range.contains(port))
-                && let Some(server) = servers.iter().find(|server| matches(server))
-            {
-                return Some((service, server));
-            }
-        }
-
-        let (catch_all, servers) =
-            with_method(self.services, method).find(|(service, _)| service.ports.is_empty())?;
-        let server = servers.iter().find(|server| matches(server))?;
-        Some((catch_all, server))
     }
 
     /// Records a connection if other directors would forward it to a different server.
@@ -218,6 +247,21 @@ impl<'a> Counter<'a> {
             let entry = connection_entry(connection);
             self.counts.pinned.push((service.name.clone(), entry));
         }
+    }
+}
+
+fn has_tcp_endpoint(service: &Service, (vip, port): (IpAddr, u16)) -> bool {
+    // The connection maps do not store IPv6 VIPs.
+    let has_vip = vip.is_unspecified() || service.vips.is_empty() || service.vips.contains(&vip);
+    has_vip
+        && service.protocols.contains(&onemac_config::Protocol::Tcp)
+        && service.ports.iter().any(|range| range.contains(port))
+}
+
+fn servers_of<'a>(services: &'a [(Service, Vec<Server>)], name: &str) -> &'a [Server] {
+    match services.iter().find(|(service, _)| service.name == name) {
+        Some((_, servers)) => servers,
+        None => &[],
     }
 }
 
@@ -246,7 +290,8 @@ pub fn add_ipvs_usage(
 ) {
     let mut totals = ConnectionCounts::default();
     for usage in usages {
-        let Some(server) = ipvs_server(services, usage) else {
+        let Some(server) = ipvs_server(services, &usage.service, (usage.address, usage.port))
+        else {
             continue;
         };
 
@@ -260,56 +305,16 @@ pub fn add_ipvs_usage(
     counts.traffic.extend(totals.traffic);
 }
 
-fn ipvs_server<'a>(
+/// Returns the server of a service that IPVS knows by this address and port.
+pub fn ipvs_server<'a>(
     services: &'a [(Service, Vec<Server>)],
-    usage: &ServerUsage,
+    service: &str,
+    (address, port): (IpAddr, u16),
 ) -> Option<&'a Server> {
-    let (_, servers) = services
+    servers_of(services, service)
         .iter()
-        .find(|(service, _)| service.name == usage.service)?;
-
-    servers.iter().find(|server| match server.address {
-        ServerAddress::Ip(ip) => {
-            ip == usage.address && server.port.is_none_or(|port| port == usage.port)
-        }
-        ServerAddress::Local => usage.address.is_loopback(),
-    })
-}
-
-/// Deletes the conntrack entries for unhealthy servers. Otherwise conntrack would keep sending a
-/// client's datagrams to the server that received the first one, and a client connecting to a
-/// failed server would keep retrying that server. `down` holds the servers that are down, whose
-/// established connections are deleted too.
-pub fn flush_unhealthy_servers(
-    services: &[(Service, Vec<Server>)],
-    vips: &[IpAddr],
-    unhealthy: &BTreeSet<Key>,
-    down: &BTreeSet<Key>,
-) -> Result<(), Error> {
-    let mut failed = Vec::new();
-    for (service, servers) in with_method(services, Method::Nat) {
-        let unusable: Vec<&Server> = servers
-            .iter()
-            .filter(|server| server.removed || unhealthy.contains(&server.key(service)))
-            .collect();
-        // If all servers are unhealthy, they keep receiving traffic as if they were healthy.
-        if unusable.len() == servers.len() {
-            continue;
-        }
-
-        for server in unusable {
-            if let Some(address) = pool::ip(server.address) {
-                failed.push(FailedServer {
-                    address,
-                    port: server.port,
-                    all: down.contains(&server.key(service)),
-                });
-            }
-        }
-    }
-
-    if !failed.is_empty() {
-        crate::config::instance::open_netfilter()?.delete_server_entries(vips, &failed)?;
-    }
-    Ok(())
+        .find(|server| match server.address {
+            ServerAddress::Ip(ip) => ip == address && server.port.is_none_or(|own| own == port),
+            ServerAddress::Local => address.is_loopback(),
+        })
 }

@@ -39,7 +39,7 @@ type OwnedEntries = Persisted<BTreeSet<table::Key>>;
 #[derive(Clone)]
 pub struct Table {
     run_dir: PathBuf,
-    warnings: Warnings,
+    pub(super) warnings: Warnings,
     state: Arc<Mutex<State>>,
 }
 

@@ -11,7 +11,7 @@ use onemac_director::selector::PreviousRun;
 use onemac_rules::Forward;
 use serde::{Deserialize, Serialize};
 
-use super::changes::Changes;
+use super::changes::{Changes, Drains};
 use super::forwards::{self, Hosts, Neighbours};
 use super::pool::{self, Key};
 use super::virtual_services::{self, VirtualService};
@@ -22,6 +22,8 @@ pub struct SavedState {
     /// Boot ID. A reboot closes all connections, so it also discards the runtime changes.
     boot: String,
     pub changes: Changes,
+    #[serde(default)]
+    drains: Drains,
     #[serde(rename = "ill")]
     pub unhealthy: BTreeSet<Key>,
     /// Servers that were removed by a reload while they still had connections.
@@ -57,6 +59,7 @@ impl SavedState {
 
         SavedState {
             boot: boot_id(),
+            drains: changes.drains(),
             changes,
             unhealthy,
             former,
@@ -67,9 +70,11 @@ impl SavedState {
 
     /// Reads the file. Returns the empty state if there is no readable file from the current boot.
     pub fn load(run_dir: &Path) -> Self {
-        files::read(&path(run_dir))
+        let mut saved = files::read(&path(run_dir))
             .filter(|saved: &SavedState| saved.boot == boot_id())
-            .unwrap_or_default()
+            .unwrap_or_default();
+        saved.changes.merge(saved.drains.clone().into());
+        saved
     }
 
     pub fn store(&self, run_dir: &Path) {

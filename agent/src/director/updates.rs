@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use onemac_config::ClusterConfig;
+use onemac_director::names;
 use onemac_director::pinned::PinnedConnections;
+use onemac_director::status::ChangedServer;
 pub use onemac_director::status::{HealthChange, Servers};
 
 use super::changes::Changes;
@@ -27,6 +29,8 @@ pub enum Instruction {
     Pinned(PinnedConnections),
     /// Operators have made runtime changes to the servers.
     Changes(Changes),
+    /// Whether all running directors can scale weights during slow start.
+    ScaleRamps(bool),
 }
 
 /// A message from the worker thread.
@@ -64,14 +68,17 @@ pub fn health_event(change: HealthChange) -> events::NewEvent {
         events::NewEvent::new(Kind::ServerHealthy, Level::Info, text)
     };
 
-    let names = servers.into_iter().map(|(server, _)| server).collect();
-    event.service(service).servers(names)
+    let addresses = servers.into_iter().map(|server| server.address).collect();
+    event.service(service).servers(addresses)
 }
 
-fn list_with_reasons(servers: &[(String, Option<String>)]) -> String {
-    let items = servers.iter().map(|(server, reason)| match reason {
-        Some(reason) => format!("{server} ({})", Unhealthy::decode(reason)),
-        None => server.clone(),
+fn list_with_reasons(servers: &[ChangedServer]) -> String {
+    let items = servers.iter().map(|server| {
+        let label = names::label(server.name.as_deref(), &server.address);
+        match &server.why {
+            Some(reason) => format!("{label} ({})", Unhealthy::decode(reason)),
+            None => label,
+        }
     });
     items.collect::<Vec<_>>().join(", ")
 }

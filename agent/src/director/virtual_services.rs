@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use onemac_config::{
-    Backends, ClusterConfig, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol, Service,
-    Tunnel,
+    Backends, ClusterConfig, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol,
+    ServerAddress, Service, Tunnel,
 };
+use onemac_director::flows::{Fate, Fates};
+use onemac_director::ramp;
 use onemac_ipvs::difference;
 use onemac_ipvs::table::{self, Destination, Flags, Key, ServiceState, Usage};
 use serde::{Serialize, Serializer};
@@ -30,6 +32,8 @@ pub struct VirtualService {
     keeping: BTreeSet<(IpAddr, u16)>,
     /// Servers that are down, so that their connections are lost.
     down: BTreeSet<(IpAddr, u16)>,
+    /// Servers whose UDP flows must move.
+    vacated: BTreeSet<(IpAddr, u16)>,
 }
 
 /// Matches packets to a port range of a VIP.
@@ -47,10 +51,61 @@ impl VirtualService {
         matches!(self.entry.scheduler.as_str(), "mh" | "sh")
     }
 
+    /// Returns whether clients can stay on a server without having a TCP connection to it.
+    pub fn binds_clients(&self) -> bool {
+        self.carries(table::Protocol::Udp) || self.entry.persistence_s.is_some()
+    }
+
+    fn carries(&self, wanted: table::Protocol) -> bool {
+        match self.entry.key {
+            Key::Address { protocol, .. } => protocol == wanted,
+            Key::Mark { .. } => {
+                self.marked.is_empty() || self.marked.iter().any(|marked| marked.protocol == wanted)
+            }
+        }
+    }
+
+    /// Records which servers must give up their UDP flows.
+    pub fn set_fates(&mut self, fates: &Fates) {
+        // The order of the servers must not change while TCP connections depend on the hash.
+        let needs_order = self.is_hashed() && self.carries(table::Protocol::Tcp);
+        if needs_order || !self.carries(table::Protocol::Udp) {
+            return;
+        }
+
+        let key = self.entry.key;
+        self.vacated = fates
+            .servers()
+            .map(|(address, port)| endpoint(key, address, port))
+            .collect();
+        self.vacated.retain(|server| {
+            let fate = fates.find(loopback(key), |address, port| {
+                endpoint(key, address, port) == *server
+            });
+            fate != Some(Fate::Stay)
+        });
+    }
+
+    /// Leaves out the servers that still have flows to give up, because IPVS only ends a flow when
+    /// its server is deleted. That has to wait for the server's established TCP connections.
+    fn vacate(&self, entry: &mut table::Service, present: &mut ServiceState) {
+        for (server, usage) in present.service.destinations.iter().zip(&mut present.usage) {
+            if self.vacated.contains(&server.key()) && usage.active == 0 && usage.is_used() {
+                entry
+                    .destinations
+                    .retain(|other| other.key() != server.key());
+                *usage = Usage::default();
+            }
+        }
+    }
+
     /// Returns the entry to install next, given the kernel's current entry. Clears the usage counts
     /// in `present` for servers whose connections are lost.
-    pub fn next_entry(&self, present: Option<&mut ServiceState>) -> table::Service {
+    pub fn next_entry(&self, mut present: Option<&mut ServiceState>) -> table::Service {
         let mut entry = self.entry.clone();
+        if let Some(present) = &mut present {
+            self.vacate(&mut entry, present);
+        }
 
         if self.is_hashed() {
             // Without the fallback flag, the kernel rejects clients that hash to a server with
@@ -176,6 +231,7 @@ pub fn for_targets(vips: &[IpAddr], service: &Service, targets: &[Target]) -> Ve
             },
             keeping: servers_where(key, backends, targets, |target| target.keeps_clients),
             down: servers_where(key, backends, targets, |target| target.down),
+            vacated: BTreeSet::new(),
         })
         .collect()
 }
@@ -246,7 +302,7 @@ fn entry(key: Key, backends: &Backends, targets: &[Target]) -> table::Service {
 
     table::Service {
         key,
-        scheduler: backends.scheduler.as_str().to_owned(),
+        scheduler: ramp::scheduler(backends, targets).as_str().to_owned(),
         flags: flags.fold(Flags::default(), Flags::with),
         persistence_s: backends
             .persistence
@@ -307,16 +363,32 @@ fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<MarkMatch> {
     all
 }
 
+/// Returns the address that represents the director itself.
+fn loopback(key: Key) -> IpAddr {
+    if key.is_ipv6() {
+        Ipv6Addr::LOCALHOST.into()
+    } else {
+        Ipv4Addr::LOCALHOST.into()
+    }
+}
+
+/// Returns the address and port under which IPVS knows a server.
+fn endpoint(key: Key, address: ServerAddress, port: Option<u16>) -> (IpAddr, u16) {
+    let service_port = match key {
+        Key::Address { port, .. } => port,
+        Key::Mark { .. } => 0,
+    };
+    (
+        pool::ip(address).unwrap_or(loopback(key)),
+        port.unwrap_or(service_port),
+    )
+}
+
 /// Returns the IPVS destination for a server. A server only serves VIPs of its own IP version,
 /// except that a tunnel supports both.
 fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destination> {
     let ipv6 = key.is_ipv6();
-    let loopback: IpAddr = if ipv6 {
-        Ipv6Addr::LOCALHOST.into()
-    } else {
-        Ipv4Addr::LOCALHOST.into()
-    };
-    let address = pool::ip(target.address).unwrap_or(loopback);
+    let (address, port) = endpoint(key, target.address, target.port);
     if address.is_ipv6() != ipv6 && backends.method != Method::Tunnel {
         return None;
     }
@@ -324,7 +396,7 @@ fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destina
     let method = match (backends.method, backends.tunnel) {
         // Equivalent to `ipvsadm -g` with one of the director's own addresses. The kernel detects
         // that it is local.
-        _ if address == loopback => table::Method::Route,
+        _ if address == loopback(key) => table::Method::Route,
         (Method::Nat, _) => table::Method::Masquerade,
         (Method::Direct, _) => table::Method::Route,
         (Method::Tunnel, Tunnel::Ipip) => table::Method::Tunnel(table::Tunnel::Ipip),
@@ -332,10 +404,6 @@ fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destina
             table::Method::Tunnel(table::Tunnel::Gue { port })
         }
         (Method::Tunnel, Tunnel::Gre) => table::Method::Tunnel(table::Tunnel::Gre),
-    };
-    let service_port = match key {
-        Key::Address { port, .. } => port,
-        Key::Mark { .. } => 0,
     };
     let weight = if ipv6 {
         target.weight.v6
@@ -345,7 +413,7 @@ fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destina
 
     Some(Destination {
         address,
-        port: target.port.unwrap_or(service_port),
+        port,
         method,
         weight: weight.into(),
         u_threshold: target.u_threshold,

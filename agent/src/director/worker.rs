@@ -9,6 +9,7 @@ use std::fmt::Display;
 use std::mem::take;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_checks::{Outcome, Runner};
@@ -24,14 +25,16 @@ use tokio::sync::mpsc::{
 
 use super::connections::ConnectionCounts;
 use super::ipvs::{self, Table};
+use super::nat_flows::{self, SharedFates};
 use super::neighbours::{NeighbourMonitor, WatchedServers};
 use super::overflow::OverflowReader;
 use super::pinned::{self, Slots};
 use super::pool::{self, Key, Server, health_check_for};
 use super::saved::SavedState;
+use super::snat_ports::PortUsage;
 use super::updates::{HealthChange, Instruction, Servers, Update};
 use super::virtual_services::{self, VirtualService};
-use super::{changes, checks, client_probe, connections, forwards};
+use super::{changes, checks, client_probe, connections, forwards, ipvs_clients};
 use crate::config::setup;
 use crate::util::clock;
 use crate::util::error::Result;
@@ -57,11 +60,15 @@ const COUNT_PAUSE: u32 = 20;
 const COUNT_PAUSE_URGENT: u32 = 2;
 /// How long connections that predate a slot change are assumed to last.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(3600);
+/// Interval at which an unchanged state is reported again. The event loop passes the counts on to
+/// the other directors, where they would otherwise expire.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Capacity of the update channel, which the event loop reads on its next iteration.
 const UPDATES: usize = 64;
 
 struct Worker {
     run_dir: PathBuf,
+    config: Option<Arc<ClusterConfig>>,
     interface: String,
     vips: Vec<IpAddr>,
     /// Base directory for relative paths in health checks.
@@ -72,6 +79,7 @@ struct Worker {
     selector: Selector,
     /// Result of the last evaluation.
     selection: Selection,
+    fates: SharedFates,
     /// The IPVS entries for that result.
     virtual_services: Vec<VirtualService>,
     /// Health changes that have not been reported yet.
@@ -125,6 +133,7 @@ enum Event {
 
 /// The parts of an [`Update`] that describe a state rather than a change.
 struct ReportedState {
+    at: Time,
     servers: BTreeMap<String, Servers>,
     unhealthy: BTreeMap<String, Option<String>>,
 }
@@ -149,12 +158,14 @@ pub fn start(
 
     let worker = Worker {
         run_dir,
+        config: None,
         interface: String::new(),
         vips: Vec::new(),
         base: PathBuf::new(),
         gateway: None,
         selector: Selector::new(saved.previous_run(), clock::now()),
         selection: Selection::default(),
+        fates: SharedFates::default(),
         virtual_services: Vec::new(),
         health_changes: Vec::new(),
         reported: None,
@@ -244,7 +255,9 @@ impl Worker {
 
             self.evaluate_servers(now);
 
-            if self.count_schedule.is_due(now) && !self.selector.services.is_empty() {
+            if self.selector.services.is_empty() {
+                PortUsage::default().report(&self.table.warnings);
+            } else if self.count_schedule.is_due(now) {
                 self.start_count(count_sender.clone());
             }
             self.reconcile_ipvs_if_due(now).await;
@@ -274,12 +287,14 @@ impl Worker {
 
         self.full_percent = counts.full_percent;
         self.warn_of_full_maps();
+        counts.snat_ports.report(&self.table.warnings);
 
         let reports = self.pinned_reports.messages(clock::now(), counts.pinned);
         self.outbox.extend(reports);
 
         self.count_schedule.finish(clock::now(), result.cpu_time);
         self.selector.connections = counts.live;
+        self.selector.remaining = counts.remaining;
     }
 
     fn record_probes(&mut self, results: &[(Key, bool)]) {
@@ -336,6 +351,7 @@ impl Worker {
         let is_reported = self
             .reported
             .as_ref()
+            .filter(|last| clock::now() < last.at + REPORT_INTERVAL)
             .is_some_and(|last| last.servers == *servers && last.unhealthy == *unhealthy);
         if is_reported && self.health_changes.is_empty() && self.outbox.is_empty() {
             return;
@@ -345,6 +361,7 @@ impl Worker {
         };
 
         self.reported = Some(ReportedState {
+            at: clock::now(),
             servers: servers.clone(),
             unhealthy: unhealthy.clone(),
         });
@@ -371,6 +388,7 @@ impl Worker {
         self.selection = selection;
         self.health_changes
             .append(&mut self.selection.health_changes);
+        self.fates.lock().clone_from(&self.selector.fates);
 
         let (forwards, virtual_services) = self.forwarding_for_selection();
         self.virtual_services = virtual_services;
@@ -399,6 +417,12 @@ impl Worker {
             if let Some(targets) = self.selection.targets.get(&service.name) {
                 rules.extend(forwards::forward(services, service, targets, hosts, macs));
                 entries.extend(virtual_services::for_targets(&self.vips, service, targets));
+            }
+        }
+
+        for entry in &mut entries {
+            if let Some(fates) = self.selector.fates.get(&entry.service) {
+                entry.set_fates(fates);
             }
         }
         (rules, entries)
@@ -471,6 +495,10 @@ impl Worker {
         self.neighbours_refreshed_at = Time::default();
 
         match instruction {
+            Instruction::ScaleRamps(is_supported) => {
+                self.selector.scales_ramps = is_supported;
+                return;
+            }
             Instruction::Pinned(report) => {
                 self.import_pinned(report);
                 return;
@@ -484,6 +512,7 @@ impl Worker {
             } => {
                 self.gateway = setup::gateway(&config).map(|gateway| gateway.mac);
                 self.general = ipvs::GlobalSettings::from(&*config);
+                self.config = Some(config.clone().into());
 
                 let ClusterConfig { services, vips, .. } = *config;
                 let services = services
@@ -579,18 +608,20 @@ impl Worker {
 
     /// Counts each server's connections on another thread.
     fn start_count(&mut self, done: UnboundedSender<CountResult>) {
+        let Some(config) = self.config.clone() else {
+            return;
+        };
         self.count_schedule.start();
 
         let services = &self.selector.services;
         let job = CountJob {
-            vips: self.vips.clone(),
+            config,
             services: services.clone(),
             servers: services
                 .iter()
                 .map(|service| (service.clone(), self.selector.servers(service)))
                 .collect(),
-            unhealthy: self.selection.unhealthy_servers.clone(),
-            down: self.selection.down.clone(),
+            fates: self.fates.clone(),
             table: self.table.clone(),
             virtual_services: self.virtual_services.clone(),
             forwarded: self.forwarded.clone(),
@@ -674,11 +705,10 @@ impl CountSchedule {
 
 /// A copy of the worker's state, for counting connections on another thread.
 struct CountJob {
-    vips: Vec<IpAddr>,
+    config: Arc<ClusterConfig>,
     services: Vec<Service>,
     servers: Vec<(Service, Vec<Server>)>,
-    unhealthy: BTreeSet<Key>,
-    down: BTreeSet<Key>,
+    fates: SharedFates,
     table: Table,
     virtual_services: Vec<VirtualService>,
     forwarded: Vec<Forward>,
@@ -695,20 +725,10 @@ struct CountResult {
 }
 
 impl CountJob {
-    /// Moves clients off unhealthy servers, and then counts the connections.
+    /// Moves the flows that are on the wrong server, and then counts the connections.
     fn run(&self) -> CountResult {
         let started_at = clock::now();
         let cpu_time_before = clock::thread_cpu_time();
-
-        let flushed = connections::flush_unhealthy_servers(
-            &self.servers,
-            &self.vips,
-            &self.unhealthy,
-            &self.down,
-        );
-        if let Err(error) = flushed {
-            tracing::debug!("cannot move clients off unhealthy real servers: {error}");
-        }
 
         let mut counts = self.count_nftables();
         self.add_ipvs_counts(&mut counts);
@@ -733,7 +753,8 @@ impl CountJob {
             changed: &self.slots_changed,
         };
 
-        let mut counts = connections::count(&self.servers, &self.vips, &slots)
+        let mut counts = nat_flows::sweep(&self.config, &self.fates)
+            .and_then(|tracked| connections::count(&self.config, &self.servers, &tracked, &slots))
             .inspect_err(log_count_error)
             .unwrap_or_else(|_| ConnectionCounts {
                 live: self.previous_counts.clone(),
@@ -747,6 +768,13 @@ impl CountJob {
     }
 
     fn add_ipvs_counts(&self, counts: &mut ConnectionCounts) {
+        if let Err(error) =
+            ipvs_clients::find_remaining(counts, &self.servers, &self.virtual_services)
+        {
+            log_count_error(&error);
+            counts.remaining.clear();
+        }
+
         match self.table.connections(&self.virtual_services) {
             Ok(usages) => connections::add_ipvs_usage(counts, &self.servers, &usages),
             Err(error) => {

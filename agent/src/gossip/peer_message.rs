@@ -7,8 +7,9 @@ use onemac_core::report::{Claims, Stamp};
 use onemac_core::slices::SliceSet;
 use onemac_decisions::commands::AdminCommand;
 use onemac_decisions::message::VERSION;
-use onemac_director::changes::Changes;
+use onemac_director::changes::{Changes, Drains};
 use onemac_director::pinned::PinnedConnections;
+use onemac_director::remaining::RemainingReport;
 use onemac_director::shares::Share;
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +66,11 @@ pub enum PeerMessage {
     Shares(Vec<Share>),
     /// An encrypted `Command` or `Reply`. Requires protocol version 9.
     Sealed(Sealed),
+    /// The details of the drains in `RealServers`. Requires protocol version 12.
+    Drains(Drains),
+    /// The clients that a drained server still has through the sender. Requires protocol version
+    /// 12.
+    RemainingClients(RemainingReport),
 }
 
 impl PeerMessage {

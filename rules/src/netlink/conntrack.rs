@@ -184,26 +184,25 @@ fn each_entry(socket: &mut Socket, mut each: impl FnMut(u8, &[u8])) -> Result<()
     )
 }
 
-/// A real server whose conntrack entries are to be deleted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FailedServer {
-    /// Address of the server.
-    pub address: IpAddr,
-    /// Port of the server, or `None` if it is the port that the client connected to.
-    pub port: Option<u16>,
-    /// Whether to delete established TCP connections too, because the server is down. Otherwise
-    /// only UDP sessions and unreplied connections are deleted.
-    pub all: bool,
-}
-
-/// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected again
-/// for each client's next packet. Returns the number of deleted entries.
-pub(super) fn delete_server_entries(
+/// Deletes the entries of the connections to `vips` that are stale, and returns the others.
+pub(super) fn sweep_connections(
     socket: &mut Socket,
     vips: &[IpAddr],
-    servers: &[FailedServer],
-) -> Result<usize, Error> {
-    delete_entries(socket, |entry| tuple_to_delete(entry, vips, servers))
+    is_stale: &dyn Fn(&Connection) -> bool,
+) -> Result<Vec<Connection>, Error> {
+    let mut kept = Vec::new();
+    delete_entries(socket, |entry| {
+        let found = connection(entry, Duration::ZERO)?;
+        let is_outgoing = vips.contains(&found.client);
+        let found = found.oriented_to_vip(vips)?;
+
+        if is_outgoing || !is_stale(&found) {
+            kept.push(found);
+            return None;
+        }
+        attribute(entry, CTA_TUPLE_ORIG).map(<[u8]>::to_vec)
+    })?;
+    Ok(kept)
 }
 
 /// Deletes the conntrack entries of the connections that `is_selected` accepts, and returns their
@@ -224,7 +223,7 @@ pub(super) fn delete_connections(
 /// Deletes the entries for which `select` returns the original-direction tuple.
 fn delete_entries(
     socket: &mut Socket,
-    select: impl Fn(&[u8]) -> Option<Vec<u8>>,
+    mut select: impl FnMut(&[u8]) -> Option<Vec<u8>>,
 ) -> Result<usize, Error> {
     let mut found = Vec::new();
     each_entry(socket, |family, entry| {
@@ -247,28 +246,6 @@ fn delete_entries(
         )?;
     }
     Ok(found.len())
-}
-
-/// Returns the original-direction tuple of an entry if it maps one of `vips` to one of `servers`
-/// and should be deleted.
-fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> Option<Vec<u8>> {
-    let original = attribute(entry, CTA_TUPLE_ORIG)?;
-    let (vip, virtual_port) = destination(original)?;
-    if !vips.contains(&vip) {
-        return None;
-    }
-
-    let reply_source = source(attribute(entry, CTA_TUPLE_REPLY)?)?;
-    let server = servers
-        .iter()
-        .find(|server| reply_source == (server.address, server.port.unwrap_or(virtual_port)))?;
-
-    let replied = has_seen_reply(entry)?;
-    let should_delete = match protocol(original)? {
-        Protocol::Udp => true,
-        Protocol::Tcp => server.all || !replied,
-    };
-    should_delete.then(|| original.to_vec())
 }
 
 /// Parses a conntrack entry. Returns `None` unless it describes a TCP connection or UDP session. A
@@ -508,29 +485,6 @@ mod tests {
             wrong[n] = 0;
             let _ = connection(&wrong, NOW);
         }
-    }
-
-    /// Otherwise a client that connects just as the server fails would keep retrying the same
-    /// server.
-    #[test]
-    fn deletes_established_entries_only_when_server_is_down() {
-        let mut entry = bytes(ESTABLISHED4);
-        let vip: IpAddr = "192.0.2.53".parse().unwrap();
-        let goes = |entry: &[u8], address, all| {
-            tuple_to_delete(
-                entry,
-                &[vip],
-                &[FailedServer {
-                    address,
-                    port: None,
-                    all,
-                }],
-            )
-            .is_some()
-        };
-        assert!(!goes(&entry, vip, false) && goes(&entry, vip, true));
-        entry[2 * 52 + 4 + 3] &= !(SEEN_REPLY as u8);
-        assert!(goes(&entry, vip, false) && !goes(&entry, "192.0.2.54".parse().unwrap(), true));
     }
 
     #[test]

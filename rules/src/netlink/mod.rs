@@ -25,7 +25,7 @@ use nix::net::if_::if_nametoindex;
 
 pub use self::{
     commits::Commits,
-    conntrack::{Connection, FailedServer, TcpState},
+    conntrack::{Connection, TcpState},
     difference::Difference,
     error::Error,
     frames::Renewed,
@@ -269,14 +269,15 @@ impl Netfilter {
         conntrack::connections(&mut self.socket, vips, others)
     }
 
-    /// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected
-    /// again for each client's next packet. Returns the number of deleted entries.
-    pub fn delete_server_entries(
+    /// Deletes the conntrack entries of the stale connections to `vips`, so that a server is
+    /// selected again for each client's next packet. Returns the other connections, without their
+    /// ages. Those that this host has opened from a VIP are never deleted.
+    pub fn sweep_connections(
         &mut self,
         vips: &[IpAddr],
-        servers: &[FailedServer],
-    ) -> Result<usize, Error> {
-        conntrack::delete_server_entries(&mut self.socket, vips, servers)
+        is_stale: &dyn Fn(&Connection) -> bool,
+    ) -> Result<Vec<Connection>, Error> {
+        conntrack::sweep_connections(&mut self.socket, vips, is_stale)
     }
 
     /// Deletes the conntrack entries of the connections that `is_selected` accepts, and returns

@@ -52,6 +52,8 @@ pub enum Capability {
     LimitedPromise,
     /// Lets an active host that is held down keep a service without `preempt`.
     HeldDownKeepsRole,
+    /// Exchanges the details of real server drains, and scales weights during slow start.
+    RealServerDeploys,
 }
 
 impl Capability {
@@ -71,7 +73,10 @@ impl Capability {
             | Self::DeliveryPerIpVersion
             | Self::MisdirectedRelay => 9,
             Self::Grades | Self::PersistentDrain | Self::DurableApply => 10,
-            Self::Load | Self::LimitedPromise | Self::HeldDownKeepsRole => 12,
+            Self::Load
+            | Self::LimitedPromise
+            | Self::HeldDownKeepsRole
+            | Self::RealServerDeploys => 12,
         };
         protocol >= first
     }

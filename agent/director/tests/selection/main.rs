@@ -1,6 +1,7 @@
 //! Simulates three directors with failing servers, lossy replication, operator commands, reloads
 //! and restarts.
 
+mod deploys;
 mod director;
 mod invariants;
 
@@ -100,10 +101,17 @@ impl World {
             0 => self.is_up[machine] = false,
             1..=3 => self.is_up[machine] = true,
             4..=6 => {
-                use BackendCommand::{Add, Drain, Remove, Reset, Weight};
+                use BackendCommand::{Add, Drain, DrainAndMove, Remove, Reset, Resume, Weight};
                 let weight = 1 + self.rng.below(3) as u16;
-                let command =
-                    [Add(weight), Drain, Remove, Reset, Weight(weight)][self.rng.below(5)];
+                let command = [
+                    Add(weight),
+                    Drain,
+                    DrainAndMove,
+                    Resume,
+                    Remove,
+                    Reset,
+                    Weight(weight),
+                ][self.rng.below(7)];
                 for (index, service) in self.services.iter().enumerate() {
                     director.command(service, &server(machine, index), command, self.now);
                 }

@@ -1,5 +1,7 @@
 //! Formats the real servers of director mode as a table.
 
+use onemac_director::names;
+
 use crate::control::messages::{self, Service};
 use crate::observe::conditions::Unhealthy;
 
@@ -73,8 +75,12 @@ fn remarks(service: &Service) -> Vec<String> {
     }
 
     for deviation in &service.deviations {
+        lines.push(format!("  {name}: {deviation}\n"));
+    }
+    if !service.deviations.is_empty() {
         lines.push(format!(
-            "  {name}: {deviation}; undo with `onemac backend reset`\n"
+            "  {name}: undo a drain with `onemac backend resume`, or all changes with `onemac \
+             backend reset`\n"
         ));
     }
     lines
@@ -118,7 +124,7 @@ fn row(service: &str, backend: &messages::Backend) -> [String; COLUMNS] {
 
     [
         service.to_owned(),
-        endpoint(backend),
+        names::label(backend.name.as_deref(), &endpoint(backend)),
         weight,
         health.to_owned(),
         connections.map_or("-".into(), |count| count.to_string()),

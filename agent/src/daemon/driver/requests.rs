@@ -72,9 +72,24 @@ impl Driver {
     }
 
     fn broadcast_server_changes(&self) {
-        let message = self.real_servers.changes_message();
         for host in self.agent.configs.peers().values() {
-            self.transports.send(host, &message);
+            self.send_to_director(host, &self.real_servers.change_messages());
+        }
+    }
+
+    /// Sends those of the messages that the host's release can read.
+    fn send_to_director(&self, host: &str, messages: &[PeerMessage]) {
+        for message in messages {
+            let is_readable = match message {
+                PeerMessage::RealServers(_) => true,
+                PeerMessage::Drains(_) | PeerMessage::RemainingClients(_) => {
+                    self.agent.supports(host, Capability::RealServerDeploys)
+                }
+                _ => self.agent.supports(host, Capability::RealServerMessages),
+            };
+            if is_readable {
+                self.transports.send(host, message);
+            }
         }
     }
 
@@ -166,20 +181,23 @@ impl Driver {
     pub(super) fn sync_next_host(&mut self) {
         let peers = self.agent.configs.peers().into_values().collect();
         if let Some(host) = self.real_servers.next_peer(peers) {
-            self.transports
-                .send(&host, &self.real_servers.changes_message());
+            self.send_to_director(&host, &self.real_servers.change_messages());
         }
     }
 
-    /// Sends pending unsolicited messages to the other directors.
+    /// Sends pending unsolicited messages to the other directors, and notes which are older.
     pub(super) fn notify_directors(&mut self) {
-        for message in self.real_servers.take_messages() {
-            for host in self.agent.configs.peers().values() {
-                if self.agent.supports(host, Capability::RealServerMessages) {
-                    self.transports.send(host, &message);
-                }
-            }
+        let mut peers: Vec<String> = self.agent.configs.peers().into_values().collect();
+        let messages = self.real_servers.take_messages();
+        for host in &peers {
+            self.send_to_director(host, &messages);
         }
+
+        peers.retain(|host| {
+            self.agent.is_peer_alive(host)
+                && !self.agent.supports(host, Capability::RealServerDeploys)
+        });
+        self.real_servers.set_older_hosts(peers);
     }
 
     /// Handles any message from another host other than a report.
@@ -206,6 +224,10 @@ impl Driver {
             PeerMessage::PinnedConnections(pinned) => self.real_servers.record_pinned(pinned),
             PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),
             PeerMessage::RealServers(changes) => self.real_servers.merge_changes(&from, changes),
+            PeerMessage::Drains(drains) => self.real_servers.merge_changes(&from, drains.into()),
+            PeerMessage::RemainingClients(report) => {
+                self.real_servers.record_remaining(&from, report);
+            }
             PeerMessage::ListConnections { round, slices } => {
                 let lists = &mut self.connections.lists;
                 if lists.request(&self.agent, now, from, round, slices) {

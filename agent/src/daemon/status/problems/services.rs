@@ -110,7 +110,10 @@ impl Detector<'_> {
                     .unwrap_or_default();
                 conditions.push(Condition::RealServerUnhealthy {
                     service: service.name.clone(),
-                    server: format!("{}{port}", server.address),
+                    server: onemac_director::names::label(
+                        server.name.as_deref(),
+                        &format!("{}{port}", server.address),
+                    ),
                     reason,
                 });
             }

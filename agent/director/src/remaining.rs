@@ -1,0 +1,131 @@
+//! The clients that still reach a drained server without having a TCP connection to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use onemac_core::time::Time;
+use serde::{Deserialize, Serialize};
+
+use crate::shares::REPORT_TTL;
+use crate::status::{Backend, Servers};
+
+/// Maximum number of addresses in a list, which keeps messages and the status small.
+pub const MAX_LISTED: usize = 100;
+
+/// The lowest [`MAX_LISTED`] addresses of a group of clients. Several directors may know the same
+/// client, so plain counts could not be added up.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Clients(BTreeSet<IpAddr>);
+
+impl Clients {
+    /// Adds a client.
+    pub fn insert(&mut self, client: IpAddr) {
+        self.0.insert(client);
+        if self.0.len() > MAX_LISTED {
+            self.0.pop_last();
+        }
+    }
+
+    /// Returns the listed addresses.
+    pub fn addresses(&self) -> &BTreeSet<IpAddr> {
+        &self.0
+    }
+}
+
+/// The remaining clients of one drained server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemainingClients {
+    /// Clients with a tracked UDP flow.
+    pub udp: Clients,
+    /// Clients that `persistence` sends to the server again.
+    pub persistent: Clients,
+}
+
+impl RemainingClients {
+    /// Returns whether no client remains.
+    pub fn is_empty(&self) -> bool {
+        self.udp.0.is_empty() && self.persistent.0.is_empty()
+    }
+
+    /// Adds the clients in `other`.
+    pub fn merge(&mut self, other: &RemainingClients) {
+        for client in &other.udp.0 {
+            self.udp.insert(*client);
+        }
+        for client in &other.persistent.0 {
+            self.persistent.insert(*client);
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct ServerId {
+    service: String,
+    address: String,
+    port: Option<u16>,
+}
+
+impl ServerId {
+    fn new(service: &str, backend: &Backend) -> Self {
+        ServerId {
+            service: service.to_owned(),
+            address: backend.address.clone(),
+            port: backend.port,
+        }
+    }
+}
+
+/// What one director tells the others about one drained server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemainingReport {
+    server: ServerId,
+    clients: RemainingClients,
+}
+
+/// Returns this director's reports.
+pub fn local_reports(services: &BTreeMap<String, Servers>) -> Vec<RemainingReport> {
+    let mut reports = Vec::new();
+    for (service, servers) in services {
+        for backend in &servers.listed {
+            if let Some(clients) = backend.remaining_clients.clone() {
+                let server = ServerId::new(service, backend);
+                reports.push(RemainingReport { server, clients });
+            }
+        }
+    }
+    reports
+}
+
+/// The latest reports of the other directors, by director and server.
+#[derive(Debug, Default)]
+pub struct PeerReports(BTreeMap<(String, ServerId), (Time, RemainingClients)>);
+
+impl PeerReports {
+    /// Records a report, and discards expired ones.
+    pub fn record(&mut self, now: Time, from: &str, report: RemainingReport) {
+        self.0.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
+        self.0
+            .insert((from.to_owned(), report.server), (now, report.clients));
+    }
+
+    /// Returns a server's clients on this director and on `hosts`, or `None` until all of them have
+    /// looked for its clients.
+    pub fn total(
+        &self,
+        now: Time,
+        service: &str,
+        own: &Backend,
+        hosts: &[&str],
+    ) -> Option<RemainingClients> {
+        let mut total = own.remaining_clients.clone()?;
+        for host in hosts {
+            let key = ((*host).to_owned(), ServerId::new(service, own));
+            let (_, clients) = self
+                .0
+                .get(&key)
+                .filter(|(at, _)| now.since(*at) < REPORT_TTL)?;
+            total.merge(clients);
+        }
+        Some(total)
+    }
+}

@@ -1,0 +1,129 @@
+//! Finds the UDP and persistent clients of drained servers in the IPVS connection table, which the
+//! kernel lists only in `/proc`.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::net::{IpAddr, Ipv4Addr};
+
+use onemac_config::Service;
+use onemac_ipvs::table::{Key, Protocol};
+
+use super::connections::{ConnectionCounts, ipvs_server};
+use super::pool::Server;
+use super::virtual_services::VirtualService;
+
+/// Adds the clients of the drained servers to `counts`.
+pub fn find_remaining(
+    counts: &mut ConnectionCounts,
+    services: &[(Service, Vec<Server>)],
+    virtual_services: &[VirtualService],
+) -> io::Result<()> {
+    let has_drained_server = counts.remaining.keys().any(|(name, _)| {
+        virtual_services
+            .iter()
+            .any(|service| service.service == *name && service.binds_clients())
+    });
+    if !has_drained_server {
+        return Ok(());
+    }
+
+    for line in BufReader::new(File::open("/proc/net/ip_vs_conn")?).lines() {
+        if let Some(entry) = Entry::parse(&line?)
+            && let Some(owner) = virtual_services
+                .iter()
+                .find(|service| entry.belongs_to(service))
+            && let Some(server) = ipvs_server(services, &owner.service, entry.server)
+            && let Some(remaining) = counts
+                .remaining
+                .get_mut(&(owner.service.clone(), server.text()))
+        {
+            if entry.is_template && !server.moves_clients {
+                remaining.persistent.insert(entry.client);
+            } else if !entry.is_template && entry.protocol == Some(Protocol::Udp) {
+                remaining.udp.insert(entry.client);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// One line of the table.
+struct Entry {
+    /// `None` for the persistence template of a firewall mark.
+    protocol: Option<Protocol>,
+    /// Whether this is a persistent client, as opposed to a connection.
+    is_template: bool,
+    client: IpAddr,
+    vip: IpAddr,
+    port: u16,
+    server: (IpAddr, u16),
+}
+
+impl Entry {
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.split_whitespace();
+        let protocol = match fields.next()? {
+            "TCP" => Some(Protocol::Tcp),
+            "UDP" => Some(Protocol::Udp),
+            "IP" => None,
+            _ => return None,
+        };
+        let (client, client_port) = endpoint(&mut fields)?;
+        let (vip, port) = endpoint(&mut fields)?;
+        let server = endpoint(&mut fields)?;
+
+        // The kernel invalidates a template by overwriting its ports.
+        let is_template = client_port == 0;
+        if is_template && port == u16::MAX {
+            return None;
+        }
+        Some(Entry {
+            protocol,
+            is_template,
+            client,
+            vip,
+            port,
+            server,
+        })
+    }
+
+    fn belongs_to(&self, service: &VirtualService) -> bool {
+        match service.entry.key {
+            Key::Address {
+                address,
+                protocol,
+                port,
+            } => {
+                address == self.vip
+                    && Some(protocol) == self.protocol
+                    && (port == 0 || port == self.port)
+            }
+            Key::Mark { mark, .. } if self.is_template => mark == self.mark(),
+            // This service has all ports.
+            Key::Mark { .. } if service.marked.is_empty() => true,
+            Key::Mark { .. } => service.marked.iter().any(|marked| {
+                marked.address == self.vip
+                    && Some(marked.protocol) == self.protocol
+                    && marked.ports.contains(self.port)
+            }),
+        }
+    }
+
+    /// Returns a template's firewall mark, which takes the place of the VIP's first four bytes.
+    fn mark(&self) -> u32 {
+        match self.vip {
+            IpAddr::V4(address) => address.to_bits(),
+            IpAddr::V6(address) => u32::try_from(address.to_bits() >> 96).unwrap_or(0),
+        }
+    }
+}
+
+/// Parses an address and a port. IPv4 addresses and ports are hexadecimal numbers.
+fn endpoint<'a>(fields: &mut impl Iterator<Item = &'a str>) -> Option<(IpAddr, u16)> {
+    let text = fields.next()?;
+    let address = match u32::from_str_radix(text, 16) {
+        Ok(bits) => Ipv4Addr::from_bits(bits).into(),
+        Err(_) => text.parse().ok()?,
+    };
+    Some((address, u16::from_str_radix(fields.next()?, 16).ok()?))
+}

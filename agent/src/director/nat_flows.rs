@@ -1,0 +1,69 @@
+//! Deletes the conntrack entries that would keep NAT clients on the wrong real server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use onemac_config::{ClusterConfig, Engine, Method, ServerAddress, Service};
+use onemac_director::flows::Fates;
+use onemac_rules::Protocol;
+use onemac_rules::netlink::{Connection, Error};
+use parking_lot::Mutex;
+
+use super::pool;
+use crate::config::setup;
+
+/// The current fates, by service. Reading conntrack can take seconds, and a copy from before that
+/// would delete the new flows of a server that has just returned.
+pub type SharedFates = Arc<Mutex<BTreeMap<String, Fates>>>;
+
+/// Deletes the stale entries, and returns the other connections to the VIPs.
+pub fn sweep(config: &ClusterConfig, fates: &SharedFates) -> Result<Vec<Connection>, Error> {
+    if !config.services.iter().any(uses_conntrack) {
+        return Ok(Vec::new());
+    }
+
+    crate::config::instance::open_netfilter()?.sweep_connections(&config.vips, &|connection| {
+        let Some(service) = service_of(config, connection) else {
+            return false;
+        };
+        fates
+            .lock()
+            .get(&service.name)
+            .is_some_and(|fates| is_stale(connection, fates))
+    })
+}
+
+/// Returns the service of a connection, if nftables translates that service.
+pub fn service_of<'a>(config: &'a ClusterConfig, connection: &Connection) -> Option<&'a Service> {
+    let protocol = match connection.protocol {
+        Protocol::Tcp => onemac_config::Protocol::Tcp,
+        Protocol::Udp => onemac_config::Protocol::Udp,
+    };
+    let name = setup::service_at(config, connection.vip, protocol, connection.port);
+    config
+        .service(name)
+        .filter(|service| uses_conntrack(service))
+}
+
+/// Returns whether a connection leads to the real server with this address and port.
+pub fn leads_to(connection: &Connection, address: ServerAddress, port: Option<u16>) -> bool {
+    let address = pool::ip(address).unwrap_or(connection.vip);
+    connection.server == (address, port.unwrap_or(connection.port))
+}
+
+fn uses_conntrack(service: &Service) -> bool {
+    service.backends.as_ref().is_some_and(|backends| {
+        backends.method == Method::Nat && backends.effective_engine() == Engine::Nft
+    })
+}
+
+fn is_stale(connection: &Connection, fates: &Fates) -> bool {
+    let is_udp = connection.protocol == Protocol::Udp;
+    match fates.find(connection.vip, |address, port| {
+        leads_to(connection, address, port)
+    }) {
+        Some(fate) => fate.ends(!is_udp && connection.replied),
+        // An untranslated flow is older than the service. Any other belongs to another program.
+        None => is_udp && leads_to(connection, ServerAddress::Local, None),
+    }
+}
