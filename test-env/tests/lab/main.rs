@@ -16,6 +16,7 @@ mod coexistence;
 mod connections;
 mod databases;
 mod delivery_failure;
+mod deploys;
 mod director;
 mod dnsperf;
 mod doctor;

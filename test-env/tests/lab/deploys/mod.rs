@@ -1,0 +1,7 @@
+//! Tests the daily routine of director mode with nftables: draining and resuming real servers, and
+//! what becomes of UDP clients. The IPVS equivalents are in test-env/vm.d/deploys.
+
+mod drains;
+mod nat;
+mod rolling;
+mod site;
