@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use onemac_config::{CheckKind, Protocol};
+use onemac_core::attempt::Ending;
 
 use crate::bounded::{BoundedStream, Endpoints};
 use crate::clock::Deadline;
 use crate::exec::{self, CommandInput, Running};
-use crate::failure::Failure;
+use crate::failure::{Failure, REFUSED};
 use crate::feedback::percentage;
 use crate::{dns, http, smtp, tls, udp};
 
@@ -72,6 +73,7 @@ pub struct Checker {
     /// A command that was killed but may not have exited yet.
     lingering: Option<Running>,
     percentage: Option<u8>,
+    has_retransmitted: bool,
 }
 
 impl Checker {
@@ -83,6 +85,7 @@ impl Checker {
             target,
             lingering: None,
             percentage: None,
+            has_retransmitted: false,
         }
     }
 
@@ -99,6 +102,11 @@ impl Checker {
         self.percentage
     }
 
+    /// Returns whether the last attempt had to send a DNS query twice.
+    pub(crate) fn has_retransmitted(&self) -> bool {
+        self.has_retransmitted
+    }
+
     /// Runs one attempt within the timeout. Dropping the future kills any commands and closes any
     /// connections that it has started.
     ///
@@ -113,8 +121,12 @@ impl Checker {
                 Some(&address) => CommandInput::Server(SocketAddr::new(address, self.target.port)),
                 None => CommandInput::Nothing,
             };
-            let output =
-                exec::run(command, user.as_deref(), input, clock, &mut self.lingering).await?;
+            let result =
+                exec::run(command, user.as_deref(), input, clock, &mut self.lingering).await;
+            let output = result.map_err(|failure| match failure.exit_code() {
+                None if clock.has_reached(1.0) => failure.with_ending(Ending::TimedOut),
+                _ => failure,
+            })?;
             self.percentage = percentage(&output);
         } else {
             self.percentage = self.check_endpoints(clock).await?;
@@ -123,20 +135,27 @@ impl Checker {
     }
 
     /// Checks all endpoints concurrently, and returns the lowest percentage that any reported.
-    async fn check_endpoints(&self, clock: Deadline) -> Result<Option<u8>, Failure> {
+    async fn check_endpoints(&mut self, clock: Deadline) -> Result<Option<u8>, Failure> {
         let endpoints = self.target.endpoints(&self.kind);
         if endpoints.is_empty() {
             return Err("there is no address to check".to_owned().into());
         }
 
+        let checker = &*self;
         let attempts = endpoints.into_iter().map(|(address, protocol)| async move {
-            let result = self.attempt(address, protocol, clock).await;
-            result.map_err(|why| Failure::at(address, protocol, why))
+            let result = checker.attempt(address, protocol, clock).await;
+            let ending = checker.classify(&result, protocol, clock);
+            (
+                result.map_err(|why| Failure::at(address, protocol, why)),
+                ending,
+            )
         });
+        let (results, endings): (Vec<_>, Vec<_>) = join_all(attempts).await.into_iter().unzip();
+        self.has_retransmitted = endings.contains(&Ending::Retransmitted);
 
         let mut percentages = Vec::new();
         let mut failures = Vec::new();
-        for result in join_all(attempts).await {
+        for result in results {
             match result {
                 Ok(percentage) => percentages.push(percentage),
                 Err(failure) => failures.push(failure),
@@ -146,7 +165,35 @@ impl Checker {
         let mut failures = failures.into_iter();
         match failures.next() {
             None => Ok(percentages.into_iter().flatten().min()),
-            Some(first) => Err(first.with_others(failures)),
+            Some(first) => Err(first
+                .with_others(failures)
+                .with_ending(combine_failures(&endings))),
+        }
+    }
+
+    /// Classifies the result that one endpoint has just returned.
+    fn classify<T>(
+        &self,
+        result: &Result<T, String>,
+        protocol: Protocol,
+        clock: Deadline,
+    ) -> Ending {
+        // The response for a random label may be late because of an upstream server.
+        let expects_quick_datagram = protocol == Protocol::Udp
+            && matches!(
+                self.kind,
+                CheckKind::Dns {
+                    random_label: false,
+                    ..
+                }
+            );
+
+        match result {
+            Ok(_) if expects_quick_datagram && clock.has_reached(0.5) => Ending::Retransmitted,
+            Ok(_) => Ending::Passed,
+            Err(why) if why == REFUSED => Ending::Refused,
+            Err(_) if clock.has_reached(1.0) => Ending::TimedOut,
+            Err(_) => Ending::Failed,
         }
     }
 
@@ -233,5 +280,16 @@ impl Checker {
             }
             CheckKind::Exec { .. } => Ok(None),
         }
+    }
+}
+
+/// Returns how an attempt ended in which at least one endpoint failed.
+fn combine_failures(endings: &[Ending]) -> Ending {
+    if endings.iter().all(|ending| *ending == Ending::Refused) {
+        Ending::Refused
+    } else if endings.contains(&Ending::Refused) || endings.contains(&Ending::Failed) {
+        Ending::Failed
+    } else {
+        Ending::TimedOut
     }
 }

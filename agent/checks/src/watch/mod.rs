@@ -67,6 +67,7 @@ impl Watch {
 
         let mut attempt = Attempt {
             ending: match &result {
+                Ok(()) if checker.has_retransmitted() => Ending::Retransmitted,
                 Ok(()) => Ending::Passed,
                 Err(failure) => failure.ending,
             },
