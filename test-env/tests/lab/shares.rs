@@ -1,5 +1,7 @@
 //! Tests load distribution. Every query gets exactly one reply, from the host that owns the client.
 
+mod reduced;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
