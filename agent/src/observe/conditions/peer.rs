@@ -146,7 +146,7 @@ mod tests {
             hosts: vec![name()],
             services: Vec::new(),
         };
-        let cases: [(ClientFault, &[u8]); 25] = [
+        let cases: [(ClientFault, &[u8]); 26] = [
             (
                 Ipv6Unavailable(Ipv6Fault::SmallMtu {
                     interface: name(),
