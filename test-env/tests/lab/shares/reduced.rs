@@ -98,7 +98,8 @@ fn overloaded_host_sheds_clients_until_its_signal_is_invalid() -> Result<()> {
 fn start(keys: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(2).lease("3s");
     let ports = [53, tcp::PORT];
-    plan.config.more += &format!("services: [{{ name: main, ports: {ports:?}, {keys} }}]\n");
+    plan.config.more +=
+        &format!("services: [{{ name: main, protocols: [tcp, udp], ports: {ports:?}, {keys} }}]\n");
 
     let lab = Lab::start(&plan)?;
     lab.start_echo_servers()?;

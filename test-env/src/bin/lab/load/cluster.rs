@@ -121,5 +121,8 @@ fn service_config(setup: Setup, server: Server) -> String {
     } else {
         ""
     };
-    format!("services: [{{ name: main, ports: {ports:?}, check: {check}{balance} }}]\n")
+    format!(
+        "services: [{{ name: main, protocols: [tcp, udp], ports: {ports:?}, \
+         check: {check}{balance} }}]\n"
+    )
 }
