@@ -16,6 +16,7 @@ use crate::config::setup;
 use crate::director::virtual_services::{self, VirtualService};
 use crate::director::{engine, synchronisation, timeouts};
 use crate::kernel::host_prefix;
+use crate::kernel::service_routes::Route;
 use crate::observe::status::ServiceAddress;
 
 /// Plan for one host, given a set of live hosts.
@@ -31,6 +32,9 @@ pub struct Plan {
     /// Addresses on other interfaces that the host has while it is active, by service.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, Vec<ServiceAddress>>,
+    /// Routes that the host has while it is active, by service, in the syntax of `ip route`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub routes: BTreeMap<String, Vec<String>>,
     pub sysctls: Vec<Setting>,
     /// Ruleset in the syntax accepted by `nft -f`.
     pub nft: String,
@@ -122,6 +126,7 @@ pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: Des
         link: vip_link(config, host, &wanted),
         gateway: gateway_link(&wanted),
         addresses: service_addresses(config),
+        routes: service_routes(config),
         sysctls: sysctls(config, host, &wanted),
         slices: config.slices,
         owned: default_slices.unwrap_or_default(),
@@ -185,6 +190,17 @@ fn service_addresses(config: &ClusterConfig) -> BTreeMap<String, Vec<ServiceAddr
         .filter(|service| !service.addresses.is_empty())
         .map(|service| (service.name.clone(), ServiceAddress::list(service)))
         .collect()
+}
+
+fn service_routes(config: &ClusterConfig) -> BTreeMap<String, Vec<String>> {
+    let mut routes: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for service in &config.services {
+        for route in &service.routes {
+            let list = routes.entry(service.name.clone()).or_default();
+            list.push(Route::from(route).to_string());
+        }
+    }
+    routes
 }
 
 fn sysctls(config: &ClusterConfig, host: &Host, wanted: &DesiredState) -> Vec<Setting> {
@@ -315,6 +331,10 @@ impl Plan {
         for (service, addresses) in &self.addresses {
             text += &format!("#\n# addresses while this host is active for service {service}:\n");
             text += &comment_list(addresses);
+        }
+        for (service, routes) in &self.routes {
+            text += &format!("#\n# routes while this host is active for service {service}:\n");
+            text += &comment_list(routes);
         }
         text
     }

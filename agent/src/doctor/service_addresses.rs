@@ -1,5 +1,6 @@
 //! Checks that this host could take over the addresses that the services have on other interfaces.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use onemac_rules::{DesiredState, ServiceAddress};
@@ -20,9 +21,31 @@ pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: 
         }
     }
 
+    check_route_interfaces(report, site, links).await;
+
     // A running agent reports conflicts itself.
     if site.agent.is_none() && !wanted.addresses.is_empty() {
         check_conflicts(report, links, wanted).await;
+    }
+}
+
+/// A standby does not try to add the routes, so it would otherwise find a typo only at a failover.
+async fn check_route_interfaces(report: &mut Report, site: &Site<'_>, links: &Links) {
+    let services = site.config.services.iter();
+    let names: BTreeSet<&String> = services
+        .filter(|service| service.allows_host(&site.host.name))
+        .flat_map(|service| &service.routes)
+        .filter_map(|route| route.interface.as_ref())
+        .collect();
+
+    for name in names {
+        if matches!(links.exists(name).await, Ok(false)) {
+            report.note(
+                format!("`routes` names the missing interface {name}"),
+                "this host cannot add those routes when it is active",
+                "create the interface or correct `routes`, unless a role hook creates it",
+            );
+        }
     }
 }
 

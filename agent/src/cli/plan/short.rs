@@ -52,6 +52,10 @@ impl Plan {
             let value = format!("{addresses} (while active for {service})");
             write_row(text, "addresses", &value);
         }
+        for (service, routes) in &self.routes {
+            let value = format!("{} (while active for {service})", join_abbreviated(routes));
+            write_row(text, "routes", &value);
+        }
     }
 
     fn write_forwarding(&self, text: &mut String) {
@@ -139,6 +143,10 @@ mod tests {
         assert!(plan.nft.contains("chain addresses_in_eth1"));
         for text in [plan.to_text(), plan.to_short_text()] {
             assert!(text.contains("203.0.113.80/24 on eth1"), "{text}");
+            assert!(
+                text.contains("0.0.0.0/0 via 203.0.113.1 dev eth1"),
+                "{text}"
+            );
         }
     }
 
