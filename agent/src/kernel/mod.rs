@@ -69,6 +69,7 @@ use self::service_routes::ServiceRoutes;
 use crate::config::instance::{names, other_instances_exist};
 use crate::observe::conditions::LocalConflict;
 use crate::observe::warnings::Warnings;
+use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
 /// The interfaces, rules and sysctls that an agent has set up in the kernel.
@@ -287,7 +288,7 @@ impl Kernel {
     /// Delivery probes do not detect these failures, because they come from neighbours and need no
     /// reply.
     pub fn cannot_serve(&self, version: IpVersion) -> bool {
-        self.return_path.is_broken(version)
+        self.return_path.is_broken(clock::now(), version)
             || match version {
                 IpVersion::V4 => self.reverse_path.drops_clients(),
                 IpVersion::V6 => self.lacks_ipv6.load(Ordering::Relaxed),

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use onemac_core::node::Sources;
 use onemac_rules::sysctl::Sysctl;
@@ -45,6 +45,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a check, after which the kernel's reply is considered lost.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a standby keeps its local routes after it has lost its own IPv4 address.
+const LOST_SOURCE_GRACE: Duration = Duration::from_secs(10);
+
 /// The desired state of the packet path, and the interfaces it was last set up on.
 pub(super) struct PacketPath {
     /// The desired rules, for the service interface as of the last check.
@@ -70,6 +73,8 @@ pub(super) struct PacketPath {
     settings: SysctlCache,
     /// The routes that were last installed.
     routes: Option<BTreeSet<Route>>,
+    /// When the service interface last had an IPv4 address.
+    source_seen_at: Option<Instant>,
     /// Indexes of the interfaces that have this agent's version of the fence.
     fenced: Vec<u32>,
 }
@@ -142,6 +147,7 @@ impl PacketPath {
             membership: Membership::default(),
             settings: SysctlCache::default(),
             routes: None,
+            source_seen_at: None,
             fenced: Vec::new(),
         }
     }
@@ -426,6 +432,18 @@ impl Kernel {
         host_addresses: &[HostAddress],
     ) {
         let sources = host_addresses::sources(host_addresses, path.service.index);
+
+        // systemd-networkd removes the host's address for a moment when it restarts. With the old
+        // routes, a standby's local clients fail meanwhile, instead of reaching its own server.
+        let is_recent = path
+            .source_seen_at
+            .is_some_and(|at| at.elapsed() < LOST_SOURCE_GRACE);
+        if sources.iter().any(IpAddr::is_ipv4) {
+            path.source_seen_at = Some(Instant::now());
+        } else if is_recent && self.netfilter.fenced.borrow().is_standby {
+            return;
+        }
+
         let mut wanted = routes::desired_routes(
             &vip_interface.addresses,
             &path.wanted.prefixes,

@@ -5,8 +5,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
+use onemac_core::time::Time;
 use onemac_decisions::delivery::return_path::{Baseline, Connectivity, Missing};
 use onemac_decisions::delivery::versions;
 use parking_lot::Mutex;
@@ -15,11 +17,15 @@ use crate::observe::conditions::{ClientFault, Slot};
 use crate::observe::warnings::Warnings;
 use crate::util::clock;
 
+/// A shorter loss moves no clients. A restart of systemd-networkd removes the host's addresses and
+/// routes for a moment.
+const GRACE: Duration = Duration::from_secs(1);
+
 /// Tracks the next hops and whether the return path is broken. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct ReturnPath {
-    /// Whether a required route or address has been lost, for IPv4 and IPv6.
-    lost: Arc<[AtomicBool; 2]>,
+    /// Since when a required route or address has been missing, for IPv4 and IPv6.
+    lost_since: Arc<Mutex<[Option<Time>; 2]>>,
     next_hops: Arc<Mutex<Vec<IpAddr>>>,
     ignores_default_route: Arc<AtomicBool>,
 }
@@ -47,7 +53,7 @@ impl ReturnPath {
                 && self.ignores_default_route.load(Ordering::Relaxed);
             let is_needed = !is_ignored && versions(vips).contains(&version);
             let lost = if is_needed { missing } else { None };
-            self.lost[version_index(version)].store(lost.is_some(), Ordering::Relaxed);
+            self.record(version, lost);
 
             let is_ipv6 = version == IpVersion::V6;
             let fault = lost.map(|missing| ClientFault::ReturnPathLost {
@@ -56,6 +62,15 @@ impl ReturnPath {
                 missing,
             });
             warnings.set(Slot::return_path(is_ipv6), fault);
+        }
+    }
+
+    fn record(&self, version: IpVersion, lost: Option<Missing>) {
+        let since = &mut self.lost_since.lock()[version_index(version)];
+        if lost.is_some() {
+            since.get_or_insert_with(clock::now);
+        } else {
+            *since = None;
         }
     }
 
@@ -77,8 +92,9 @@ impl ReturnPath {
     }
 
     /// Returns whether this host is unable to reply to clients of the given IP version.
-    pub fn is_broken(&self, version: IpVersion) -> bool {
-        self.lost[version_index(version)].load(Ordering::Relaxed)
+    pub fn is_broken(&self, now: Time, version: IpVersion) -> bool {
+        let since = self.lost_since.lock()[version_index(version)];
+        since.is_some_and(|since| now.since(since) >= GRACE)
     }
 }
 
@@ -100,6 +116,7 @@ mod tests {
                 network: true,
                 can_resolve_neighbours: true,
             };
+            let before = clock::now();
             path.check(
                 &mut baseline,
                 PerVersion {
@@ -111,9 +128,10 @@ mod tests {
                 &warnings,
             );
             assert_eq!(
-                IpVersion::BOTH.map(|version| path.is_broken(version)),
+                IpVersion::BOTH.map(|version| path.is_broken(clock::now() + GRACE, version)),
                 [!default_route, false]
             );
+            assert!(!path.is_broken(before + GRACE / 2, IpVersion::V4));
             assert_eq!(warnings.list().len(), usize::from(!default_route));
         }
     }

@@ -198,18 +198,27 @@ impl Links {
     /// Replaces this instance's routes with `wanted`.
     pub(super) async fn set_routes(&self, wanted: &BTreeSet<Route>) -> Result<()> {
         let found = self.routes_of_instance().await?;
+
+        // A VIP must never be without a fallback, so one with an outdated source goes last.
+        let mut outdated = Vec::new();
         for stale in found.difference(wanted) {
-            // An IPv6 VIP must never be without a local route, so `add_route` replaces this one.
-            let is_replaced = stale.replaces_kernel_route()
-                && wanted
-                    .iter()
-                    .any(|new| new.kind == stale.kind && new.to == stale.to);
-            if !is_replaced {
-                self.delete_route(stale).await?;
+            let successor = wanted
+                .iter()
+                .find(|new| new.kind == stale.kind && new.to == stale.to);
+            match successor {
+                // `add_route` replaces it.
+                Some(_) if stale.replaces_kernel_route() => {}
+                Some(new) if stale.kind == Kind::Fallback && new.source != stale.source => {
+                    outdated.push(stale)
+                }
+                _ => self.delete_route(stale).await?,
             }
         }
         for route in wanted.difference(&found) {
             self.add_route(route).await?;
+        }
+        for route in outdated {
+            self.delete_route(route).await?;
         }
 
         // Of two IPv4 routes the later one wins, so a restored fallback hides the preferred route.

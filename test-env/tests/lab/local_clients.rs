@@ -180,6 +180,19 @@ fn standby_reaches_active_host_without_the_service_interfaces_routes() -> Result
         }
     }
 
+    // networkd also removes the host's own address for a moment.
+    let own_address = format!("{}/24 dev eth0", standby.v4());
+    standby.netns().ip(&format!("addr del {own_address}"))?;
+    for _ in 0..10 {
+        let outcome = standby.netns().ip(&format!("route get {}", addr::VIP4))?;
+        ensure!(
+            !outcome.contains(&format!("src {} ", addr::VIP4)),
+            "{outcome}"
+        );
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    standby.netns().ip(&format!("addr add {own_address}"))?;
+
     // A restored fallback must not hide the route on the service interface.
     let lookup = format!("route get fibmatch {}", addr::VIP4);
     let fallback = "table local proto 147 dev onemac0";

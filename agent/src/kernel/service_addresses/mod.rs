@@ -30,6 +30,8 @@ pub struct Fenced {
     active: Vec<ServiceAddress>,
     /// The services whose clients this host accepts.
     active_services: BTreeSet<String>,
+    /// Whether there is a service whose clients this host does not accept.
+    pub(super) is_standby: bool,
 }
 
 impl Fenced {
@@ -45,6 +47,7 @@ impl Fenced {
         Fenced {
             all: wanted.addresses.clone(),
             active,
+            is_standby: wanted.services.iter().any(|service| !service.accepts()),
             active_services: served.map(|service| service.name.clone()).collect(),
         }
     }

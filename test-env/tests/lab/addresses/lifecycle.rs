@@ -160,7 +160,8 @@ fn restored_address_is_not_the_source_of_the_hosts_connections() -> Result<()> {
     let pair = TwoNetworks::build(false)?;
     let h1 = pair.lab.host(1).netns();
     pair.start(ADDRESSES)?;
-    h1.ip("addr flush dev eth1 scope global")?;
+    h1.ip("addr del 198.51.100.11/24 dev eth1\naddr del 2001:db8:77::1/64 dev eth1")?;
+    h1.ip(&format!("addr del {ADDRESS6}/64 dev eth1"))?;
     pair.wait_for("h1")?;
 
     h1.ip("addr add 198.51.100.11/24 dev eth1\naddr add 2001:db8:78::11/64 dev eth1 nodad")?;
