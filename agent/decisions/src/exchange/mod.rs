@@ -766,7 +766,10 @@ fn handle_heartbeat(
     let Header { stamp, host, .. } = *header;
     let (heartbeat, body) = Heartbeat::read(header, rest)?;
 
-    let repairs_loss = via == Via::AntiEntropy && peer.awaits_body(heartbeat.digest);
+    // The message with the body may have been overtaken by the next one.
+    let has_new_body = kind == HEARTBEAT_WITH_BODY && !peer.has_body(heartbeat.digest);
+    let repairs_loss =
+        (has_new_body || via == Via::AntiEntropy) && peer.awaits_body(heartbeat.digest);
     let is_stale = stamp < peer.newest && !repairs_loss;
     let is_malformed = kind > HEARTBEAT_WITH_BODY || (kind == HEARTBEAT && !body.is_empty());
     if is_stale || is_malformed {
@@ -774,7 +777,6 @@ fn handle_heartbeat(
     }
 
     let is_news = stamp > peer.newest && via != Via::AntiEntropy;
-    let has_new_body = kind == HEARTBEAT_WITH_BODY && !peer.has_body(heartbeat.digest);
     if has_new_body && digest(body) == heartbeat.digest {
         peer.set_body(host, stamp, heartbeat.digest, body.to_vec(), reader);
     }
