@@ -20,11 +20,7 @@ impl Node {
             self.emit(Event::Stalled {
                 gap_ms: pause.as_millis() as u64,
             });
-            if self.connectivity.damper.is_held_down(now) {
-                self.rejoin(now);
-            } else {
-                self.rejoin_with_roles(now);
-            }
+            self.rejoin_with_roles(now);
         } else if let Some(host) = self.stalling_peer(now) {
             // This host is healthy, so it is not held down.
             self.emit(Event::PeerStalled { host });

@@ -212,6 +212,20 @@ fn host_that_a_failing_peer_has_stopped_is_not_held_down_and_gets_its_role_back(
     }
 }
 
+fn is_active(world: &World, host: usize) -> bool {
+    !node(world, host).own_claims()["default"].is_empty()
+}
+
+/// Pauses the active host of a pair until just after the standby has claimed its slices.
+fn pause_until_takeover(world: &mut World, standby: usize, queue: usize) {
+    let deadline = world.now + 2000 * MS;
+    while !is_active(world, standby) {
+        assert!(world.now < deadline, "the standby did not take over");
+        world.inject_fault(pause(1 - standby, 6, queue));
+        advance(world, 5);
+    }
+}
+
 /// The paused host rejoins within milliseconds, while the standby's kernel is still applying the
 /// takeover.
 #[test]
@@ -226,9 +240,7 @@ fn standby_that_has_become_active_keeps_the_role() {
             slow_ms: 80,
             refuses: 0,
         });
-        world.inject_fault(pause(1 - standby, 880, 0));
-        let is_active = |world: &World| !node(world, standby).own_claims()["default"].is_empty();
-        assert_eq!(world.run(world.now + 2000 * MS, is_active), Ok(true));
+        pause_until_takeover(&mut world, standby, 0);
         advance(&mut world, 2000);
         assert_eq!(owned(&world)[standby], 16, "seed {}", world.config.seed);
     }
@@ -244,11 +256,9 @@ fn each_of_several_pauses_moves_the_role_at_most_once() {
     {
         for round in 1..=4 {
             let standby = usize::from(owned(&world)[0] > 0);
-            world.inject_fault(pause(1 - standby, 880, usize::MAX));
-            let is_active =
-                |world: &World| !node(world, standby).own_claims()["default"].is_empty();
-            assert_eq!(world.run(world.now + 2000 * MS, is_active), Ok(true));
-            let has_lost_role = world.run(world.now + 4000 * MS, |world| !is_active(world));
+            pause_until_takeover(&mut world, standby, usize::MAX);
+            let has_lost_role =
+                world.run(world.now + 4000 * MS, |world| !is_active(world, standby));
             assert_eq!(
                 has_lost_role,
                 Ok(false),

@@ -2,7 +2,7 @@
 
 use onemac_core::service::Mode;
 use onemac_sim::clock::MS;
-use onemac_sim::config::Config;
+use onemac_sim::config::{Config, Router};
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::scenarios::{advance, converged_cluster, node, owned};
 use onemac_sim::world::World;
@@ -32,8 +32,9 @@ fn make_standby(world: &mut World, host: usize) {
 /// Pauses a host until just after the end of its lease.
 fn pause_beyond_lease(world: &mut World, host: usize) {
     let seq = node(world, host).report().stamp.seq;
-    let has_sent = |world: &World| node(world, host).report().stamp.seq > seq;
-    assert_eq!(world.run(world.now + 1000 * MS, has_sent), Ok(true));
+    while node(world, host).report().stamp.seq == seq {
+        advance(world, 1);
+    }
     world.inject_fault(pause(host, 801, usize::MAX));
 }
 
@@ -60,13 +61,15 @@ fn host_that_wakes_up_before_it_is_declared_down_stays_active() {
 }
 
 #[test]
-fn host_that_keeps_pausing_loses_the_role() {
-    for mut world in pairs(false) {
-        for _ in 0..2 {
-            pause_beyond_lease(&mut world, 0);
-            advance(&mut world, 3000);
+fn host_that_keeps_pausing_loses_the_role_only_with_preempt() {
+    for (preempt, expected) in [(false, [16, 0]), (true, [0, 16])] {
+        for mut world in pairs(preempt) {
+            for _ in 0..2 {
+                pause_beyond_lease(&mut world, 0);
+                advance(&mut world, 3000);
+            }
+            assert_eq!(owned(&world), expected, "seed {}", world.config.seed);
         }
-        assert_eq!(owned(&world), [0, 16], "seed {}", world.config.seed);
     }
 }
 
@@ -110,7 +113,10 @@ fn host_on_a_lossy_link_gets_its_clients_back_only_when_the_loss_has_ended() {
     const LOSS_MS: u64 = 240_000;
     let shared = clusters(2, 0).filter(|(world, _)| world.config.services[0].mode == Mode::Shared);
 
-    for (mut world, host) in shared.take(6) {
+    // A router that limits ARP loses the healthy host's probes too.
+    let plain = shared.filter(|(world, _)| world.config.router == Router::Plain);
+
+    for (mut world, host) in plain.take(4) {
         let seed = world.config.seed;
         let end = world.now + LOSS_MS * MS;
         let has_slices = |world: &World| owned(world)[host] > 0;
@@ -119,7 +125,8 @@ fn host_on_a_lossy_link_gets_its_clients_back_only_when_the_loss_has_ended() {
         // It takes a history of probes to tell steady loss from an interruption.
         advance(&mut world, 30_000);
         assert_eq!(
-            world.run(end, |world| !has_slices(world)),
+            world.run(end, |world| !has_slices(world)
+                && node(world, host).own_grade().has_fault()),
             Ok(true),
             "seed {seed}"
         );

@@ -22,7 +22,7 @@ fn short() -> Duration {
     LEASE / 2 - HEARTBEAT / 4
 }
 
-fn ipv4_plan(link: &str, timing: &str) -> Plan {
+pub fn ipv4_plan(link: &str, timing: &str) -> Plan {
     let mut plan = plan(link, timing);
     plan.config.vips = vec![addr::VIP4.into()];
     plan
@@ -124,6 +124,29 @@ fn short_disturbances_of_the_active_host_change_nothing() -> Result<()> {
 #[ignore = "needs root"]
 fn relay_short_disturbances_of_the_active_host_change_nothing() -> Result<()> {
     retry_on_disturbance(|| disturb_active_host("relay"))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn interruption_changes_nothing_while_a_third_host_is_stopped() -> Result<()> {
+    let mut plan = Plan::hosts(3);
+    plan.config.vips = vec![addr::VIP4.into()];
+    plan.config.more += &format!("timing: {{ {SCALED_TIMING} }}\n");
+    plan.config.more += "services: [{ name: default, mode: single }]\n";
+
+    retry_on_disturbance(|| {
+        let pair = Pair::start(&plan)?;
+        pair.lab.host(3).stop_agent()?;
+        sleep(LEASE);
+
+        for _ in 0..3 {
+            ensure_unchanged(&pair.lab, &[1, 2], || {
+                pair.hypervisor.hold_for(Queue::NONE, short());
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })
 }
 
 /// Random loss does harm only now and then, so this is an unlucky stretch of it. It begins with a

@@ -12,6 +12,7 @@ mod partial_faults;
 mod pauses;
 mod remote_config;
 mod resets;
+mod returns;
 mod vm;
 mod witness;
 
