@@ -70,7 +70,7 @@ impl Plan<'_> {
 
         chain(
             &service.address_chain(),
-            "everything for some addresses",
+            "packets of a service that has all ports of its VIPs",
             "All packets for the service's VIPs.",
             rules,
         )

@@ -210,7 +210,10 @@ impl Plan<'_> {
         verdicts(
             version.errors,
             version.quoted_port.key_type(),
-            ("the same for quoted packets, as raw bytes", why),
+            (
+                "services by the protocol and port that an ICMP error quotes",
+                why,
+            ),
             elements,
         )
     }
@@ -349,7 +352,7 @@ impl Plan<'_> {
         let why = "ICMP errors about packets from this service's real servers.";
         chains.push(chain(
             &forward.object_name("direct_errors"),
-            "errors, to the real servers",
+            "forwards ICMP errors to the real servers",
             why,
             rules,
         ));
@@ -443,7 +446,7 @@ impl Plan<'_> {
                    current slots.";
         Some(chain(
             &forward.object_name("errors_to_all"),
-            "errors, to every real server",
+            "copies ICMP errors to every real server",
             why,
             rules,
         ))
@@ -507,19 +510,19 @@ impl Plan<'_> {
             ),
             chain(
                 &forward.opening_chain(server),
-                "a real server, first packets of connections",
+                "new connections of a real server",
                 "The same, for TCP connections that are stored when their next packet arrives.",
                 self.store_and_forward(server, server.id, Some(SHORT_TIMEOUT)),
             ),
             chain(
                 &forward.established_chain(server),
-                "a real server, connections that go on",
+                "established connections of a real server",
                 "The same, for its existing TCP connections.",
                 self.established_rules(forward, server),
             ),
             chain(
                 &forward.closing_chain(server),
-                "a real server, connections that end",
+                "closing connections of a real server",
                 "The same, for closing connections.",
                 self.closing_rules(server),
             ),

@@ -52,7 +52,7 @@ impl Plan<'_> {
             hook: Some(
                 HookPoint::Egress(self.wanted.interface.clone()).with_priority(EGRESS_PRIORITY),
             ),
-            comment: "every frame out: the switch must not learn the shared MAC".into(),
+            comment: "outgoing frames: hides the cluster MAC from the switch".into(),
             why: "Every frame that the service interface sends, after all other chains.".into(),
             rules,
         }
@@ -118,9 +118,7 @@ impl Plan<'_> {
             hook: Some(
                 HookPoint::Egress(self.wanted.macvlan.clone()).with_priority(EGRESS_PRIORITY),
             ),
-            comment: "every frame out of the shared device: masked whatever the service device is \
-                      called"
-                .into(),
+            comment: "hides the cluster MAC even if the service interface is renamed".into(),
             why: "Every frame that the macvlan interface sends, before it reaches the service \
                   interface."
                 .into(),

@@ -229,7 +229,7 @@ impl Forward {
             timeout: Timeout::Never,
             data: Some(DataType::Verdict),
             filled: ElementSource::ByCommits,
-            comment: "slots of the client space: the real server of new clients".into(),
+            comment: "real server for the new clients in each slot".into(),
             why: "The real server for a new client. All hosts have the same map.".into(),
             elements,
         }

@@ -231,7 +231,7 @@ impl Plan<'_> {
         service: &Service,
         why: &str,
     ) -> Set {
-        let comment = "slices of the destination, for what servers send";
+        let comment = "state of each slice, for packets from real servers";
         self.slice_map(name, DataType::Verdict, comment, why, |slice| {
             Some(element(verdict_for, service, slice))
         })
@@ -246,7 +246,7 @@ impl Plan<'_> {
         let mut chains = vec![hooked(
             "gateway",
             HookPoint::Ingress(gateway.interface.clone()).with_priority(INGRESS_PRIORITY),
-            "every frame of the real servers: drop what is another host's",
+            "frames from real servers: drops those that another host handles",
             "Every frame that arrives on the real servers' interface.",
             self.for_gateway(gateway),
         )];
@@ -285,7 +285,7 @@ impl Plan<'_> {
         let why = "Replies from a service's real servers.";
         chain(
             &service_object_name(REPLIES, service),
-            "answers to the clients of a service",
+            "replies to the clients of a service",
             why,
             rules,
         )
@@ -311,7 +311,7 @@ impl Plan<'_> {
 
         chain(
             INHERITED,
-            "as own, but what is known to live elsewhere is left in peace",
+            "like own, except for connections that other hosts have listed",
             "Replies to the clients of a failed host, while another host still has \
              connections in the same slice.",
             rules,
@@ -334,7 +334,7 @@ impl Plan<'_> {
 
         chain(
             FROM_SERVER,
-            "accepted: in by the servers' device",
+            "delivers accepted packets through the real servers' interface",
             "Accepted packets.",
             rules.collect(),
         )
@@ -549,7 +549,7 @@ fn allow_servers(gateway: &Gateway, matching: Vec<Statement>, ports: &str) -> Ru
 fn opening_chain() -> Chain {
     chain(
         OPENING,
-        "may be new",
+        "packets with which a real server may open a connection",
         "Traffic that real servers originate, to a destination in one of this host's \
          slices.",
         vec![
@@ -570,7 +570,7 @@ fn opening_chain() -> Chain {
 fn opened_chain() -> Chain {
     chain(
         OPENED,
-        "another host's, unless it is a TCP connection that lives here",
+        "another host's slice: accepts only TCP connections on this host",
         "The same, for destinations in other hosts' slices.",
         vec![
             rule(
@@ -590,7 +590,7 @@ fn opened_chain() -> Chain {
 fn reply_chain() -> Chain {
     chain(
         REPLY,
-        "must belong to a connection that lives here",
+        "accepts only packets of connections on this host",
         "Packets that table inet accepts only if conntrack knows their connection.",
         vec![rule(
             "Conntrack decides.",
@@ -604,7 +604,7 @@ fn mask_chain(gateway: &Gateway) -> Chain {
     hooked(
         "gateway_mask",
         HookPoint::Egress(gateway.macvlan.clone()).with_priority(EGRESS_PRIORITY),
-        "no switch must learn the gateway's MAC",
+        "hides the gateway's MAC from the switch",
         "Every frame that the gateway's macvlan interface sends: ARP replies and \
          neighbour advertisements.",
         vec![rule(

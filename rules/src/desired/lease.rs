@@ -180,7 +180,7 @@ impl Plan<'_> {
             timeout: Timeout::All(longest),
             data: None,
             filled: ElementSource::ByBoth,
-            comment: "empty: this host answers nobody; the agent renews it".into(),
+            comment: "times at which this host accepts VIP traffic; the agent renews them".into(),
             why: "The times at which this host accepts packets. The agent keeps adding to them."
                 .into(),
             elements: Quantum::for_lease(longest).elements(self.wanted.lease),

@@ -131,7 +131,7 @@ impl Plan<'_> {
             let about = (
                 "protocols for which this host serves its local clients; empty while another host \
                  does",
-                "Whether this host answers its own programs.",
+                "Whether this host serves its local clients.",
             );
             sets.push(verdicts(
                 &service.local_map(),

@@ -47,7 +47,7 @@ impl Plan<'_> {
             hook: Some(
                 HookPoint::Ingress(self.wanted.interface.clone()).with_priority(INGRESS_PRIORITY),
             ),
-            comment: "every frame in: drop what is another host's".into(),
+            comment: "incoming frames: drops the packets of other hosts' clients".into(),
             why: "Every frame that the service interface receives, before routing and conntrack."
                 .into(),
             rules,
@@ -171,7 +171,7 @@ impl Plan<'_> {
         Chain {
             name: "vip4".into(),
             hook: None,
-            comment: "second look at packets for a shared IPv4 address".into(),
+            comment: "slow path for packets to an IPv4 VIP".into(),
             why: "Slow path for packets to an IPv4 VIP.".into(),
             rules: self.slow_path(&V4),
         }
@@ -181,7 +181,7 @@ impl Plan<'_> {
         Chain {
             name: "vip6".into(),
             hook: None,
-            comment: "second look at packets for a shared IPv6 address".into(),
+            comment: "slow path for packets to an IPv6 VIP".into(),
             why: "Slow path for packets to an IPv6 VIP, including neighbour solicitations.".into(),
             rules: self.slow_path(&V6),
         }

@@ -7,12 +7,10 @@
 //! An upgrade or a rollback updates the tables of another release in place, which limits what may
 //! change:
 //!
-//! - The comments of the netdev table and of its sets and chains must stay for as long as a
-//!   rollback to 0.4.0 is supported. That release replaces a table with other comments, which loses
-//!   packets in flight and a director's connections.
 //! - The name of a set, or of a chain that a map points to, must stay. Agents read their state back
 //!   by these names, and a lookup can miss an element that is being replaced.
-//! - The comment of a rule may change, and so may any other chain if its name changes too.
+//! - A chain that gets another hook or priority needs a new name.
+//! - Rules and comments may change.
 
 mod addresses;
 mod bridge;
@@ -252,8 +250,7 @@ pub fn ruleset(wanted: &DesiredState) -> Ruleset {
     let mut tables = vec![Table {
         family: Family::Netdev,
         name: wanted.table.into(),
-        comment: "onemac: one MAC address, one IP address, many hosts. Made by the agent; see \
-                  docs/ruleset.md"
+        comment: "onemac: slice lookup, lease and cluster MAC; see docs/internals/ruleset.md"
             .into(),
         sets: plan.sets(),
         chains: plan.chains(),

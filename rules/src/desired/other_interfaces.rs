@@ -34,7 +34,7 @@ impl Plan<'_> {
     fn inet_sets(&self) -> Vec<Set> {
         let mut sets = self.vip_set_copies();
         sets.push(self.internal_interface_set());
-        sets.extend(self.probe_sets("as far as the input rules"));
+        sets.extend(self.probe_sets("the input rules"));
         sets.extend(self.untracked_set());
         sets.extend(self.service_vip_sets());
         sets.extend(self.marking_sets());

@@ -338,7 +338,12 @@ impl Plan<'_> {
                 .map(|(protocol, service)| (ProtocolMatch::Protocol(protocol), service))
                 .collect();
             let rules = self.slice_lookups(&matches);
-            chains.push(chain(name, "by a port of a service", why, rules));
+            chains.push(chain(
+                name,
+                "looks up the slice of packets for a service's port",
+                why,
+                rules,
+            ));
         }
 
         for services in by_chain.values() {
@@ -351,7 +356,7 @@ impl Plan<'_> {
                     let rules = self.errors_by_address(services, protocol);
                     chains.push(chain(
                         &services.errors_chain(protocol),
-                        "errors, by the address of a service",
+                        "selects the service of an ICMP error by the VIP",
                         why,
                         rules,
                     ));
@@ -400,7 +405,7 @@ impl Plan<'_> {
 
         chain(
             &service.chain(),
-            "slices of a service",
+            "slow path of a service's slice lookup",
             "Slow path for this service.",
             rules,
         )
@@ -423,7 +428,7 @@ impl Plan<'_> {
 
         chain(
             &service.errors_chain(),
-            "slices of a service, of errors",
+            "looks up the slice of a service's ICMP errors",
             "ICMP errors about this service's packets.",
             rules,
         )
@@ -470,7 +475,7 @@ fn quoted_port_map(ports: &BTreeMap<u16, PortServices<'_>>, quoted: QuotedPort) 
 
     let why = "The same for packets that ICMP errors quote: protocol and source port \
                as raw bytes.";
-    let comment = "the same for quoted packets, as raw bytes";
+    let comment = "services by the protocol and port that an ICMP error quotes";
     let key = quoted.key_type();
     Some(verdicts(quoted.map, key, (comment, why), elements))
 }

@@ -132,7 +132,7 @@ impl Plan<'_> {
             host_set(
                 HOSTS,
                 &probes.hosts,
-                "the other hosts' own MAC addresses; the agent keeps it",
+                "MAC addresses of the other hosts",
                 "The MAC addresses of the other hosts, from which delivery probes are accepted.",
             ),
             host_set(
@@ -158,8 +158,8 @@ impl Plan<'_> {
             timeout: Timeout::All(PROBE_RETENTION),
             data: None,
             filled: ElementSource::ByPackets,
-            comment: format!("whose delivery probes came {place}"),
-            why: format!("Hosts whose delivery probes recently came {place}."),
+            comment: format!("hosts whose delivery probes have reached {place}"),
+            why: format!("Hosts whose delivery probes have recently reached {place}."),
             elements: Vec::new(),
         });
         sets.collect()
@@ -213,7 +213,7 @@ impl Plan<'_> {
         Some(hooked(
             "probes",
             HookPoint::Input.with_priority(RAW),
-            "delivery probes that come to the input rules",
+            "records the delivery probes that reach the input rules",
             "Before the input rules of any firewall, which may drop probes but accept clients.",
             rules,
         ))

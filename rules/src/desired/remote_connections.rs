@@ -64,7 +64,7 @@ impl Plan<'_> {
             timeout: Timeout::Never,
             data: None,
             filled: ElementSource::ByCommits,
-            comment: "clients whose connections live on another host".into(),
+            comment: "clients whose connections are on another host".into(),
             why: version.why.into(),
             elements: version.elements(self.wanted.remote_connections.iter()),
         })

@@ -137,7 +137,7 @@ impl Plan<'_> {
         let why = "Packets that clients send to their gateway for other addresses.";
         Some(chain(
             ROUTED,
-            "for other addresses: one host forwards it",
+            "looks up the slice of packets that clients route through a VIP",
             why,
             rules,
         ))

@@ -169,6 +169,11 @@ impl Plan<'_> {
         ));
 
         let why = "Replies from a port that the real servers of several services use.";
-        Some(chain(BY_SERVER, "answers, by the server", why, rules))
+        Some(chain(
+            BY_SERVER,
+            "selects the service of a reply by its real server",
+            why,
+            rules,
+        ))
     }
 }

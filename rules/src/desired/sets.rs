@@ -41,7 +41,7 @@ impl Plan<'_> {
         sets.extend(fingerprint_sets());
 
         sets.extend(self.host_sets());
-        sets.extend(self.probe_sets("in by the service device"));
+        sets.extend(self.probe_sets("the service interface"));
         sets.push(self.misdirected_set());
         sets.push(self.hairpin_set());
         sets.extend(self.transit_sets());
@@ -59,7 +59,7 @@ impl Plan<'_> {
             VIPS4,
             KeyType::Ipv4,
             vips,
-            "shared IPv4 addresses",
+            "IPv4 VIPs",
             "The IPv4 VIPs.",
         )];
 
@@ -89,7 +89,7 @@ impl Plan<'_> {
             ICMP_ERRORS,
             KeyType::IcmpType,
             errors,
-            "these quote a packet",
+            "ICMP error types",
             why,
         ));
         sets
@@ -101,7 +101,7 @@ impl Plan<'_> {
             VIPS6,
             KeyType::Ipv6,
             vips,
-            "shared IPv6 addresses",
+            "IPv6 VIPs",
             "The IPv6 VIPs.",
         )];
 
@@ -128,7 +128,7 @@ impl Plan<'_> {
             ND_ANNOUNCING,
             KeyType::Icmpv6Type,
             announcing,
-            "these announce a MAC address",
+            "neighbour discovery types that carry a MAC address",
             why,
         ));
         sets
@@ -140,15 +140,14 @@ impl Plan<'_> {
             self.slice_map(
                 service.slices_map(),
                 DataType::Verdict,
-                "slices of the client space: goto leased is ours, drop is another host's, the \
-                 rest is on the move",
+                "state of each slice: goto leased if this host owns it",
                 "The verdict for each slice. Packets of a missing slice are counted and dropped.",
                 |slice| Some(service.slice_element(slice)),
             ),
             self.slice_map(
                 service.relays_map(),
                 DataType::Mac,
-                "slices that are relayed: the host that takes them over",
+                "MAC address to which each slice is relayed",
                 "The MAC address of the new owner of each slice that is being handed over.",
                 |slice| service.relay_element(slice),
             ),
@@ -186,20 +185,20 @@ fn fingerprint_sets() -> [Set; 3] {
         fingerprint_set(
             ARRIVED_EARLY,
             RELAYED_RETENTION,
-            "packets that came by themselves before their slice was taken",
+            "flooded packets that arrived before this host took their slice",
             "Fingerprints of packets that arrived directly, before this host took their slice.",
         ),
         fingerprint_set(
             ARRIVED_FLOODED,
             FLOODED_RETENTION,
-            "packets that came by themselves",
+            "packets that the switch has flooded",
             "Fingerprints of packets that arrived directly, while this host was taking their \
              slice.",
         ),
         fingerprint_set(
             ARRIVED_RELAYED,
             RELAYED_RETENTION,
-            "packets that came relayed",
+            "packets that another host has relayed",
             "Fingerprints of packets that another host has relayed.",
         ),
     ]

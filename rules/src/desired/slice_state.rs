@@ -37,7 +37,7 @@ impl Plan<'_> {
     pub(super) fn slice_states(&self) -> Vec<Chain> {
         let mut chains = vec![chain(
             FENCE,
-            "the lease, for all slice states but own",
+            "checks the lease for slices in a handover",
             "Checks the lease for slices that are moving.",
             self.under_lease(vec![Statement::Verdict(Verdict::Return)]),
         )];
@@ -55,7 +55,7 @@ impl Plan<'_> {
     fn state_chains(&self, service: &Service) -> Vec<Chain> {
         let mut chains = vec![chain(
             &service.object_name(LEASED),
-            "own: accept while the lease runs",
+            "own: accepts packets while the lease is valid",
             "Packets of this host's slices. Only these pay for the lease check.",
             self.under_lease(vec![Statement::Counter, goto(DELIVERED)]),
         )];
@@ -135,12 +135,12 @@ impl Plan<'_> {
 
         if !self.uses(Forwarding::Direct) {
             rules.extend(self.host_delivery_rules());
-            let comment = "accepted: in by the service device";
+            let comment = "delivers accepted packets through the service interface";
             return vec![chain(DELIVERED, comment, why, rules)];
         }
 
         rules.push(self.pass_to_dispatch());
-        let comment = "accepted: to real servers, or in by the service device";
+        let comment = "passes accepted packets on to chain dispatch";
         let mut chains = vec![chain(DELIVERED, comment, why, rules), self.dispatch_chain()];
         chains.extend(self.direct_chains(self.host_delivery_rules()));
         chains
@@ -225,7 +225,7 @@ impl Plan<'_> {
 
         chain(
             &service.object_name(SHARED),
-            "shared: as own, but other hosts' connections are left in peace",
+            "shared: like own, but drops segments of unknown connections without a reset",
             "Slices whose previous owner may still have connections.",
             rules,
         )
@@ -259,7 +259,8 @@ impl Plan<'_> {
 
         chain(
             &service.object_name(SUCCESSOR),
-            "heir: as own, but what is known to live elsewhere is left in peace",
+            "successor: accepts all packets except those of connections that other hosts \
+             have listed",
             "Slices of a failed host in which another host still has connections.",
             rules,
         )
@@ -321,7 +322,7 @@ impl Plan<'_> {
 
         chain(
             &service.object_name(MOVING),
-            "moving: the connections that live here stay",
+            "moving: accepts only the connections on this host",
             "Slices that have moved to another host while this host still has connections in them.",
             rules,
         )
@@ -368,7 +369,8 @@ impl Plan<'_> {
 
         chain(
             &service.object_name(TAKING),
-            "taking: as shared; of what comes by itself and relayed, one copy",
+            "taking: like shared, but accepts a packet only once if it is both flooded and \
+             relayed",
             "Slices that this host is taking over while the previous owner still relays packets.",
             rules,
         )
@@ -419,7 +421,7 @@ impl Plan<'_> {
 
         chain(
             &service.object_name(INCOMING),
-            "incoming: what another host relays",
+            "incoming: accepts the packets that the current owner relays",
             "Slices that this host is about to take over. New flows arrive through the current \
              owner.",
             rules,
@@ -540,7 +542,7 @@ impl Plan<'_> {
 
         chain(
             &service.object_name(RELAYING),
-            "relaying: what may be new is sent on to the new owner",
+            "relaying: sends packets that may start a flow to the new owner",
             "Slices that are moving to another host, which decides about every new flow.",
             rules,
         )

@@ -101,7 +101,7 @@ impl Plan<'_> {
             REPLY_PORTS,
             KeyType::ProtocolPort,
             ports.into_iter().collect(),
-            "their ports",
+            "ports of the real servers whose replies IPVS translates",
             "The ports from which they reply.",
         );
         Set {
