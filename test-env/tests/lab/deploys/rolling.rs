@@ -1,5 +1,6 @@
 //! Restarts every real server with the guide's commands, under HTTP and DNS load.
 
+use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::thread;
 use std::time::Duration;
 
@@ -41,27 +42,35 @@ fn deploy(lab: &Lab, machines: &mut [Machine], steady: &Resolvers) -> Result<()>
     Ok(())
 }
 
+/// Sends requests until the channel closes or one fails, and returns their number.
+fn send_load(lab: &Lab, stop: &Receiver<()>) -> Result<u32> {
+    let mut requests = 0;
+    while stop.try_recv() == Err(TryRecvError::Empty) {
+        let mut browsers = site::connect(lab, CLIENTS)?;
+        Resolvers::open(lab, CLIENTS)?.query(PATIENCE)?;
+        thread::sleep(PAUSE);
+        browsers.request()?;
+        requests += 3 * u32::from(CLIENTS);
+    }
+    Ok(requests)
+}
+
 fn no_request_fails(method: &str) -> Result<()> {
     let backends = format!("{method}, scheduler: wrr, slow_start: 3s");
     let (lab, mut machines) =
         site::start(&[service(WEB, &backends, 3), service(DNS, &backends, 3)])?;
     let steady = Resolvers::open(&lab, CLIENTS)?;
 
+    // The deploy stays on this thread, because a server is killed when the thread that started it
+    // ends.
     thread::scope(|scope| {
-        let deployment = scope.spawn(|| deploy(&lab, &mut machines, &steady));
+        let (running, stop) = mpsc::channel();
+        let lab = &lab;
+        let load = scope.spawn(move || send_load(lab, &stop));
+        deploy(lab, &mut machines, &steady)?;
+        drop(running);
 
-        let mut requests = 0;
-        while !deployment.is_finished() {
-            let mut browsers = site::connect(&lab, CLIENTS)?;
-            Resolvers::open(&lab, CLIENTS)?.query(PATIENCE)?;
-            thread::sleep(PAUSE);
-            browsers.request()?;
-            requests += 3 * u32::from(CLIENTS);
-        }
-
-        deployment
-            .join()
-            .map_err(|_| anyhow!("the deploy panicked"))??;
+        let requests = load.join().map_err(|_| anyhow!("the load panicked"))??;
         ensure!(requests > 0, "there was no load");
         println!("{method}: {requests} requests, none failed");
         Ok(())
