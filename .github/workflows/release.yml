@@ -28,6 +28,7 @@ jobs:
           - test-env/vm -- test-env/vm.d/changes
           - test-env/vm -- test-env/vm.d/deaths
           - test-env/vm -- test-env/vm.d/servers
+          - test-env/vm -- test-env/vm.d/deploys
           - test-env/vm -- test-env/vm.d/devices
           - VM_CPUS=1 VM_CLOCK=1 test-env/vm -- test-env/vm.d/failover --quick
           - test-env/vm.d/nics
