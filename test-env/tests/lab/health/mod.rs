@@ -5,6 +5,7 @@ mod check_load;
 mod cluster;
 mod dashboard;
 mod flapping;
+mod overload;
 mod restart;
 mod server_faults;
 mod slow_checks;

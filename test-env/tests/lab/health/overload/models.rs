@@ -1,0 +1,165 @@
+//! Servers whose capacity is set by a timer instead of the CPU, and clients that exceed it.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::{self, sleep};
+use std::time::Duration;
+
+use anyhow::Result;
+use onemac_test_env::{Netns, Rng, addr};
+
+pub const PORT: u16 = 9000;
+
+const SERVICE_TIME: Duration = Duration::from_millis(25);
+/// With this many clients, a request waits for twice the check's default timeout.
+const TCP_CLIENTS: usize = 40;
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Model {
+    /// Reads datagrams too slowly.
+    FullSocket,
+    /// Reads every datagram, and ignores two thirds of them.
+    RateCap,
+    /// Answers its clients, but never the check.
+    NoUpstream,
+    /// Accepts connections too slowly.
+    AcceptQueue,
+    /// Accepts every connection at once, and answers too slowly.
+    InternalQueue,
+}
+
+impl Model {
+    /// Returns the service's `protocols` and `check`.
+    pub fn service_keys(self) -> &'static str {
+        if self.is_tcp() {
+            "protocols: [tcp], check: { type: http }"
+        } else {
+            "protocols: [udp], check: { type: udp, send: \"ff\", reply: \"ff\" }"
+        }
+    }
+
+    pub fn start_server(self, netns: &Netns) -> Result<Workers> {
+        let workers = Workers::default();
+        if self.is_tcp() {
+            self.serve_tcp(
+                netns.within(|| Ok(TcpListener::bind(("::", PORT))?))?,
+                &workers,
+            )?;
+        } else {
+            netns.run(
+                "sysctl",
+                &["net.ipv4.ip_nonlocal_bind=1", "net.ipv6.ip_nonlocal_bind=1"],
+            )?;
+            for vip in [
+                SocketAddr::from((addr::VIP4, PORT)),
+                (addr::VIP6, PORT).into(),
+            ] {
+                self.serve_udp(netns.within(|| Ok(UdpSocket::bind(vip)?))?, &workers)?;
+            }
+        }
+        Ok(workers)
+    }
+
+    /// Starts clients that share one address, so that they all reach the same host.
+    pub fn start_clients(self, netns: &Netns) -> Result<Workers> {
+        // Threads inherit the namespace.
+        netns.within(|| {
+            let workers = Workers::default();
+            if self.is_tcp() {
+                for _ in 0..TCP_CLIENTS {
+                    workers.repeat(request_page);
+                }
+            } else {
+                let socket = UdpSocket::bind("0.0.0.0:0")?;
+                workers.repeat(move || {
+                    sleep(SERVICE_TIME / 8);
+                    socket.send_to(b"client", (addr::VIP4, PORT)).map(drop)
+                });
+            }
+            Ok(workers)
+        })
+    }
+
+    fn is_tcp(self) -> bool {
+        matches!(self, Self::AcceptQueue | Self::InternalQueue)
+    }
+
+    fn serve_udp(self, socket: UdpSocket, workers: &Workers) -> Result<()> {
+        socket.set_read_timeout(Some(IO_TIMEOUT))?;
+        let mut rng = Rng::new(1);
+        let mut has_clients = false;
+
+        workers.repeat(move || {
+            let mut buffer = [0; 16];
+            let (length, sender) = socket.recv_from(&mut buffer)?;
+            let request = &buffer[..length];
+            has_clients |= request == b"client";
+
+            match self {
+                Self::FullSocket => sleep(SERVICE_TIME),
+                Self::RateCap if has_clients && rng.below(3) > 0 => return Ok(()),
+                Self::NoUpstream if has_clients && request != b"client" => return Ok(()),
+                _ => {}
+            }
+            socket.send_to(request, sender).map(drop)
+        });
+        Ok(())
+    }
+
+    fn serve_tcp(self, listener: TcpListener, workers: &Workers) -> Result<()> {
+        listener.set_nonblocking(true)?;
+        if self == Self::AcceptQueue {
+            workers.repeat(move || send_page(listener.accept()?.0));
+            return Ok(());
+        }
+
+        let (queue, queued) = mpsc::channel();
+        workers.repeat(move || queue.send(listener.accept()?.0).map_err(io::Error::other));
+        workers.repeat(move || send_page(queued.recv().map_err(io::Error::other)?));
+        Ok(())
+    }
+}
+
+fn request_page() -> io::Result<()> {
+    let mut stream = TcpStream::connect_timeout(&(addr::VIP6, PORT).into(), IO_TIMEOUT)?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    stream.read_to_end(&mut Vec::new()).map(drop)
+}
+
+fn send_page(mut stream: TcpStream) -> io::Result<()> {
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    if stream.read(&mut [0; 1024])? == 0 {
+        return Ok(());
+    }
+
+    sleep(SERVICE_TIME);
+    stream.write_all(b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n")
+}
+
+/// Threads that run until this is dropped.
+#[derive(Default)]
+pub struct Workers {
+    is_hung: Arc<AtomicBool>,
+}
+
+impl Workers {
+    /// Stops the work, but leaves the sockets open.
+    pub fn hang(&self) {
+        self.is_hung.store(true, Ordering::Relaxed);
+    }
+
+    fn repeat(&self, mut step: impl FnMut() -> io::Result<()> + Send + 'static) {
+        let flag = Arc::downgrade(&self.is_hung);
+        thread::spawn(move || {
+            while let Some(is_hung) = flag.upgrade().map(|flag| flag.load(Ordering::Relaxed)) {
+                if is_hung || step().is_err() {
+                    sleep(SERVICE_TIME);
+                }
+            }
+        });
+    }
+}
