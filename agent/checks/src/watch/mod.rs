@@ -32,7 +32,11 @@ const RETRIED_ENDPOINTS: usize = 8;
 
 const MAX_OBSERVATION: Duration = Duration::from_secs(1);
 /// How long a result waits for an observation that is late because the host is short of CPU time.
-const OBSERVATION_GRACE: Duration = Duration::from_millis(100);
+const OBSERVATION_GRACE: Duration = Duration::from_secs(1);
+
+/// A server that has failed its check without replying to any client is observed only during one
+/// of this many attempts. It has probably lost its clients, and every tap slows other traffic.
+const SILENT_SERVER_STRIDE: u32 = 16;
 
 /// Watches the server during the attempts of one check.
 pub(crate) struct Watch {
@@ -40,6 +44,8 @@ pub(crate) struct Watch {
     sockets: Arc<Semaphore>,
     /// The retry that is running, if any.
     retry: JoinSet<Option<Duration>>,
+    /// Number of consecutive timeouts during which no reply was seen.
+    silent_timeouts: u32,
 }
 
 impl Watch {
@@ -48,6 +54,7 @@ impl Watch {
             job,
             sockets,
             retry: JoinSet::new(),
+            silent_timeouts: 0,
         }
     }
 
@@ -82,6 +89,12 @@ impl Watch {
             attempt.activity = observation.explaining(slow_protocol(&result));
         }
 
+        if attempt.ending == Ending::TimedOut && attempt.activity.replies == 0 {
+            self.silent_timeouts = self.silent_timeouts.wrapping_add(1);
+        } else {
+            self.silent_timeouts = 0;
+        }
+
         if let Err(failure) = &result
             && attempt.activity.replies > 0
             && !attempt.activity.has_backlog
@@ -95,6 +108,11 @@ impl Watch {
     fn start_observer(&self) -> Option<oneshot::Receiver<Observation>> {
         // Such a check always lasts until its timeout, and then passes.
         if matches!(self.job.check.kind, CheckKind::Udp { reply: None, .. }) {
+            return None;
+        }
+
+        let is_silent = self.silent_timeouts >= u32::from(self.job.check.fall);
+        if is_silent && !self.silent_timeouts.is_multiple_of(SILENT_SERVER_STRIDE) {
             return None;
         }
 

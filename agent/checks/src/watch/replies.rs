@@ -3,6 +3,7 @@
 
 use std::io::{self, Read};
 use std::net::IpAddr;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::libc::{
@@ -23,7 +24,7 @@ const MAX_COMPARED: usize = 128;
 const LOOPBACK_INDEX: u32 = 1;
 const TCP_PUSH: u32 = 0x08;
 
-/// A tap on the replies of one server. Dropping it blocks for a kernel grace period.
+/// A tap on the replies of one server.
 pub(super) struct ReplyTap(Socket);
 
 impl ReplyTap {
@@ -35,7 +36,7 @@ impl ReplyTap {
     }
 
     /// Counts replies until there are several, or until `end`.
-    pub(super) fn count(&mut self, end: Instant) -> io::Result<u8> {
+    pub(super) fn count(mut self, end: Instant) -> io::Result<u8> {
         let mut replies = 0;
         while replies < SEVERAL {
             // A timeout of zero would mean none.
@@ -52,6 +53,10 @@ impl ReplyTap {
                 Err(error) => return Err(error),
             }
         }
+
+        // Closing the socket waits for a kernel grace period, which is long on a busy host.
+        let closer = thread::Builder::new().stack_size(super::STACK_BYTES);
+        let _ = closer.spawn(move || drop(self));
         Ok(replies)
     }
 }
