@@ -1,5 +1,7 @@
 //! Decides which real servers get clients, based on their known state and the current time.
 
+mod timeouts;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -32,6 +32,10 @@ pub struct ServerHealth {
     /// Percentage of its weight that the server requests, if its health check provides feedback.
     pub feedback_percent: Option<u8>,
     pub outage: Option<Outage>,
+    /// Whether the latest health check passed.
+    pub has_just_passed: bool,
+    /// When the latest series of failed checks began, if all of them were timeouts.
+    pub timeouts_began_at: Option<Time>,
 }
 
 /// The current period in which a server is unhealthy.

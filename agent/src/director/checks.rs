@@ -72,5 +72,6 @@ pub fn record(selector: &mut Selector, outcome: Outcome) {
     if let Some((service, server)) = outcome.service.split_once(' ') {
         let key = (service.to_owned(), server.to_owned());
         selector.record_check(&key, outcome.result, outcome.percentage, outcome.at);
+        selector.record_ending(&key, outcome.attempt.ending, outcome.at);
     }
 }
