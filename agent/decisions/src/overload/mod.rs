@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use onemac_config::{AllFailed, Check, CheckKind, ClusterConfig, Mode, Service};
 use onemac_core::attempt::{Attempt, Ending};
+use onemac_core::load::OVERLOADED_PER_MILLE;
 use onemac_core::node::Node;
 use onemac_core::time::Time;
 
@@ -197,15 +198,22 @@ impl ServiceOverload {
         }
     }
 
-    fn built_in_signal(&self, now: Time) -> Option<Result<u16, SignalError>> {
+    fn built_in_signal(&mut self, now: Time) -> Option<Result<u16, SignalError>> {
         let dropped = self.sockets.clone()?.map(SocketReading::per_mille);
+
+        // Drops explain the slow checks, which must not keep the signal up once the drops end.
+        if matches!(dropped, Ok(OVERLOADED_PER_MILLE..)) {
+            for history in &mut self.checks {
+                history.forget_overload();
+            }
+        }
 
         // The kernel drops nothing if the server sheds load or queues requests itself.
         let is_check_slow = self
             .checks
             .iter()
             .any(|history| history.shows_overload(now));
-        if is_check_slow && !matches!(dropped, Ok(1..)) {
+        if is_check_slow {
             return Some(Ok(UNQUANTIFIED_PER_MILLE));
         }
         Some(dropped)

@@ -64,6 +64,11 @@ impl CheckHistory {
         now < self.overloaded_until
     }
 
+    pub(super) fn forget_overload(&mut self) {
+        self.suspected_until = Time::default();
+        self.overloaded_until = Time::default();
+    }
+
     fn record_ending(&mut self, ending: Ending) {
         match ending {
             Ending::Refused | Ending::Failed => self.has_hard_failure = true,

@@ -13,6 +13,16 @@ use crate::files::{self, FEWER_HOSTS, NO_OP_CHANGE};
 use crate::name::name;
 
 impl World {
+    /// Changes the config file with which the agents start. Call this before running the world.
+    pub fn edit_first_file(&mut self, edit: impl FnOnce(&mut ClusterConfig)) {
+        let mut config = ClusterConfig::clone(&files::file(&self.config, 0).config);
+        edit(&mut config);
+
+        let file = HashedConfig::new(config, &files::SECRET);
+        self.cluster = core_config::cluster(&file.config, file.full_id);
+        self.files.insert(0, file);
+    }
+
     /// Returns a file by its number.
     pub fn file(&mut self, number: u8) -> HashedConfig {
         self.files

@@ -8,6 +8,7 @@ mod invariants;
 mod maintenance;
 mod moves;
 mod mutations;
+mod overload;
 mod pairs;
 mod phases;
 mod relay;
