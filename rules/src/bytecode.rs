@@ -371,6 +371,8 @@ impl Expr {
                 code.push(fragment_header_present());
             }
 
+            // The second load overwrites the first on purpose. The first only makes nft list the
+            // value as `meta time`, so that a saved ruleset can be loaded again.
             Self::TimeAtEndOf(bytes) => code.extend([
                 meta_into(NFT_META_TIME_NS, self.register()),
                 load(bytes, REG),

@@ -14,6 +14,9 @@
 //! - A sender's retired nonces remain rejected, so its old runs cannot be replayed to a running
 //!   receiver.
 //!
+//! If a peer's current nonce may have been retired by mistake, its session is reset. To that peer,
+//! this looks like a new run, because the number of resets is added to our nonce.
+//!
 //! There are two keys during secret rotation. Each greeting lists the secrets that its sender
 //! accepts, and a datagram is signed with the first key that the peer accepts. Nonces, counters and
 //! windows are kept per peer and not per key, so a datagram is never accepted a second time under
@@ -249,6 +252,8 @@ impl Authenticator {
         let counter = read_u64(&header[COUNTER_OFFSET..]);
 
         let session = self.sessions.entry(from).or_default();
+        // Each reset of the session changes our nonce for this peer, so datagrams from before the
+        // reset are rejected like those for an earlier run.
         if our_nonce != self.nonce.wrapping_add(session.resets) {
             return Verified::NeedsGreeting;
         }

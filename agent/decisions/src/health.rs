@@ -118,6 +118,8 @@ impl HealthTracker {
         inputs
     }
 
+    /// Returns the health changes for the core. `unhealthy` is as for `sync_checks`: `None` means a
+    /// fresh start.
     fn sync_check_states(
         &mut self,
         now: Time,

@@ -45,6 +45,8 @@ pub fn assign(
         } else {
             *target.weight.get(version)
         };
+        // A server that is out of service keeps its place in the usual table, so that only its own
+        // slots move.
         let usual = if current == 0 && pool::serves(backends.method, target.address, version) {
             target.usual_weight
         } else {

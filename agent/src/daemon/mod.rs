@@ -212,6 +212,7 @@ pub async fn run(
 
     let result = result.and(table.shutdown());
     control::remove_sockets(run_dir);
+    // `false` keeps the operator overrides, the shares and the applied config for the next agent.
     run_files::remove(run_dir, false);
     result
 }

@@ -537,6 +537,8 @@ impl Worker {
     }
 
     /// Sends client probes to the servers from background threads.
+    ///
+    /// `done` receives each server's key and whether the server counts as responding.
     async fn send_client_probes(&self, done: UnboundedSender<Vec<(Key, bool)>>) {
         let mut probes = Vec::new();
         let mut results = Vec::new();

@@ -79,6 +79,7 @@ pub async fn check(
     let replies = reply_packets(site, &interface, &firewall, &requests);
 
     let why = "docs/reference/firewalls.md lists the ports that must be open";
+    // `report_drops` returns `true` if it found nothing to report.
     if report_drops(report, &firewall, &gossip) {
         report.good(
             "no firewall rule on this host drops gossip from the other hosts",

@@ -257,6 +257,8 @@ enum Wakeup {
 }
 
 impl Monitor {
+    /// Rescans the interfaces whenever the network changes. `update_rules` receives the indexes of
+    /// the internal ones, and returns `false` if the netfilter thread has exited.
     async fn run(
         mut self,
         mut notifications: impl Stream + Unpin,

@@ -82,6 +82,8 @@ pub(super) fn desired_routes(
             kind: Kind::Fallback,
             to: (*vip).into(),
             interface: macvlan,
+            // The preferred IPv6 route has metric 1. Both IPv4 routes have metric 0, and the one
+            // that is added later wins.
             metric: if vip.is_ipv6() { 2 } else { 0 },
             source: source.copied(),
             mtu: source.and(Some(service.mtu)),

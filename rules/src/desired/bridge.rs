@@ -46,6 +46,7 @@ impl Plan<'_> {
     pub(super) fn early_pass(&self) -> Option<Chain> {
         self.wanted.indexes.macvlan_on_bridge?;
 
+        // The second argument of `rule` is the comment to store in the kernel, or "" for none.
         let mut rules = vec![rule(
             "Only the bridge shows a frame here that still has the cluster MAC.",
             "",

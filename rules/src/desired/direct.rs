@@ -405,6 +405,8 @@ impl Plan<'_> {
     /// Builds the chain that copies an ICMP error to every server. The error quotes a packet from
     /// the server, so its endpoints are reversed and cannot be looked up in the connection map.
     /// Servers that do not have the connection drop the error.
+    ///
+    /// Returns `None` if there are fewer than two servers to send it to.
     fn errors_to_all(&self, forward: &Forward) -> Option<Chain> {
         let own_mac = self.wanted.interface_mac;
         let mut rules = Vec::new();

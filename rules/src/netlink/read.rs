@@ -577,6 +577,7 @@ pub(crate) fn each_rule(
             // SAFETY: the message is complete and the object is valid. The iterator is freed in
             // this block.
             unsafe {
+                // `false` tells `query` that the reply could not be parsed.
                 if sys::nftnl_rule_nlmsg_parse(message, object.as_ptr()) < 0 {
                     return false;
                 }

@@ -20,6 +20,9 @@ const FLAGS: &str = "one of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-
                      `flag-2`, `flag-3`";
 
 /// Reads `backends`. `marks` maps the firewall marks of earlier services to their line numbers.
+///
+/// `Some` does not mean that the section is valid: some errors, such as a conflict between keys or
+/// an invalid server, are only reported to `sink`.
 pub(super) fn read(
     slot: &Slot<'_>,
     context: &Context<'_>,

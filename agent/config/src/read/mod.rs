@@ -46,6 +46,8 @@ use crate::slot::Slot;
 use crate::tree::Node;
 
 /// Reads the whole config.
+///
+/// Even if this returns `Some`, the config is valid only if `sink` is empty.
 pub(crate) fn config(root: &Node, sink: &mut Sink) -> Option<ClusterConfig> {
     let top = Fields::open(&root_slot(root), &schema::TOP, sink)?;
 

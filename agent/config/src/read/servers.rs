@@ -157,6 +157,7 @@ fn address(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Se
         if text == LOCAL {
             return Some(ServerAddress::Local);
         }
+        // Even with `usize::MAX`, the length of the word limits the number of typos.
         if find_within_distance(text, usize::MAX, [LOCAL].into_iter()).is_some() {
             slot.report_invalid_text(sink, text).did_you_mean(LOCAL);
             return None;

@@ -147,6 +147,8 @@ fn unique_name(
     Some(name)
 }
 
+/// Reads one service and reserves its ports in `taken`. `Some` does not mean that it is valid: some
+/// errors are only reported to `sink`.
 fn service(
     fields: &Fields<'_>,
     name: Option<String>,

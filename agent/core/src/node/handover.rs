@@ -303,6 +303,9 @@ impl Node {
     }
 
     /// Computes the desired slice states for `service`.
+    ///
+    /// `may_acquire` means that all hosts agree and our lease is valid. Without it, no slice is
+    /// added to the accepted ones.
     pub(super) fn target(&self, service: &str, may_acquire: bool) -> ServiceSlices {
         let none = ServiceSlices::default();
         let held = self.handover.held.get(service).unwrap_or(&none);

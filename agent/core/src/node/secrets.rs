@@ -107,6 +107,7 @@ impl Node {
             return Some(HoldReason::Secret { hosts });
         };
 
+        // Our side consists of this host and all of its live peers.
         let is_majority = self.is_majority(|_| true);
         let turn_ends = if is_majority {
             newest_rival_at

@@ -176,8 +176,8 @@ impl std::fmt::Display for RestartKey {
     }
 }
 
-/// Returns the changed keys that require restarting all agents. The list is empty if a reload is
-/// enough.
+/// Returns the keys that a reload cannot change and that differ between the two configs. The list
+/// is empty if a reload is enough.
 pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) -> Vec<RestartKey> {
     let mut keys = Vec::new();
     keys.extend(if_changed("cluster", &before.cluster, &after.cluster));

@@ -149,6 +149,7 @@ impl Taken {
             name,
             ports: ranges,
             protocols: protocols.clone(),
+            // An empty list means all VIPs.
             vips: if addresses.len() == vips.len() {
                 Vec::new()
             } else {
@@ -212,6 +213,7 @@ impl Taken {
             } else {
                 Mode::Off
             },
+            // An empty list means all VIPs.
             vips: if own.len() == vips.len() {
                 Vec::new()
             } else {

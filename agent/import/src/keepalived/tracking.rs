@@ -148,6 +148,10 @@ impl<'a> Reader<'a> {
 
     /// Returns all trackers that determine whether a node may be master for this instance. In a
     /// sync group, a failure of any member causes all members to fail over.
+    ///
+    /// `is_owner` means that the instance has priority 255, which makes it the VRRP address owner.
+    /// Where a weight cannot apply, the tracker is either dropped, or given weight 0 so that its
+    /// failure causes the FAULT state, or kept but marked as `ignored`.
     pub(super) fn trackers(
         &mut self,
         instance: &Statement,
@@ -164,20 +168,22 @@ impl<'a> Reader<'a> {
 
         // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in
         // keepalived's vrrp.c.
-        let bans_weights = if keeps_weights {
+        let weighted_script_ban = if keeps_weights {
             is_owner.then_some(AT_OWNER_PRIORITY)
         } else {
             Some("in a sync group's members without `sync_group_tracking_weight`")
         };
+        // Only weighted scripts are dropped here. Weighted processes and interfaces are kept.
         let member_trackers: Vec<Vec<Tracker>> = instances
             .iter()
-            .map(|block| self.listed_trackers(block, bans_weights))
+            .map(|block| self.listed_trackers(block, weighted_script_ban))
             .collect();
 
         let mut trackers = group
             .map(|group| self.listed_trackers(group, None))
             .unwrap_or_default();
         if is_owner {
+            // An owner's priority is fixed, so the group's trackers cause FAULT instead.
             for tracker in &mut trackers {
                 tracker.weight = 0;
             }
@@ -224,9 +230,13 @@ impl<'a> Reader<'a> {
         trackers
     }
 
-    /// Reads the trackers that an instance or a sync group lists itself. `bans_weights` describes
-    /// the block if keepalived discards its weighted scripts.
-    fn listed_trackers(&mut self, block: &Statement, bans_weights: Option<&str>) -> Vec<Tracker> {
+    /// Reads the trackers that an instance or a sync group lists itself. `weighted_script_ban`
+    /// describes the block if keepalived discards its weighted scripts.
+    fn listed_trackers(
+        &mut self,
+        block: &Statement,
+        weighted_script_ban: Option<&str>,
+    ) -> Vec<Tracker> {
         let mut trackers = Vec::new();
         for keyword in ["track_script", "track_process", "track_interface"] {
             let mut names = HashSet::new();
@@ -236,7 +246,7 @@ impl<'a> Reader<'a> {
                 .filter(|entry| names.insert(entry.keyword()));
             for entry in entries.by_ref().take(MAX_TRACKERS) {
                 trackers.extend(match keyword {
-                    "track_script" => self.script(entry, bans_weights),
+                    "track_script" => self.script(entry, weighted_script_ban),
                     "track_process" => self.process(entry),
                     _ => Some(self.weighted(interface(entry.line, entry.keyword()), entry, None)),
                 });
@@ -285,10 +295,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an entry of `track_script` together with its `vrrp_script`.
-    fn script(&mut self, entry: &Statement, bans_weights: Option<&str>) -> Option<Tracker> {
+    fn script(&mut self, entry: &Statement, weighted_script_ban: Option<&str>) -> Option<Tracker> {
         let name = entry.keyword();
         let script = self.definition(entry, "vrrp_script", self.scripts.get(name).copied())?;
-        if let Some(place) = bans_weights
+        if let Some(place) = weighted_script_ban
             && self.weight(entry, script.get("weight")) != 0
         {
             self.report_ignored(entry, banned_weight_note(name, place));

@@ -27,6 +27,9 @@ const NEW_HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends a configuration to every other live host and then to this one. It takes effect once all of
 /// them have it. If any host fails to confirm it, all hosts are rolled back.
+///
+/// With `force`, the hosts accept a configuration even if it would cause an outage or risk a split
+/// brain. All other checks still apply.
 pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     // This comes first, so that any change after the start of this command counts as concurrent.
     let active = concurrent::active(run_dir);

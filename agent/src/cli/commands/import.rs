@@ -52,6 +52,7 @@ pub fn import(source: &Import) -> Result<()> {
     let mut input = Input::default();
     let imported = match source {
         Import::Ipvsadm { file, hosts } => {
+            // `false`, because this format has no `include` lines to expand.
             ipvsadm_cluster(&input.read(file, false)?, &hosts.given())
         }
         Import::Keepalived {

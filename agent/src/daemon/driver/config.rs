@@ -164,6 +164,7 @@ impl Driver {
         tokio::time::sleep(Duration::from_millis(5)).await;
 
         let events = self.context.warnings.events();
+        // `true` saves the events for the new agent, and `false` below deletes that copy.
         events.hand_over(&self.context.run_dir, true);
         self.prepare_for_another_binary().await;
         restart::execute(&self.context.binary, &self.context.host.name);

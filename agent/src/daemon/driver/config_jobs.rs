@@ -170,6 +170,7 @@ impl Driver {
                 };
                 let is_repeated = self.is_repeated(requester, &undo, &files.config);
 
+                // The load is forced, because `admit_text` has already accepted this text.
                 match self.load_files(files, true) {
                     Ok(message) if is_repeated => Ok(message),
                     Ok(message) => {

@@ -83,6 +83,7 @@ fn check_platform(
         .any(|service| !service.role_hooks.is_empty());
     let is_relay = config.link == Link::Relay;
 
+    // The first argument of `add` makes the finding a problem rather than a note.
     if *network == Network::Routed && !(is_relay && has_one_active_host && has_hook) {
         report.add(
             is_migration && !(is_relay && has_one_active_host),

@@ -383,6 +383,8 @@ impl Task {
         }
 
         self.announcements.set(clock::now(), senders);
+        // A failed removal is returned only now, so that it does not keep addresses from being
+        // added.
         removed.map(|_| fault)
     }
 

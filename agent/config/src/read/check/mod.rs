@@ -50,6 +50,8 @@ fn one_or_more<T>(
 }
 
 /// Reads one check.
+///
+/// `Some` does not mean that it is valid: some errors are only reported to `sink`.
 pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Check> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && Type::ALL.iter().any(|kind| kind.as_str() == text)

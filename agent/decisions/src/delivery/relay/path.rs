@@ -109,6 +109,8 @@ impl PathTest {
         })
     }
 
+    /// Evaluates the `Open` step. Returns the next request, or `None` if the test has failed or
+    /// there is no port to try.
     fn after_open(&mut self, request: Request, ports: &[u16], client_port: u16) -> Option<Request> {
         if self.has_segment {
             self.misses = 0;

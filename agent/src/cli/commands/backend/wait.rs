@@ -62,6 +62,7 @@ pub fn wait(run_dir: &Path, request: &BackendRequest, timeout: Option<Duration>)
 
         match outcome {
             Outcome::Done(text) => {
+                // Dropping it clears the progress line.
                 drop(progress);
                 println!("{text}");
                 return Ok(());
