@@ -17,7 +17,17 @@ import tempfile
 from collections.abc import Iterator
 
 import guides
-from lab import ADDRESSES, CLIENTS, TIMEOUT_S, VIP, Lab, Machine, expect, use_binary, wait_for
+from lab import (
+    ADDRESSES,
+    CLIENTS,
+    TIMEOUT_S,
+    VIP,
+    Lab,
+    Machine,
+    expect,
+    use_binary,
+    wait_for,
+)
 
 GUIDE = "kubernetes-ingress.md"
 (CONFIG,) = guides.blocks(GUIDE, "yaml")
