@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::thread::sleep;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use onemac_config::Protocol;
 use onemac_core::attempt::{Activity, SEVERAL};
@@ -41,11 +41,11 @@ impl Observation {
     }
 }
 
-/// Observes a server until `end` at the latest.
+/// Observes a server, and gives it the whole `window` to reply.
 pub(super) fn observe(
     service: &ServicePorts,
     checked_port: u16,
-    end: Instant,
+    window: Duration,
 ) -> io::Result<Observation> {
     let listeners = service.listeners()?;
 
@@ -60,11 +60,11 @@ pub(super) fn observe(
             )
         });
     if let Some(socket) = congested {
-        return observe_queue(&service.narrowed_to(socket), socket.protocol, end);
+        return observe_queue(&service.narrowed_to(socket), socket.protocol, window);
     }
 
     let mut observation = Observation {
-        replies: ReplyTap::open(service)?.count(end)?,
+        replies: ReplyTap::open(service, window)?.count()?,
         ..Observation::default()
     };
     if observation.replies > 0
@@ -78,11 +78,20 @@ pub(super) fn observe(
 }
 
 /// Observes one port at which many requests are waiting.
-fn observe_queue(port: &ServicePorts, protocol: Protocol, end: Instant) -> io::Result<Observation> {
+fn observe_queue(
+    port: &ServicePorts,
+    protocol: Protocol,
+    window: Duration,
+) -> io::Result<Observation> {
+    // The tap comes first. Listing connections walks the kernel's whole table, which can take
+    // longer than the window on a host that is short of CPU time.
+    let tap = ReplyTap::open(port, window)?;
+    let end = tap.end;
+
     let queued_before = total_queued(&port.listeners()?);
     let connections_before = connections(port, protocol)?;
 
-    let replies = ReplyTap::open(port)?.count(end)?;
+    let replies = tap.count()?;
     if replies == 0 {
         return Ok(Observation::default());
     }

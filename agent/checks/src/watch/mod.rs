@@ -8,7 +8,7 @@ mod retry;
 use std::pin::pin;
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use onemac_config::{CheckKind, Protocol};
 use onemac_core::attempt::{Attempt, Ending};
@@ -32,7 +32,7 @@ const RETRIED_ENDPOINTS: usize = 8;
 
 const MAX_OBSERVATION: Duration = Duration::from_secs(1);
 /// How long a result waits for an observation that is late because the host is short of CPU time.
-const OBSERVATION_GRACE: Duration = Duration::from_secs(1);
+const OBSERVATION_GRACE: Duration = Duration::from_secs(2);
 
 /// A server that has failed its check without replying to any client is observed only during one
 /// of this many attempts. It has probably lost its clients, and every tap slows other traffic.
@@ -104,7 +104,8 @@ impl Watch {
         (result, attempt)
     }
 
-    /// Starts an observation that ends shortly before the attempt times out.
+    /// Starts an observation that ends shortly before the attempt times out, or later if its
+    /// thread has to wait for CPU time.
     fn start_observer(&self) -> Option<oneshot::Receiver<Observation>> {
         // Such a check always lasts until its timeout, and then passes.
         if matches!(self.job.check.kind, CheckKind::Udp { reply: None, .. }) {
@@ -121,14 +122,14 @@ impl Watch {
             .try_acquire_many_owned(OBSERVATION_PERMITS)
             .ok()?;
         let port = self.job.target.port;
-        let end = Instant::now() + MAX_OBSERVATION.min(self.job.target.timeout * 5 / 8);
+        let window = MAX_OBSERVATION.min(self.job.target.timeout * 5 / 8);
 
         let (sender, receiver) = oneshot::channel();
         let builder = thread::Builder::new()
             .name("observer".into())
             .stack_size(STACK_BYTES);
         let spawned = builder.spawn(move || {
-            match observe(&service, port, end) {
+            match observe(&service, port, window) {
                 Ok(observation) => {
                     let _ = sender.send(observation);
                 }

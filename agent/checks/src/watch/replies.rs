@@ -24,27 +24,37 @@ const MAX_COMPARED: usize = 128;
 const LOOPBACK_INDEX: u32 = 1;
 const TCP_PUSH: u32 = 0x08;
 
-/// A tap on the replies of one server.
-pub(super) struct ReplyTap(Socket);
+/// A tap on the replies of one server. The kernel collects them even while this thread cannot run.
+pub(super) struct ReplyTap {
+    socket: Socket,
+    /// When the server has had enough time to reply.
+    pub(super) end: Instant,
+}
 
 impl ReplyTap {
-    pub(super) fn open(service: &ServicePorts) -> io::Result<Self> {
+    /// Opens a tap. The window starts only now, so earlier delays do not shorten it.
+    pub(super) fn open(service: &ServicePorts, window: Duration) -> io::Result<Self> {
         let all_protocols = i32::from((libc::ETH_P_ALL as u16).to_be());
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(all_protocols.into()))?;
         socket.attach_filter(&filter(service))?;
-        Ok(ReplyTap(socket))
+        Ok(Self::start(socket, window))
     }
 
-    /// Counts replies until there are several, or until `end`.
-    pub(super) fn count(mut self, end: Instant) -> io::Result<u8> {
+    fn start(socket: Socket, window: Duration) -> Self {
+        let end = Instant::now() + window;
+        ReplyTap { socket, end }
+    }
+
+    /// Counts replies until there are several, or until the window ends.
+    pub(super) fn count(mut self) -> io::Result<u8> {
         let mut replies = 0;
         while replies < SEVERAL {
             // A timeout of zero would mean none.
-            let left = end.saturating_duration_since(Instant::now());
-            self.0
+            let left = self.end.saturating_duration_since(Instant::now());
+            self.socket
                 .set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
 
-            match self.0.read(&mut [0; CAPTURED_BYTES + 1]) {
+            match self.socket.read(&mut [0; CAPTURED_BYTES + 1]) {
                 Ok(CAPTURED_BYTES) => replies += 1,
                 // This packet arrived before the filter was attached.
                 Ok(_) => {}
@@ -169,4 +179,35 @@ fn reject() -> SockFilter {
 
 fn statement(code: u32, value: u32) -> SockFilter {
     SockFilter::new(code as u16, 0, 0, value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WINDOW: Duration = Duration::from_millis(100);
+
+    #[test]
+    fn silent_server_gets_the_whole_window() {
+        let (_server, socket) = Socket::pair(Domain::UNIX, Type::DGRAM, None).unwrap();
+        let started = Instant::now();
+
+        assert_eq!(ReplyTap::start(socket, WINDOW).count().unwrap(), 0);
+
+        // The kernel measures the timeout in ticks of up to 10 ms.
+        assert!(started.elapsed() + Duration::from_millis(10) >= WINDOW);
+    }
+
+    #[test]
+    fn replies_count_although_the_observer_is_late() {
+        let (server, socket) = Socket::pair(Domain::UNIX, Type::DGRAM, None).unwrap();
+        let tap = ReplyTap::start(socket, WINDOW);
+
+        for _ in 0..SEVERAL {
+            server.send(&[0; CAPTURED_BYTES]).unwrap();
+        }
+        thread::sleep(WINDOW);
+
+        assert_eq!(tap.count().unwrap(), SEVERAL);
+    }
 }
