@@ -13,7 +13,8 @@ pub enum LoadFault {
         service: String,
         hosts: Vec<String>,
         hosts_with_room: Vec<String>,
-        balance: Balance,
+        /// `None` if the service cannot have `balance`.
+        balance: Option<Balance>,
     },
     /// This host cannot tell whether its server keeps up.
     NoSignal { service: String, error: SignalError },
@@ -48,7 +49,7 @@ fn overloaded_text(
     service: &str,
     hosts: &[String],
     hosts_with_room: &[String],
-    balance: Balance,
+    balance: Option<Balance>,
 ) -> Text {
     let problem = format!(
         "service {service} is overloaded on {}, where requests are dropped or delayed",
@@ -62,8 +63,9 @@ fn overloaded_text(
     }
 
     let advice = match balance {
-        Balance::Fixed => "set `balance: load` for the service, or adjust the hosts' weights",
-        Balance::Load => {
+        None => "give the overloaded servers more capacity, or fewer clients",
+        Some(Balance::Fixed) => "set `balance: load` for the service, or adjust the hosts' weights",
+        Some(Balance::Load) => {
             "clients are moved in steps; if one client is too large for a host, set \
              `affinity: client-port`"
         }

@@ -1,6 +1,6 @@
 //! Detects overloaded servers and missing load signals.
 
-use onemac_config::{Balance, Service};
+use onemac_config::{Balance, ClusterConfig, Mode, Protocol, Service, Track};
 
 use super::Detector;
 use crate::observe::conditions::{Condition, LoadFault};
@@ -26,12 +26,13 @@ impl Detector<'_> {
         let leader = service
             .follows
             .as_ref()
-            .and_then(|name| config.service(name));
+            .and_then(|name| config.service(name))
+            .unwrap_or(service);
         Some(LoadFault::Overloaded {
             service: service.name.clone(),
             hosts,
             hosts_with_room: state.hosts_with_room(),
-            balance: leader.unwrap_or(service).balance,
+            balance: allows_balance(config, leader).then_some(leader.balance),
         })
     }
 
@@ -50,4 +51,20 @@ impl Detector<'_> {
             error: error.clone(),
         })
     }
+}
+
+/// Returns whether a service has shares that can change without breaking connections. Otherwise,
+/// `balance: load` is a config error.
+fn allows_balance(config: &ClusterConfig, leader: &Service) -> bool {
+    let services = config.services.iter();
+    let followers = services.filter(|service| service.follows.as_ref() == Some(&leader.name));
+
+    leader.mode == Mode::Shared
+        && leader.backends.is_none()
+        && !followers.chain([leader]).any(has_untracked_tcp)
+}
+
+fn has_untracked_tcp(service: &Service) -> bool {
+    let has_tcp = service.ports.is_empty() || service.protocols.contains(&Protocol::Tcp);
+    has_tcp && service.track == Track::Never
 }
