@@ -44,6 +44,10 @@ impl Cluster {
         plan.config.more += &service_config(setup, server);
         let lab = Lab::build(&plan)?;
 
+        // Otherwise the kernel retransmits abandoned requests for minutes, which prolongs a surge.
+        lab.clients()
+            .sysctl(&[("net.ipv4.tcp_orphan_retries", "1")])?;
+
         let mut processes = Vec::new();
         let mut groups = Vec::new();
         for (host, quota) in lab.hosts().iter().zip(quotas) {
