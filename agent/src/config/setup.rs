@@ -636,6 +636,36 @@ mod tests {
                 "ports: [80]",
                 "ports: [80], mode: single, role_hooks: [{ when: [active], command: [/bin/true] }]",
             ),
+            (
+                "## `services`",
+                "forwarded",
+                "ports: [80]",
+                "ports: [80], forwarded: true",
+            ),
+            (
+                "## `services`",
+                "slow_start",
+                "ports: [80]",
+                "ports: [80], slow_start: 1m",
+            ),
+            (
+                "## `services`",
+                "balance",
+                "ports: [80]",
+                "ports: [80], balance: load",
+            ),
+            (
+                "## `services`",
+                "load_signal",
+                "ports: [80]",
+                "ports: [80], balance: load, load_signal: { command: [/bin/true] }",
+            ),
+            (
+                "## `services`",
+                "routes",
+                "ports: [80]",
+                "ports: [80], mode: single, routes: [{ to: default, via: 192.0.2.1 }]",
+            ),
             ("## `services`", "backends", "192.0.2.21", "192.0.2.22"),
         ];
         let text = "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nlink: unicast\ntiming: { lease: 800ms }\n\
