@@ -360,11 +360,18 @@ fn host_with_a_slow_link_leaves_the_view_instead_of_handing_over() {
 #[test]
 fn failover_during_a_promise_waits_for_the_notice() {
     for (mut world, host) in clusters(2, 0).take(16) {
+        let incarnation = node(&world, host).incarnation();
         world.inject_fault(pause(host, 300, 0));
         advance(&mut world, 299);
         world.inject_fault(Fault::PowerCut { host: 1 - host });
         advance(&mut world, 1740);
-        assert!(node(&world, host).is_peer_alive(&format!("ns{}", 1 - host)));
+        if node(&world, host).incarnation() == incarnation {
+            assert!(node(&world, host).is_peer_alive(&format!("ns{}", 1 - host)));
+        } else {
+            // A pause late in a heartbeat can end the lease before the peer counts as silent. The
+            // survivor then gives its notice as a joining host.
+            assert_eq!(owned(&world)[host], 0);
+        }
         assert_eq!(
             world.run(
                 world.now + ((250 + 1740) * 3 / 2 - 1740) * MS,
