@@ -19,9 +19,10 @@ const DIRECTORY: &str = "/etc/onemac";
 pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
     let secret = setup::secret_path(site.file, site.config);
     // A file elsewhere may be a draft, or belong to an agent that is started in another way.
-    let is_installed = std::path::absolute(site.file).is_ok_and(|file| file.starts_with(DIRECTORY));
-    check_access(report, site.file, unit, is_installed);
-    let is_readable = check_access(report, &secret, unit, is_installed);
+    let is_config_installed =
+        std::path::absolute(site.file).is_ok_and(|file| file.starts_with(DIRECTORY));
+    check_access(report, site.file, unit, is_config_installed);
+    let is_readable = check_access(report, &secret, unit, is_config_installed);
 
     match Secrets::load(&secret) {
         Ok(_) if !is_readable => {}
@@ -54,13 +55,18 @@ fn is_permission_denied(file: &Path) -> bool {
     File::open(file).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
-/// Reports why the unit cannot read a file, and returns `true` if it can. That is only a note
-/// unless the unit is known to use the file.
-fn check_access(report: &mut Report, file: &Path, unit: Option<&Unit>, is_installed: bool) -> bool {
+/// Reports why the unit cannot read a file, and returns `true` if it can. The finding is only a
+/// note unless the unit is known to use the file.
+fn check_access(
+    report: &mut Report,
+    file: &Path,
+    unit: Option<&Unit>,
+    is_config_installed: bool,
+) -> bool {
     let Ok(target) = file.canonicalize() else {
         return true;
     };
-    let is_used = is_installed && unit.is_some();
+    let is_used = is_config_installed && unit.is_some();
     let what = format!("the systemd unit cannot read {}", file.display());
 
     if is_used
@@ -127,13 +133,13 @@ mod tests {
 
     /// Returns the severity and the advice for a file, under the shipped unit with these further
     /// settings.
-    fn finding(file: &Path, settings: &str, is_installed: bool) -> Option<(bool, String)> {
+    fn finding(file: &Path, settings: &str, is_config_installed: bool) -> Option<(bool, String)> {
         let mut report = Report::default();
         check_access(
             &mut report,
             file,
             Some(&Unit::parse(&format!("{UNIT}{settings}"))),
-            is_installed,
+            is_config_installed,
         );
         report
             .findings

@@ -87,7 +87,7 @@ impl Plan<'_> {
     }
 
     /// Whether all TCP connections of a service stay on the host that accepted them.
-    fn keeps_all(&self, service: &Service) -> bool {
+    fn keeps_all_connections(&self, service: &Service) -> bool {
         service.tracked && !self.is_mixed(service)
     }
 
@@ -330,7 +330,7 @@ impl Plan<'_> {
 
     fn taking(&self, service: &Service) -> Chain {
         let mut rules = self.neighbour_request_rules(service);
-        if self.keeps_all(service) {
+        if self.keeps_all_connections(service) {
             for is_mid_flow in Self::match_mid_flow(service) {
                 rules.push(rule(
                     "These packets are never relayed, so they cannot arrive twice.",
@@ -378,7 +378,7 @@ impl Plan<'_> {
 
     fn incoming(&self, service: &Service) -> Chain {
         let mut rules = Vec::new();
-        if self.keeps_all(service) {
+        if self.keeps_all_connections(service) {
             for is_mid_flow in Self::match_mid_flow(service) {
                 rules.push(rule(
                     "These packets are never relayed. Accept those of connections on this host.",
@@ -550,7 +550,7 @@ impl Plan<'_> {
 
     /// Returns the rules for the packets that stay on this host while it hands their slice over.
     fn unrelayed_packet_rules(&self, service: &Service) -> Vec<Rule> {
-        let state = if self.keeps_all(service) {
+        let state = if self.keeps_all_connections(service) {
             MOVING
         } else {
             LEASED

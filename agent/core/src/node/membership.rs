@@ -297,25 +297,27 @@ impl Node {
     fn update_peer(&mut self, peer: Peer) {
         let report = &peer.report;
         let old = self.membership.peers.get(&report.host);
-        let reappears = old.is_none_or(|old| {
+        let presence_changed = old.is_none_or(|old| {
             old.alive != peer.alive || old.stamp.incarnation != peer.stamp.incarnation
         });
-        let needs_ack = reappears || old.is_some_and(|old| self.awaits_our_ack(old, report));
+        let needs_ack = presence_changed || old.is_some_and(|old| self.awaits_our_ack(old, report));
 
         // Most reports are identical to the previous one. A new host has no previous report and is
         // treated as reappearing.
         let before = old
             .map(|old| &old.report)
             .filter(|before| !Arc::ptr_eq(before, report));
-        let member_changed = reappears || before.is_some_and(|old| members_differ(old, report));
-        let slices_changed = reappears || before.is_some_and(|old| slices_differ(old, report));
+        let member_changed =
+            presence_changed || before.is_some_and(|old| members_differ(old, report));
+        let slices_changed =
+            presence_changed || before.is_some_and(|old| slices_differ(old, report));
 
         if let Some(before) = before {
             for event in events_between(before, report) {
                 self.emit(event);
             }
         }
-        if reappears && peer.alive {
+        if presence_changed && peer.alive {
             self.emit(Event::HostAlive {
                 host: report.host.clone(),
                 incarnation: peer.stamp.incarnation,

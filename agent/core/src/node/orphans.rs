@@ -142,7 +142,7 @@ impl Orphans {
     }
 
     /// Returns whether a request for these lists is due, and schedules the next one if so.
-    fn is_request_due(
+    fn schedule_request_if_due(
         &mut self,
         now: Time,
         wanted: BTreeMap<String, Claims>,
@@ -359,8 +359,11 @@ impl Node {
             return;
         }
 
-        let min_interval = self.timing.heartbeat * 2;
-        if self.orphans.is_request_due(now, wanted, min_interval) {
+        let first_retry_interval = self.timing.heartbeat * 2;
+        if self
+            .orphans
+            .schedule_request_if_due(now, wanted, first_retry_interval)
+        {
             let round = self.list_round();
             for (host, slices) in &self.orphans.requested {
                 self.actions.push_back(Action::RequestConnections {
@@ -512,7 +515,7 @@ mod tests {
         let wanted = BTreeMap::from([("b".into(), claims())]);
         let mut requests = |from: u64, to: u64| {
             let is_time = |tick: &u64| {
-                orphans.is_request_due(
+                orphans.schedule_request_if_due(
                     Time::from_millis(100 * tick),
                     wanted.clone(),
                     MAX_REQUEST_INTERVAL / 5,

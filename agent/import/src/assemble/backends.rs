@@ -32,6 +32,7 @@ pub(super) fn backends(
 ) -> Option<Backends> {
     let (method, tunnel) = majority_method(&service.servers);
     let mut servers = convert_servers(service, (method, tunnel), known.vips, lost);
+    // Merging the directors into one `local` server can change the scheduler.
     let scheduler = resolve_director_servers(&mut servers, known.hosts, service, method, lost);
 
     let mut add_note = |what: String| lost.push(Note::new(service.line, what));

@@ -358,6 +358,8 @@ impl Task {
                 continue;
             }
 
+            // Adding an address again ranks it behind the host's own. The routes that have it as
+            // their source must then be added again too.
             let is_demoted = inventory.remove_if_preferred(entry).await?;
             let is_missing = !inventory.has(entry) && inventory.local_conflict(entry).is_none();
             if is_demoted || is_missing {
