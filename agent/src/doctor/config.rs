@@ -474,7 +474,12 @@ impl Site<'_> {
                 "once this command finds no problem on any host, cut over as \
                  docs/how-to/migrate-from-keepalived.md describes",
             ),
-            VipUse::Conflict(error) | VipUse::ProbeFailed(error) => report.bad(
+            VipUse::ProbeFailed(error) => report.bad(
+                "the VIPs could not be checked for address conflicts",
+                error.to_string(),
+                "check that the service interface is up, and run `onemac doctor` again",
+            ),
+            VipUse::Conflict(error) => report.bad(
                 "a VIP is already in use",
                 error.to_string(),
                 "choose an unused address as the VIP, or if this one is right, remove it there; \
