@@ -154,7 +154,10 @@ fn minority_reports_reason_and_releases_slices() {
     let mut world = converged_cluster(&config(3, Partition::Majority));
     for (dies, missing) in [(1, None), (2, Some([name(1), name(2)].into()))] {
         world.kill(dies);
-        advance(&mut world, 2700);
+        // The last host loses its lease, is isolated within half a lease, and listens for two
+        // expiries from the next client frame on.
+        let until_minority_ms = 800 + 400 + 100 + 2 * 870;
+        advance(&mut world, if dies == 1 { 2700 } else { until_minority_ms });
         assert_eq!(
             hold(&world, 0),
             missing.map(|missing| HoldReason::Minority { missing })
