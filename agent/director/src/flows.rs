@@ -112,7 +112,7 @@ impl Fates {
                 match servers.get(endpoint) {
                     _ if !has_better || chosen.contains(endpoint) => verdict.keep(now),
                     Some(server) if server.down && (server.removed || !server.healthy) => {
-                        verdict.fate = Fate::Reset
+                        verdict.fate = Fate::Reset;
                     }
                     Some(server) if has_failed(server) => verdict.fate = Fate::Move,
                     Some(server) if !server.removed && !server.moves_clients => verdict.keep(now),

@@ -211,7 +211,7 @@ impl Links {
                 // `add_route` replaces it.
                 Some(_) if stale.replaces_kernel_route() => {}
                 Some(new) if stale.kind == Kind::Fallback && new.source != stale.source => {
-                    outdated.push(stale)
+                    outdated.push(stale);
                 }
                 _ => self.delete_route(stale).await?,
             }

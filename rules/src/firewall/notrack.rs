@@ -56,7 +56,7 @@ impl Table {
 
             match verdict {
                 Some(Verdict::Jump(to)) if is_certain => {
-                    self.find_notrack(&to, packet, depth - 1)?
+                    self.find_notrack(&to, packet, depth - 1)?;
                 }
                 Some(Verdict::Goto(to)) if is_certain => {
                     return self.find_notrack(&to, packet, depth - 1);

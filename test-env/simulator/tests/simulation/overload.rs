@@ -82,8 +82,8 @@ impl Site {
 
     /// Returns how many hosts the first one shows as overloaded, and as having room.
     fn warning(&self) -> [usize; 2] {
-        let agent = self.world.hosts[0].node.as_ref().unwrap();
-        let state = agent.overloads.get("default").unwrap();
+        let agent = self.world.hosts[0].node.as_ref().expect("the agent runs");
+        let state = agent.overloads.get("default").expect("the service exists");
         [
             state.overloaded_hosts().len(),
             state.hosts_with_room().len(),

@@ -27,7 +27,7 @@ pub(super) fn route(arguments: &[String]) -> Option<ServiceRoute> {
             "src" => route.source = Some(words.next()?.parse().ok()?),
             "dev" | "oif" => route.interface = Some(words.next()?.to_owned()),
             "metric" | "priority" | "preference" => {
-                route.metric = Some(words.next()?.parse().ok()?)
+                route.metric = Some(words.next()?.parse().ok()?);
             }
             "table" => {
                 route.table = match words.next()? {
