@@ -80,6 +80,23 @@ fn wait_fails_after_the_timeout_or_when_the_server_is_removed() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn resume_does_not_call_a_server_healthy_that_has_just_failed() -> Result<()> {
+    let (lab, mut machines) = site::start(&[service(WEB, DIRECT, 2)])?;
+    onemac(&lab, 1, "backend drain s1")?;
+    machines[0].stop()?;
+
+    let output = lab
+        .host(1)
+        .onemac(&["backend", "resume", "s1", "--wait", "--timeout", "3s"])?;
+    ensure!(
+        output.code == 1 && output.stderr.contains("timed out"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
 fn resume_on_another_director_ramps_to_the_earlier_weight() -> Result<()> {
     let (lab, _machines) = site::start(&[service(WEB, &format!("{DIRECT}, slow_start: 1h"), 3)])?;
     onemac(&lab, 1, "backend weight s1 2")?;

@@ -5,15 +5,18 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use onemac_config::ClusterConfig;
 use onemac_director::remaining::{Clients, MAX_LISTED, RemainingClients};
 
 use crate::cli::commands::inspect;
 use crate::cli::commands::progress::Progress;
+use crate::control::config_drift;
 use crate::control::messages::{Backend, BackendRequest, Service, Status};
 use crate::director::command::BackendCommand;
 use crate::director::{changes, pool};
 use crate::observe::conditions::Unhealthy;
 use crate::util::error::{Failure, Result};
+use crate::util::runtime::runtime;
 
 /// Interval between polls of the agent, and how long after the command its connection counts may
 /// still be stale.
@@ -33,6 +36,8 @@ pub fn wait(run_dir: &Path, request: &BackendRequest, timeout: Option<Duration>)
     let server = &request.server;
     let is_resume = request.command == BackendCommand::Resume;
     let state = if is_resume { "resumed" } else { "drained" };
+
+    let config = runtime()?.block_on(config_drift::active_config(run_dir))?;
 
     let started_at = Instant::now();
     let mut seen_at = started_at;
@@ -55,7 +60,7 @@ pub fn wait(run_dir: &Path, request: &BackendRequest, timeout: Option<Duration>)
         let outcome = if entries.backends.is_empty() {
             Outcome::Waiting(format!("{server} is not listed as {state}"))
         } else if is_resume {
-            entries.resume_outcome(server)
+            entries.resume_outcome(server, &config, started_at.elapsed())
         } else {
             entries.drain_outcome(request, started_at.elapsed())
         };
@@ -83,6 +88,8 @@ pub fn wait(run_dir: &Path, request: &BackendRequest, timeout: Option<Duration>)
 #[derive(Default)]
 struct Entries<'a> {
     backends: Vec<&'a Backend>,
+    /// The names of their services.
+    services: BTreeSet<&'a str>,
     /// Hosts that have not reported their counts.
     uncounted: BTreeSet<&'a str>,
 }
@@ -103,13 +110,14 @@ impl<'a> Entries<'a> {
             for backend in &service.backends {
                 if is_called(backend, &request.server) && (backend.weight > 0) == wants_weight {
                     entries.backends.push(backend);
+                    entries.services.insert(&service.name);
                 }
             }
         }
         entries
     }
 
-    fn resume_outcome(&self, server: &str) -> Outcome {
+    fn resume_outcome(&self, server: &str, config: &ClusterConfig, elapsed: Duration) -> Outcome {
         match self
             .backends
             .iter()
@@ -119,8 +127,33 @@ impl<'a> Entries<'a> {
                 "{server} is not healthy yet ({})",
                 Unhealthy::decode(why)
             )),
+            None if elapsed < self.detection_time(config) => {
+                Outcome::Waiting(format!("checking the health of {server}"))
+            }
             None => Outcome::Done(format!("{server} is healthy")),
         }
+    }
+
+    /// Returns for how long a server that failed just before the command can still count as healthy.
+    fn detection_time(&self, config: &ClusterConfig) -> Duration {
+        let pools = config
+            .services
+            .iter()
+            .filter(|service| self.services.contains(service.name.as_str()))
+            .filter_map(|service| service.backends.as_ref());
+
+        let mut longest = Duration::ZERO;
+        for pool in pools {
+            let server_checks = pool.servers.iter().flat_map(|server| &server.check);
+            for check in pool.check.iter().chain(server_checks) {
+                // One more attempt than `fall` allows for the one that is under way.
+                let attempts = u32::from(check.fall) + 1;
+                longest = longest.max(check.interval.max(check.timeout) * attempts);
+            }
+        }
+
+        // The directors also have to exchange their results.
+        longest + POLL
     }
 
     fn drain_outcome(&self, request: &BackendRequest, elapsed: Duration) -> Outcome {
