@@ -87,7 +87,7 @@ impl World {
                 .collect(),
             ..ProbeResults::default()
         };
-        if results != *agent.probe_results_for(&agent.configs.me.name) {
+        if results.routers != agent.probe_results_for(&agent.configs.me.name).routers {
             self.feed(host, Input::ProbeResults(Box::new(results)));
         }
     }
