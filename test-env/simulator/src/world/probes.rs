@@ -75,7 +75,7 @@ impl World {
     }
 
     /// Passes in the only probe results that affect who serves.
-    fn publish_router_states(&mut self, host: usize) {
+    pub(super) fn publish_router_states(&mut self, host: usize) {
         let Some(agent) = &self.hosts[host].node else {
             return;
         };

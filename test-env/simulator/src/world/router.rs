@@ -6,7 +6,6 @@ use std::rc::Rc;
 
 use onemac_core::delivery::PerVersion;
 use onemac_core::node::Input;
-use onemac_core::probe_results::ProbeResults;
 use onemac_decisions::reachability::ClientFrame;
 
 use super::{Event, Host, World};
@@ -127,15 +126,7 @@ impl World {
             .map(|(_, replies)| replies)
             .eq(known.values().copied())
         {
-            let routers = agent
-                .reachability
-                .router_states()
-                .map(|(at, replies)| (at.to_string(), replies));
-            let findings = ProbeResults {
-                routers: routers.collect(),
-                ..ProbeResults::default()
-            };
-            self.feed(host, Input::ProbeResults(Box::new(findings)));
+            self.publish_router_states(host);
         } else if agent.is_probing_due(h.clock.read(self.now)) {
             self.follow_up(host);
         }
