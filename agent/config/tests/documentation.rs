@@ -72,14 +72,16 @@ fn documented_examples_are_valid() {
     ] {
         let text = fs::read_to_string(root.join(page).with_extension("md")).unwrap();
         // Code blocks inside lists are indented.
+        let mut indent = "";
         let text: String = text
             .lines()
             .map(|line| {
-                line.strip_prefix("   ")
-                    .filter(|_| page.contains("mode"))
-                    .unwrap_or(line)
-                    .to_owned()
-                    + "\n"
+                if page.contains("mode")
+                    && let Some((before, _)) = line.split_once("```")
+                {
+                    indent = before;
+                }
+                line.strip_prefix(indent).unwrap_or(line).to_owned() + "\n"
             })
             .collect();
         for block in blocks(&text, "yaml") {
