@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
 
 use onemac_core::delivery::PerVersion;
-use onemac_core::node::Input;
 use onemac_decisions::reachability::ClientFrame;
 
 use super::{Event, Host, World};
