@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use onemac_config::ServiceRoute;
 use onemac_rules::{DesiredState, ServiceAddress};
 
 use super::{Report, Site, keepalived};
 use crate::config::instance::names;
 use crate::kernel::link::Links;
 use crate::kernel::service_addresses::conflicts;
+use crate::kernel::service_routes::{Route, find_competing};
 use crate::kernel::sysctl;
 use crate::observe::conditions::{AddressFault, Text};
 use crate::util::error::Result;
@@ -21,7 +23,13 @@ pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: 
         }
     }
 
-    check_route_interfaces(report, site, links).await;
+    let services = site.config.services.iter();
+    let routes: Vec<&ServiceRoute> = services
+        .filter(|service| service.allows_host(&site.host.name))
+        .flat_map(|service| &service.routes)
+        .collect();
+    check_route_interfaces(report, &routes, links).await;
+    check_route_metrics(report, &routes).await;
 
     // A running agent reports conflicts itself.
     if site.agent.is_none() && !wanted.addresses.is_empty() {
@@ -30,11 +38,9 @@ pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: 
 }
 
 /// A standby does not try to add the routes, so it would otherwise find a typo only at a failover.
-async fn check_route_interfaces(report: &mut Report, site: &Site<'_>, links: &Links) {
-    let services = site.config.services.iter();
-    let names: BTreeSet<&String> = services
-        .filter(|service| service.allows_host(&site.host.name))
-        .flat_map(|service| &service.routes)
+async fn check_route_interfaces(report: &mut Report, routes: &[&ServiceRoute], links: &Links) {
+    let names: BTreeSet<&String> = routes
+        .iter()
         .filter_map(|route| route.interface.as_ref())
         .collect();
 
@@ -46,6 +52,18 @@ async fn check_route_interfaces(report: &mut Report, site: &Site<'_>, links: &Li
                 "create the interface or correct `routes`, unless a role hook creates it",
             );
         }
+    }
+}
+
+async fn check_route_metrics(report: &mut Report, routes: &[&ServiceRoute]) {
+    let routes: Vec<Route> = routes.iter().copied().map(Route::from).collect();
+
+    for route in find_competing(&routes).await.unwrap_or_default() {
+        report.note(
+            format!("this host has its own route with the destination and metric of {route}"),
+            "the kernel may use either route while this host is active",
+            "give the host's own route a higher metric",
+        );
     }
 }
 

@@ -12,11 +12,14 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures_util::TryStreamExt;
+use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
 use onemac_config::ClusterConfig;
 
 pub use self::route::Route;
 use super::link::Links;
+use super::rtnl;
 use crate::observe::conditions::ClientFault;
 use crate::observe::conditions::codes::service::SERVICE_ROUTE_FAILED;
 use crate::observe::events::{Kind, NewEvent};
@@ -60,6 +63,22 @@ impl ConfiguredRoutes {
         let lists = services.iter().filter_map(|name| self.by_service.get(name));
         lists.flatten().cloned().collect()
     }
+}
+
+/// Returns those of the routes that compete with one of the host's own. This lists all routes, so
+/// the agent does not call it.
+pub async fn find_competing(routes: &[Route]) -> Result<BTreeSet<&Route>> {
+    let mut competing = BTreeSet::new();
+    if routes.is_empty() {
+        return Ok(competing);
+    }
+
+    let handle = rtnl::connect()?;
+    let mut dump = handle.route().get(RouteMessage::default()).execute();
+    while let Some(other) = dump.try_next().await.map_err(cannot!("list the routes"))? {
+        competing.extend(routes.iter().filter(|route| route.competes_with(&other)));
+    }
+    Ok(competing)
 }
 
 /// The routes that this instance is responsible for.

@@ -13,7 +13,7 @@ use rtnetlink::packet_core::NLM_F_CREATE;
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::link::Links;
-use crate::kernel::rtnl::family;
+use crate::kernel::rtnl::{self, attribute, family};
 use crate::kernel::service_addresses::interface_index;
 
 /// Marks these routes. The kernel deletes a route only if its protocol matches the request's.
@@ -47,8 +47,8 @@ impl From<&ServiceRoute> for Route {
 }
 
 impl Route {
-    /// Adds the route, and returns whether it was missing. It replaces nothing: an IPv4 route is
-    /// inserted before the host's own routes with the same metric.
+    /// Adds the route, and returns whether it was missing. It replaces nothing, not even a route
+    /// to the same destination with the same metric.
     pub(super) async fn add(&self, links: &Links) -> Result<bool, Errno> {
         match links.request(NewRoute(self.message()?), NLM_F_CREATE).await {
             Ok(()) => Ok(true),
@@ -72,6 +72,25 @@ impl Route {
                 Err(errno) => return Err(errno),
             }
         }
+    }
+
+    /// Returns whether `other` is the host's own route, with the same destination, metric and
+    /// table but another next hop. The kernel may then use either.
+    pub(super) fn competes_with(&self, other: &RouteMessage) -> bool {
+        let header = &other.header;
+        let has_same_destination = header.address_family == family(self.to.is_ipv4())
+            && header.destination_prefix_length == self.prefix_length
+            && rtnl::destination(other).is_none_or(|to| to == self.to);
+
+        let metric = attribute!(other.attributes, RouteAttribute::Priority).unwrap_or(&0);
+        let table = attribute!(other.attributes, RouteAttribute::Table);
+        let via = attribute!(other.attributes, RouteAttribute::Gateway).and_then(rtnl::ip);
+
+        header.protocol != PROTOCOL
+            && has_same_destination
+            && *metric == self.metric
+            && table == Some(&self.table)
+            && via != self.via
     }
 
     /// Explains why the kernel has refused to add the route.

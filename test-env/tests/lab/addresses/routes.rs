@@ -18,6 +18,8 @@ fn routes_move_with_the_active_host_and_are_repaired() -> Result<()> {
     let pair = TwoNetworks::build(false)?;
     let h1 = pair.lab.host(1);
     let h2 = pair.lab.host(2);
+    raise_metric_of_default_route(h1)?;
+
     // The operator's routes must survive, including one that equals the service's.
     h1.netns().ip("route add 10.2.0.1 dev eth1")?;
     let before = Snapshot::take(h1.netns())?;
@@ -46,6 +48,23 @@ fn routes_move_with_the_active_host_and_are_repaired() -> Result<()> {
     before.ensure_same(&Snapshot::take(h1.netns())?, "after the cleanup")?;
     wait_for_counts(&pair, [0, 4])?;
     ensure!(h2.stop_agent()?.success() && listing(h2)?.is_empty());
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn doctor_notes_a_route_of_the_host_with_the_same_metric() -> Result<()> {
+    let pair = TwoNetworks::build(false)?;
+    let h1 = pair.lab.host(1);
+    pair.start(&format!("{ADDRESSES}, {ROUTES}"))?;
+    wait_for_counts(&pair, [4, 0])?;
+
+    let report = h1.onemac(&["doctor", "--json"])?.stdout;
+    ensure!(report.contains("and metric of 0.0.0.0/0 via"), "{report}");
+
+    raise_metric_of_default_route(h1)?;
+    let report = h1.onemac(&["doctor", "--json"])?.stdout;
+    ensure!(!report.contains("and metric of"), "{report}");
     Ok(())
 }
 
@@ -105,6 +124,14 @@ fn hook_restores_its_lost_route_or_is_reported() -> Result<()> {
             reports(h1, "10.1.0.0/16 is still missing")
         })
         .map(drop)
+}
+
+/// The kernel alternates between default routes of one metric while a neighbour entry is stale.
+fn raise_metric_of_default_route(host: &Host) -> Result<()> {
+    let route = format!("default via {}", addr::ROUTER4);
+    host.netns().ip(&format!("route add {route} metric 100"))?;
+    host.netns().ip(&format!("route del {route}"))?;
+    Ok(())
 }
 
 /// Waits until h1 has the route, and its hook has finished.
