@@ -102,7 +102,7 @@ impl Checker {
         self.percentage
     }
 
-    /// Returns whether the last attempt had to send a DNS query twice.
+    /// Returns whether the last attempt got a response only to a retransmitted DNS query.
     pub(crate) fn has_retransmitted(&self) -> bool {
         self.has_retransmitted
     }
@@ -144,7 +144,7 @@ impl Checker {
         let checker = &*self;
         let attempts = endpoints.into_iter().map(|(address, protocol)| async move {
             let result = checker.attempt(address, protocol, clock).await;
-            let ending = checker.classify(&result, protocol, clock);
+            let ending = classify(&result, clock);
             (
                 result.map_err(|why| Failure::at(address, protocol, why)),
                 ending,
@@ -157,7 +157,7 @@ impl Checker {
         let mut failures = Vec::new();
         for result in results {
             match result {
-                Ok(percentage) => percentages.push(percentage),
+                Ok(success) => percentages.push(success.percentage),
                 Err(failure) => failures.push(failure),
             }
         }
@@ -171,39 +171,13 @@ impl Checker {
         }
     }
 
-    /// Classifies the result that one endpoint has just returned.
-    fn classify<T>(
-        &self,
-        result: &Result<T, String>,
-        protocol: Protocol,
-        clock: Deadline,
-    ) -> Ending {
-        // The response for a random label may be late because of an upstream server.
-        let expects_quick_datagram = protocol == Protocol::Udp
-            && matches!(
-                self.kind,
-                CheckKind::Dns {
-                    random_label: false,
-                    ..
-                }
-            );
-
-        match result {
-            Ok(_) if expects_quick_datagram && clock.has_reached(0.5) => Ending::Retransmitted,
-            Ok(_) => Ending::Passed,
-            Err(why) if why == REFUSED => Ending::Refused,
-            Err(_) if clock.has_reached(1.0) => Ending::TimedOut,
-            Err(_) => Ending::Failed,
-        }
-    }
-
-    /// Checks one endpoint, and returns the percentage that an HTTP server reported.
+    /// Checks one endpoint.
     async fn attempt(
         &self,
         to: SocketAddr,
         protocol: Protocol,
         clock: Deadline,
-    ) -> Result<Option<u8>, String> {
+    ) -> Result<Success, String> {
         let base = &self.target.base;
         let ends = if self.target.remote {
             Endpoints::remote(to)
@@ -211,13 +185,13 @@ impl Checker {
             Endpoints::local(to)
         };
 
+        let mut success = Success::default();
         match &self.kind {
-            CheckKind::Tcp => BoundedStream::connect(ends, clock).await.map(|_| None),
+            CheckKind::Tcp => drop(BoundedStream::connect(ends, clock).await?),
             CheckKind::Tls { tls } => {
                 let stream = BoundedStream::connect(ends, clock).await?;
                 let stream = tls::handshake(stream, to.ip(), tls, base, None, clock).await?;
                 stream.close(clock).await?;
-                Ok(None)
             }
             CheckKind::Http {
                 tls,
@@ -238,12 +212,13 @@ impl Checker {
                 let host = http::host(host.as_deref(), to, tls.is_some());
 
                 let stream = BoundedStream::connect(ends, clock).await?;
-                let Some(tls) = tls else {
-                    return http::send_request(stream, path, &host, wanted, clock).await;
+                success.percentage = if let Some(tls) = tls {
+                    let alpn = Some(tls::HTTP_1_1);
+                    let stream = tls::handshake(stream, to.ip(), tls, base, alpn, clock).await?;
+                    http::send_request(stream, path, &host, wanted, clock).await?
+                } else {
+                    http::send_request(stream, path, &host, wanted, clock).await?
                 };
-                let stream =
-                    tls::handshake(stream, to.ip(), tls, base, Some(tls::HTTP_1_1), clock).await?;
-                http::send_request(stream, path, &host, wanted, clock).await
             }
             CheckKind::Dns {
                 query,
@@ -264,22 +239,44 @@ impl Checker {
                 };
 
                 match protocol {
-                    Protocol::Udp => dns::query_udp(ends, &dns_query, wanted, clock).await?,
+                    Protocol::Udp => {
+                        let is_lost = dns::query_udp(ends, &dns_query, wanted, clock).await?;
+                        // A resolver that has waited for its upstream may answer in any order.
+                        success.has_lost_query = is_lost && !random_label;
+                    }
                     Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, clock).await?,
                 }
-                Ok(None)
             }
             CheckKind::Udp { send, reply } => {
                 udp::probe(ends, send, reply.as_ref(), clock).await?;
-                Ok(None)
             }
             CheckKind::Smtp { host } => {
                 let stream = BoundedStream::connect(ends, clock).await?;
                 smtp::greet(stream, host.as_deref(), clock).await?;
-                Ok(None)
             }
-            CheckKind::Exec { .. } => Ok(None),
+            CheckKind::Exec { .. } => {}
         }
+        Ok(success)
+    }
+}
+
+/// What an endpoint that has passed shows about its load.
+#[derive(Default)]
+struct Success {
+    /// The percentage that an HTTP server reported.
+    percentage: Option<u8>,
+    /// Whether a DNS server answered only the retransmission.
+    has_lost_query: bool,
+}
+
+/// Classifies the result that one endpoint has just returned.
+fn classify(result: &Result<Success, String>, clock: Deadline) -> Ending {
+    match result {
+        Ok(success) if success.has_lost_query => Ending::Retransmitted,
+        Ok(_) => Ending::Passed,
+        Err(why) if why == REFUSED => Ending::Refused,
+        Err(_) if clock.has_reached(1.0) => Ending::TimedOut,
+        Err(_) => Ending::Failed,
     }
 }
 

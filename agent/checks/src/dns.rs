@@ -70,6 +70,19 @@ impl DnsQuery {
         })
     }
 
+    /// Returns the same query with another ID, so that a response shows which one has arrived.
+    fn retransmission(&self) -> Self {
+        let id = !self.id;
+        let mut bytes = self.bytes.clone();
+        bytes[..2].copy_from_slice(&id.to_be_bytes());
+
+        DnsQuery {
+            query: self.query.clone(),
+            id,
+            bytes,
+        }
+    }
+
     /// Parses a message, and returns `None` unless it is a response to this query. An error
     /// response may omit the question section.
     fn parse_response(&self, bytes: &[u8]) -> Option<Message> {
@@ -168,19 +181,20 @@ fn authority(message: &Message, kind: RecordType) -> Option<&Record> {
 }
 
 /// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was
-/// lost.
+/// lost. Returns whether that has happened, which is not so if the response is merely late.
 pub(crate) async fn query_udp(
     ends: Endpoints,
     dns_query: &DnsQuery,
     wanted: Expected<'_>,
     clock: Deadline,
-) -> Result<(), String> {
+) -> Result<bool, String> {
     let mut unrelated = 0;
     let exchange = exchange_udp(ends, dns_query, clock, &mut unrelated);
     let outcome = clock.step("no response", exchange).await;
 
     let response = finish(outcome, unrelated)?;
-    dns_query.validate(&response, wanted)
+    dns_query.validate(&response, wanted)?;
+    Ok(response.metadata.id != dns_query.id)
 }
 
 /// Sends the query and waits for its response. Returns `None` after too many `unrelated` messages.
@@ -206,21 +220,22 @@ async fn exchange_udp(
 
     socket.send_to(&dns_query.bytes, ends.to).await?;
     let mut retransmit_timer = std::pin::pin!(sleep_until(clock.at_fraction(0.5)));
-    let mut is_retransmitted = false;
+    let mut retransmission = None;
 
     let mut buffer = [0; 4096];
     while *unrelated <= UNRELATED_MAX {
         let received = tokio::select! {
             received = socket.recv_from(&mut buffer) => Some(received?),
-            () = &mut retransmit_timer, if !is_retransmitted => None,
+            () = &mut retransmit_timer, if retransmission.is_none() => None,
         };
         let Some((length, from)) = received else {
-            is_retransmitted = true;
-            socket.send_to(&dns_query.bytes, ends.to).await?;
+            let second = retransmission.insert(dns_query.retransmission());
+            socket.send_to(&second.bytes, ends.to).await?;
             continue;
         };
 
-        if let Some(response) = dns_query.parse_response(&buffer[..length]) {
+        let mut sent = std::iter::once(dns_query).chain(&retransmission);
+        if let Some(response) = sent.find_map(|query| query.parse_response(&buffer[..length])) {
             if from.ip() == ends.to.ip() && from.port() == ends.to.port() {
                 return Ok(Some(response));
             }
@@ -433,5 +448,37 @@ mod tests {
         )
         .await;
         assert_eq!(result, Err("connection refused".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn late_response_is_told_from_a_lost_query() {
+        let results = tokio::join!(answer_one_of_two(0), answer_one_of_two(1));
+        assert_eq!(results, (Ok(false), Ok(true)));
+    }
+
+    /// Queries a server that waits for the retransmission, and then answers the query with this
+    /// index.
+    async fn answer_one_of_two(index: usize) -> Result<bool, String> {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let server = async {
+            let mut queries = [[0; 512]; 2];
+            socket.recv_from(&mut queries[0]).await.unwrap();
+            let (length, client) = socket.recv_from(&mut queries[1]).await.unwrap();
+
+            let mut response = Message::from_vec(&queries[index][..length]).unwrap();
+            response.metadata.message_type = MessageType::Response;
+            response.metadata.authoritative = true;
+            let bytes = response.to_vec().unwrap();
+            socket.send_to(&bytes, client).await.unwrap();
+        };
+
+        let ends = Endpoints::remote(socket.local_addr().unwrap());
+        let query = DnsQuery::new("example.org", Configured::Txt).unwrap();
+        let expected = Expected {
+            rcode: &[Rcode::NoError],
+            answer: None,
+        };
+        let deadline = Deadline::start(std::time::Duration::from_secs(10));
+        tokio::join!(query_udp(ends, &query, expected, deadline), server).0
     }
 }

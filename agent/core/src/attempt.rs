@@ -11,7 +11,7 @@ pub enum Ending {
     /// The check passed.
     #[default]
     Passed,
-    /// The check passed, but only after its datagram had been retransmitted.
+    /// The check passed, but its first datagram was lost.
     Retransmitted,
     /// Every endpoint that failed ran out of time.
     TimedOut,

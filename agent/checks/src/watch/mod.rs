@@ -95,6 +95,8 @@ impl Watch {
             self.silent_timeouts = 0;
         }
 
+        // Replies without a backlog fit both a busy server and one that has lost its upstream. A
+        // patient retry tells them apart. It runs in the background, and a later attempt reports it.
         if let Err(failure) = &result
             && attempt.activity.replies > 0
             && !attempt.activity.has_backlog

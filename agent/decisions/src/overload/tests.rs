@@ -140,6 +140,17 @@ fn repeated_retransmissions_raise_the_signal() {
 }
 
 #[test]
+fn timeouts_raise_the_signal_only_while_they_last() {
+    let mut state = service(|_| {});
+    state.sockets = Some(Ok(SocketReading::default()));
+
+    state.record_attempt(at(1), 0, timeout(BACKLOGGED));
+    state.record_attempt(at(4), 0, timeout(BACKLOGGED));
+    assert_eq!(state.update_signal(at(5)), Some(UNQUANTIFIED_PER_MILLE));
+    assert_eq!(state.update_signal(at(6)), Some(0));
+}
+
+#[test]
 fn invalid_signal_is_reported_once_it_persists() {
     let signal = LoadSignal {
         command: vec!["/bin/true".into()],

@@ -10,6 +10,8 @@ use onemac_config::Check;
 use onemac_core::attempt::{Activity, Attempt, Ending, SEVERAL};
 use onemac_core::time::Time;
 
+use super::READING_INTERVAL;
+
 /// How long evidence stays valid, in addition to the time between two attempts.
 const MEMORY: Duration = Duration::from_secs(5);
 
@@ -33,7 +35,8 @@ pub(super) struct CheckHistory {
 impl CheckHistory {
     /// Records an attempt, and returns whether it is a timeout that overload explains.
     pub(super) fn record(&mut self, at: Time, check: &Check, attempt: Attempt) -> bool {
-        let memory = MEMORY + check.interval.max(check.timeout);
+        let period = check.interval.max(check.timeout);
+        let memory = MEMORY + period;
         self.record_ending(attempt.ending);
         if let Some(duration) = attempt.retry_passed_after {
             self.vouched_until = at + memory + duration * RETRY_GROWTH;
@@ -51,9 +54,16 @@ impl CheckHistory {
             return false;
         }
 
+        // A server that drops part of its requests affects only the odd attempt. A queue that is
+        // too long affects every one, so a timeout need only count until the next.
+        let counts_for = match attempt.ending {
+            Ending::TimedOut => READING_INTERVAL + period,
+            _ => memory,
+        };
+
         // One slow attempt may be due to a stall.
         if at < self.suspected_until {
-            self.overloaded_until = at + memory;
+            self.overloaded_until = self.overloaded_until.max(at + counts_for);
         }
         self.suspected_until = at + memory * 2;
         attempt.ending == Ending::TimedOut
