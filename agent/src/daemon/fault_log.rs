@@ -21,7 +21,7 @@ enum Line {
 #[derive(Default)]
 pub struct FaultLog {
     is_held_down: bool,
-    /// The urgent problems by their text.
+    /// The problems by their text.
     problems: BTreeMap<String, Ongoing>,
 }
 
@@ -31,7 +31,7 @@ struct Ongoing {
 }
 
 impl FaultLog {
-    /// Logs the start and the end of this host's hold-down and of the urgent problems. Call this
+    /// Logs the start and the end of this host's hold-down and of the problems. Call this
     /// about once per second.
     pub fn update(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) {
         for line in self.changes(now, is_held_down, problems) {
@@ -57,7 +57,7 @@ impl FaultLog {
         self.is_held_down = is_held_down;
 
         let mut previous = std::mem::take(&mut self.problems);
-        for problem in problems.iter().filter(|problem| problem.urgent) {
+        for problem in problems {
             let Problem {
                 what, code, advice, ..
             } = problem;

@@ -220,7 +220,7 @@ impl Driver {
             self.housekeeping.wait_log.update(now, wait);
         }
 
-        let problems = self.snapshot().probe_problems(&self.agent.status(now));
+        let problems = self.snapshot().problems_to_log();
         let is_held_down = self.agent.grade_of(&self.context.host.name).is_held_down;
         self.housekeeping
             .fault_log

@@ -50,6 +50,20 @@ impl Snapshot<'_> {
             .map(Problem::from)
             .collect()
     }
+
+    /// Returns the problems that matter to clients, but that no event reports.
+    pub fn problems_to_log(&self) -> Vec<Problem> {
+        let core = &self.agent.status(self.now);
+        let detector = Detector {
+            snapshot: self,
+            core,
+        };
+
+        let mut problems = self.probe_problems(core);
+        problems.retain(|problem| problem.urgent);
+        problems.extend(detector.load_faults().into_iter().map(Problem::from));
+        problems
+    }
 }
 
 /// The state that conditions are detected from. Each submodule adds the methods for one area.

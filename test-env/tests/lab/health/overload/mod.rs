@@ -77,7 +77,13 @@ fn command_supplies_the_signal() -> Result<()> {
         status.contains("no other serving host reports room"),
         "{status}"
     );
-    wait_for_status(&lab, lab.host(1), "broken has no load signal").map(drop)
+    wait_for_status(&lab, lab.host(1), "broken has no load signal")?;
+
+    lab.wait_until("both warnings are logged", PATIENCE, || {
+        let log = lab.host(1).agent_log(100);
+        Ok(log.contains("[service-overloaded]") && log.contains("[load-signal-missing]"))
+    })?;
+    Ok(())
 }
 
 fn keeps_clients_until_hung(model: Model) -> Result<()> {
