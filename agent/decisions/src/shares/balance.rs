@@ -30,6 +30,12 @@ const ROOM_FACTOR: u32 = 4;
 const SHED_MARGIN_PER_MILLE: u32 = 50;
 const MAX_SHED_PER_MILLE: u32 = 250;
 
+/// A step up adds a tenth of the percentage, or a quarter while another host needs the room.
+const RISE_DIVISOR: u8 = 10;
+const NEEDED_RISE_DIVISOR: u8 = 4;
+/// The smallest step up, in percentage points.
+const MIN_RISE: u8 = 2;
+
 /// The wait between a step down and the next rise, before any rise has failed.
 const FIRST_BACKOFF: Duration = Duration::from_secs(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(320);
@@ -226,8 +232,12 @@ impl Balancer {
             return None;
         }
 
-        let divisor = if is_needed { 4 } else { 10 };
-        let rise = (self.percent / divisor).max(2);
+        let divisor = if is_needed {
+            NEEDED_RISE_DIVISOR
+        } else {
+            RISE_DIVISOR
+        };
+        let rise = (self.percent / divisor).max(MIN_RISE);
         Some((self.percent + rise).min(100))
     }
 
