@@ -7,10 +7,11 @@
 //! Otherwise the switch could learn the cluster MAC, and this host could accept other hosts'
 //! clients.
 
+mod monitor;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -19,31 +20,21 @@ use onemac_rules::sysctl::Sysctl;
 use onemac_rules::{
     DesiredState, Gateway, Indexes, MacAddr, ServerLocation, joined_group, macvlan_mac,
 };
-use tokio::sync::watch;
-use tokio::time::{Interval, MissedTickBehavior};
 
 use super::guest_forwarding::GuestForwarding;
 use super::host_addresses::{self, HostAddress};
 use super::interference::Interference;
-use super::link::{Events, Interface, Links, ServiceInterface};
+use super::link::{Interface, Links, ServiceInterface};
 use super::membership::Membership;
 use super::routes::{self, Route};
 use super::sysctl_cache::SysctlCache;
-use super::{Kernel, conntrack, not_routed, sysctl};
+use super::{Kernel, not_routed, sysctl};
 use crate::config::instance::names;
 use crate::observe::conditions::codes::host::{INTERFACE_MISSING, IPV6_UNAVAILABLE};
-use crate::observe::conditions::codes::network::{DATA_PATH_DOWN, LRO_ENABLED};
+use crate::observe::conditions::codes::network::LRO_ENABLED;
 use crate::observe::conditions::{ClientFault, Ipv6Fault, KernelFault};
-use crate::observe::events::{Kind, NewEvent};
 use crate::util::addresses::IPV6_MTU;
 use crate::util::error::Result;
-
-/// Interval between full checks. Notifications alone are not enough, because the kernel sends none
-/// for sysctl changes and others can be lost.
-const INTERVAL: Duration = Duration::from_secs(1);
-
-/// Timeout for a check, after which the kernel's reply is considered lost.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a standby keeps its local routes after it has lost its own IPv4 address.
 const LOST_SOURCE_GRACE: Duration = Duration::from_secs(10);
@@ -97,18 +88,6 @@ pub(super) struct GatewayInterface {
     macvlan: Interface,
 }
 
-/// The interfaces whose changes trigger a check.
-struct WatchedInterfaces {
-    indexes: [u32; 2],
-    configured_name: String,
-}
-
-/// What ends the monitor's wait.
-enum Wakeup {
-    CheckDue,
-    SubscriptionFailed,
-}
-
 /// An interface created by the agent, with its desired settings.
 struct ManagedInterface {
     name: &'static str,
@@ -150,19 +129,6 @@ impl PacketPath {
             source_seen_at: None,
             fenced: Vec::new(),
         }
-    }
-
-    /// Returns `None` during interference, when notifications are ignored.
-    fn watched_interfaces(&self) -> Option<WatchedInterfaces> {
-        if self.interference.on {
-            return None;
-        }
-
-        let macvlan_index = self.base.as_ref().map_or(0, |base| base.macvlan_index);
-        Some(WatchedInterfaces {
-            indexes: [self.service.index, macvlan_index],
-            configured_name: self.configured_name.clone(),
-        })
     }
 
     fn state(&self, up: bool) -> PathState {
@@ -551,136 +517,6 @@ impl Kernel {
         Ok(device)
     }
 
-    /// Spawns a task that keeps checking the packet path until it is torn down or the receiver is
-    /// dropped.
-    pub fn spawn_monitor(self: &Arc<Self>, first: PathState) -> watch::Receiver<PathState> {
-        let (state_sender, state) = watch::channel(first);
-        let monitor = Arc::clone(self).monitor(state_sender);
-        self.links.runtime.spawn(monitor);
-        state
-    }
-
-    async fn monitor(self: Arc<Self>, state_sender: watch::Sender<PathState>) {
-        let mut events = None;
-        let mut tick = tokio::time::interval(INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
-        loop {
-            self.wait_until_check_is_due(&mut events, &mut tick).await;
-            let Some(state) = self.maintain().await else {
-                return;
-            };
-
-            state_sender.send_if_modified(|published| {
-                let has_changed = *published != state;
-                *published = state;
-                has_changed
-            });
-            if state_sender.is_closed() {
-                return;
-            }
-        }
-    }
-
-    /// Waits for the timer or for a change to an interface or the rules. Opens and closes the
-    /// subscription in `events` as needed.
-    async fn wait_until_check_is_due(&self, events: &mut Option<Events>, tick: &mut Interval) {
-        let watched = self.path.lock().await.watched_interfaces();
-        if watched.is_none() {
-            // Unsubscribe, because an unread queue would grow without bound.
-            *events = None;
-        }
-
-        let wakeup = tokio::select! {
-            _ = tick.tick() => Wakeup::CheckDue,
-            wakeup = wait_for_change(events.as_mut(), watched.as_ref()) => wakeup,
-            () = self.netfilter.state_changed() => Wakeup::CheckDue,
-        };
-        if matches!(wakeup, Wakeup::SubscriptionFailed) {
-            // Notifications may have been lost. The next check opens a new socket.
-            *events = None;
-            tick.tick().await;
-        }
-
-        if events.is_none() && watched.is_some() {
-            match Events::open() {
-                Ok(opened) => *events = Some(opened),
-                Err(error) => tracing::warn!("{error}"),
-            }
-        }
-    }
-
-    /// Checks everything once and repairs what it can. Returns `None` if the path has been torn
-    /// down.
-    async fn maintain(&self) -> Option<PathState> {
-        let mut path = self.path.lock().await;
-        if path.torn_down {
-            return None;
-        }
-
-        let mut outcome = self.ensure_with_retry(&mut path).await;
-        if outcome.is_err() {
-            // A concurrent change by another process may have made the kernel's reply inconsistent,
-            // or the netlink connection may have failed permanently. Reconnect and retry once.
-            self.reconnect();
-            outcome = self.ensure_with_retry(&mut path).await;
-        }
-
-        self.reverse_path.check(&self.warnings);
-        conntrack::check_usage(conntrack::table(), &self.warnings);
-
-        match &outcome {
-            Ok(repairs) => {
-                self.warnings.clear(&DATA_PATH_DOWN);
-                self.report_repairs(&mut path, repairs);
-            }
-            Err(error) => self.warnings.raise(KernelFault::PacketPathFailed {
-                error: error.to_string(),
-            }),
-        }
-
-        let up = outcome.is_ok() && path.service.carrier && !path.interference.on;
-        Some(path.state(up))
-    }
-
-    fn report_repairs(&self, path: &mut PacketPath, repairs: &[String]) {
-        if !repairs.is_empty() && !path.interference.on {
-            let message = format!(
-                "the agent restored what another program had changed: {}",
-                repairs.join(", ")
-            );
-            self.warnings
-                .events()
-                .emit(NewEvent::warning(Kind::Repaired, message));
-        }
-
-        self.track_interference(&mut path.interference, repairs, path.rule_repairs);
-    }
-
-    /// Calls [`Self::ensure`] and retries whenever the kernel does not reply in time. That happens
-    /// if the reply is lost or another process holds the kernel's lock, which does not affect this
-    /// host's traffic.
-    pub(super) async fn ensure_with_retry(&self, path: &mut PacketPath) -> Result<Vec<String>> {
-        loop {
-            if let Ok(outcome) = tokio::time::timeout(CHECK_TIMEOUT, self.ensure(path)).await {
-                return outcome;
-            }
-
-            tracing::warn!(
-                "the kernel has not replied to a netlink request for {} s; retrying",
-                CHECK_TIMEOUT.as_secs()
-            );
-            self.reconnect();
-        }
-    }
-
-    /// Opens a new netlink connection, keeping the old one if that fails.
-    fn reconnect(&self) {
-        if let Err(error) = self.links.reconnect() {
-            tracing::warn!("{error}");
-        }
-    }
-
     /// Returns the state of the path immediately after setup.
     pub async fn path_state(&self) -> PathState {
         let path = self.path.lock().await;
@@ -708,23 +544,6 @@ fn ipv6_problem(ServiceInterface { name, mtu, .. }: &ServiceInterface) -> Option
         Err(_) => !Path::new("/proc/sys/net/ipv6").exists(),
     };
     is_disabled.then_some(Ipv6Fault::Disabled { interface })
-}
-
-/// Waits for a change to a watched interface. Never returns if there is no subscription.
-async fn wait_for_change(
-    events: Option<&mut Events>,
-    watched: Option<&WatchedInterfaces>,
-) -> Wakeup {
-    let Some((events, watched)) = events.zip(watched) else {
-        return std::future::pending().await;
-    };
-
-    let names = [watched.configured_name.as_str(), &names().vip_interface];
-    if events.wait_for_change(&watched.indexes, &names).await {
-        Wakeup::CheckDue
-    } else {
-        Wakeup::SubscriptionFailed
-    }
 }
 
 /// Returns the agent's interfaces with their desired settings. The one with the VIPs comes first.
