@@ -49,6 +49,7 @@ struct Request {
 
 struct Client {
     address: IpAddr,
+    target: SocketAddr,
     socket: UdpSocket,
     requests: Mutex<Vec<Request>>,
 }
@@ -56,7 +57,7 @@ struct Client {
 /// Goes through the phases in the current thread's network namespace.
 pub fn run(
     server: Server,
-    target: SocketAddr,
+    targets: &[SocketAddr],
     addresses: &[IpAddr],
     phases: &[Demand],
 ) -> Result<Vec<Tally>> {
@@ -65,11 +66,11 @@ pub fn run(
         .build()?;
     let clients = runtime.block_on(async {
         let mut clients = Vec::new();
-        for address in addresses {
-            clients.push(Client::start(*address).await?);
+        for (address, target) in addresses.iter().zip(targets.iter().cycle()) {
+            clients.push(Client::start(*address, *target).await?);
         }
 
-        send_requests(server, target, &clients, phases).await?;
+        send_requests(server, &clients, phases).await?;
         sleep(TIMEOUT).await;
         anyhow::Ok(clients)
     })?;
@@ -81,12 +82,7 @@ pub fn run(
     Ok(tallies)
 }
 
-async fn send_requests(
-    server: Server,
-    target: SocketAddr,
-    clients: &[Arc<Client>],
-    phases: &[Demand],
-) -> Result<()> {
+async fn send_requests(server: Server, clients: &[Arc<Client>], phases: &[Demand]) -> Result<()> {
     let message = server.request()?;
     let mut rng = Rng::new(1);
 
@@ -103,8 +99,8 @@ async fn send_requests(
                 let client = &clients[rng.below(clients.len())];
                 let index = client.record_request(phase, phase_end);
                 match server {
-                    Server::Dns => client.query(target, message.clone(), index).await?,
-                    Server::Web => client.start_download(target, message.clone(), index)?,
+                    Server::Dns => client.query(message.clone(), index).await?,
+                    Server::Web => client.start_download(message.clone(), index)?,
                 }
                 due -= 1.0;
             }
@@ -114,9 +110,10 @@ async fn send_requests(
 }
 
 impl Client {
-    async fn start(address: IpAddr) -> Result<Arc<Self>> {
+    async fn start(address: IpAddr, target: SocketAddr) -> Result<Arc<Self>> {
         let client = Arc::new(Self {
             address,
+            target,
             socket: UdpSocket::bind((address, 0)).await?,
             requests: Mutex::default(),
         });
@@ -125,9 +122,9 @@ impl Client {
     }
 
     /// Sends a DNS query whose ID is the low 16 bits of `index`.
-    async fn query(&self, target: SocketAddr, mut message: Vec<u8>, index: usize) -> Result<()> {
+    async fn query(&self, mut message: Vec<u8>, index: usize) -> Result<()> {
         message[..2].copy_from_slice(&(index as u16).to_be_bytes());
-        self.socket.send_to(&message, target).await?;
+        self.socket.send_to(&message, self.target).await?;
         Ok(())
     }
 
@@ -142,18 +139,13 @@ impl Client {
         }
     }
 
-    fn start_download(
-        self: &Arc<Self>,
-        target: SocketAddr,
-        message: Vec<u8>,
-        index: usize,
-    ) -> Result<()> {
+    fn start_download(self: &Arc<Self>, message: Vec<u8>, index: usize) -> Result<()> {
         let socket = TcpSocket::new_v4()?;
         socket.bind((self.address, 0).into())?;
 
         let client = Arc::clone(self);
         tokio::spawn(timeout(TIMEOUT, async move {
-            let mut stream = socket.connect(target).await?;
+            let mut stream = socket.connect(client.target).await?;
             stream.write_all(&message).await?;
 
             let mut reply = Vec::with_capacity(4096);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use onemac_test_env::tcp::{self, ConnectionPool};
-use onemac_test_env::{Cgroup, Lab, Plan, Process, addr, numbered};
+use onemac_test_env::{Cgroup, Host, Lab, Plan, Process, addr, numbered};
 use serde::Serialize;
 
 use super::capacity;
@@ -23,12 +23,20 @@ pub enum Setup {
     Balanced,
     /// dnsdist on a further machine, without onemac.
     Dnsdist,
+    /// Nothing: each client uses the own address of one server, which gets no health checks.
+    Direct,
+}
+
+impl Setup {
+    pub fn has_agents(self) -> bool {
+        matches!(self, Self::Fixed | Self::Balanced)
+    }
 }
 
 pub struct Cluster {
     pub setup: Setup,
-    /// The address that clients use.
-    pub address: SocketAddr,
+    /// The addresses that clients use.
+    pub targets: Vec<SocketAddr>,
     /// Replies per second that the servers can deliver together.
     pub capacity: f64,
     _quotas: Vec<Cgroup>,
@@ -60,20 +68,25 @@ impl Cluster {
         }
         let capacity = capacity::measure(&lab, server)?;
 
-        let address = if setup == Setup::Dnsdist {
-            processes.push(start_dnsdist(&lab)?);
-            addr::NEIGHBOUR4
-        } else {
-            lab.start_responders()?;
-            lab.start_echo_servers()?;
-            lab.start_agents()?;
-            lab.wait_settled()?;
-            addr::VIP4
+        let addresses = match setup {
+            Setup::Fixed | Setup::Balanced => {
+                lab.start_responders()?;
+                lab.start_echo_servers()?;
+                lab.start_agents()?;
+                lab.wait_settled()?;
+                vec![addr::VIP4]
+            }
+            Setup::Dnsdist => {
+                processes.push(start_dnsdist(&lab)?);
+                vec![addr::NEIGHBOUR4]
+            }
+            Setup::Direct => lab.hosts().iter().map(Host::v4).collect(),
         };
+        let targets = addresses.into_iter().map(|ip| (ip, server.port()).into());
 
         Ok(Self {
             setup,
-            address: (address, server.port()).into(),
+            targets: targets.collect(),
             capacity,
             _quotas: groups,
             _processes: processes,

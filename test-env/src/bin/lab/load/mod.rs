@@ -39,7 +39,11 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', default_value = "dns,web")]
     servers: Vec<Server>,
     /// The setups to compare.
-    #[arg(long, value_delimiter = ',', default_value = "fixed,balanced,dnsdist")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "fixed,balanced,dnsdist,direct"
+    )]
     setups: Vec<Setup>,
     /// The link mode.
     #[arg(long, value_name = "MODE", default_value = "unicast")]
@@ -115,12 +119,16 @@ fn compare_setups(options: &Options, case: Case, server: Server) -> Result<Vec<R
     if server == Server::Web || case == Case::PowerCut {
         setups.retain(|setup| *setup != Setup::Dnsdist);
     }
+    // This control shows how much of their capacity the servers themselves lose in a surge.
+    if case != Case::Surge {
+        setups.retain(|setup| *setup != Setup::Direct);
+    }
 
     let rows = side_by_side(setups, |setup| {
         let cluster = Cluster::start(setup, server, case.quotas(), &options.link)?;
         let rows = measure(options, &cluster, case, server);
 
-        if options.logs && setup != Setup::Dnsdist {
+        if options.logs && setup.has_agents() {
             for host in cluster.lab.hosts() {
                 eprintln!("== {setup:?}, {}\n{}", host.name(), host.agent_log(200));
             }
@@ -143,7 +151,7 @@ fn measure(options: &Options, cluster: &Cluster, case: Case, server: Server) -> 
 
     // A power cut breaks the connections of its host.
     let mut connections = None;
-    if cluster.setup != Setup::Dnsdist && case != Case::PowerCut {
+    if cluster.setup.has_agents() && case != Case::PowerCut {
         connections = Some(cluster.open_connections()?);
     }
     let (tallies, failover) = apply_load(cluster, case, server, &demands)?;
@@ -191,7 +199,7 @@ fn apply_load(
         let sender = scope.spawn(|| {
             cluster.lab.clients().within(|| {
                 set_realtime_priority(AGENT_PRIORITY);
-                clients::run(server, cluster.address, &addresses, demands)
+                clients::run(server, &cluster.targets, &addresses, demands)
             })
         });
 
