@@ -182,6 +182,10 @@ impl Run {
         };
         let held_until = start + max_hold_down();
         let may_wait = |w: &World| is_held(w) && w.now < held_until;
+        // A slow start begins only once its host has joined, and the bound applies from its end.
+        let is_ramping = |w: &World| {
+            w.now < held_until && (0..w.hosts.len()).any(|host| w.has_reduced_share(host))
+        };
         let mut is_late = false;
         loop {
             if may_wait(&self.world) {
@@ -193,7 +197,11 @@ impl Run {
             } else {
                 start + config.recovery_bound()
             };
-            if !self.advance(end, is_converged)? {
+            let is_in_time = self.advance(end, |w| is_converged(w) || is_ramping(w))?;
+            if is_ramping(&self.world) {
+                continue;
+            }
+            if !is_in_time {
                 if may_wait(&self.world) {
                     continue;
                 }
