@@ -280,6 +280,9 @@ impl Agent {
                 continue;
             };
             self.unicasts.extend(received.unicasts);
+
+            // A host on a lossy link rarely gets a whole report, and must not take a running peer
+            // for dead.
             if let Some(host) = received.incomplete_from
                 && self.node.own_grade().has_failed()
             {
@@ -294,7 +297,7 @@ impl Agent {
             if let Some(details) = received.details
                 && (is_member || self.is_same_cluster(&details))
             {
-                let details = Box::new(self.emulate(details));
+                let details = Box::new(self.limit_to_emulated_release(details));
                 self.handle(
                     now,
                     Input::Details {
@@ -304,7 +307,8 @@ impl Agent {
                 );
             }
 
-            // A host that no local config lists may have a newer config.
+            // A host that no local config lists may have a newer config, so it is ignored only if
+            // its release cannot take part while unlisted.
             if !is_member && !self.supports(host, Capability::UnlistedHosts) {
                 self.report_ignored_host(now, host);
                 continue;
@@ -519,7 +523,7 @@ impl Agent {
         if !self.faults.is_empty() && self.peers_decode_faults() {
             details.probe_results.faults.clear();
         }
-        self.emulate(details)
+        self.limit_to_emulated_release(details)
     }
 
     /// Returns whether no live peer needs this host's faults as text.
@@ -536,7 +540,7 @@ impl Agent {
     }
 
     /// Removes what the emulated release would not send or understand.
-    fn emulate(&self, details: Details) -> Details {
+    fn limit_to_emulated_release(&self, details: Details) -> Details {
         match self.protocol {
             PROTOCOL_VERSION => details,
             VERSION => Details::UNKNOWN,

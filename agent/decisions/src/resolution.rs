@@ -33,12 +33,14 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_TICK_INTERVAL: Duration = Duration::from_millis(150);
 /// Gap between ticks after which this host is considered to have stalled.
 const STALL_THRESHOLD: Duration = Duration::from_millis(500);
-/// Interval between requests for a VIP of the first and second IP version, and the interval while
-/// this host is joining.
-const REQUEST_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
+/// Interval between requests for a VIP of the cluster's first IP version.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for a VIP of its other IP version.
+const SECOND_VERSION_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for any VIP while this host is joining.
 const JOINING_INTERVAL: Duration = Duration::from_millis(300);
 /// Minimum interval between two ARP requests, for all VIPs together, while replies are missing or a
-/// foreign host has replied. Otherwise the VIPs share one request per [`REQUEST_INTERVALS`].
+/// foreign host has replied. Otherwise the VIPs share one request per [`REQUEST_INTERVAL`].
 const ARP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a foreign host continues to be reported after its last reply.
 const FOREIGN_HOST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -312,7 +314,7 @@ impl ResolutionMonitor {
         } else if self.foreign_host.is_some() || !self.is_loss_free() {
             Some(ARP_RETRY_INTERVAL)
         } else {
-            Some(REQUEST_INTERVALS[0])
+            Some(REQUEST_INTERVAL)
         };
         RequestPacing {
             urgent_interval: None,
@@ -341,6 +343,7 @@ impl ResolutionMonitor {
         }
 
         if vip.is_ipv4() {
+            // There is no interval while ARP requests are suspended.
             let next_arp = self.last_request + pacing.arp_interval?;
             if now < next_arp || now < budget.available_at(BACKGROUND) {
                 return None;
@@ -350,8 +353,8 @@ impl ResolutionMonitor {
         let is_first_version = versions(&local.config().vips).first() == Some(&version);
         let interval = match pacing.urgent_interval {
             Some(interval) => interval,
-            None if is_first_version => REQUEST_INTERVALS[0],
-            None => REQUEST_INTERVALS[1],
+            None if is_first_version => REQUEST_INTERVAL,
+            None => SECOND_VERSION_INTERVAL,
         };
         if !probe.tracker.poll_request(now, interval) {
             return None;

@@ -385,13 +385,7 @@ async fn serve(
         agent.handle(clock::now(), Input::VipProbeReply { by: Some(mac) });
     }
 
-    agent.restore(
-        clock::now(),
-        leftover.lease_until,
-        run_files::load_overrides(&context.run_dir),
-    );
-    agent.restore_shares(clock::now(), run_files::take_shares(&context.run_dir));
-    agent.restore_persistent_drain(clock::now(), files.drain.stored().clone());
+    restore_agent(&mut agent, &leftover, &context.run_dir, &files.drain);
 
     let path = kernel.spawn_monitor(path_state.clone());
     let (frame_watch, frames) =
@@ -438,12 +432,35 @@ async fn serve(
         context,
     };
 
+    apply_initial_config(&mut driver, continued, needs_reload)?;
+    if !up {
+        driver.handle(Input::Link { up });
+    }
+
+    driver.drive(inputs).await
+}
+
+/// Gives the agent the lease, overrides, shares and drain that the previous one has left.
+fn restore_agent(agent: &mut Agent, leftover: &Leftover, run_dir: &Path, drain: &DrainFile) {
+    agent.restore(
+        clock::now(),
+        leftover.lease_until,
+        run_files::load_overrides(run_dir),
+    );
+    agent.restore_shares(clock::now(), run_files::take_shares(run_dir));
+    agent.restore_persistent_drain(clock::now(), drain.stored().clone());
+}
+
+/// Starts the services. `continued` says whether the agent has resumed without rejoining.
+fn apply_initial_config(driver: &mut Driver, continued: bool, needs_reload: bool) -> Result<()> {
     driver.sync_config_files();
     driver.update_network_info();
     driver.reconfigure_services(continued)?;
+
     // The configuration may have revoked some operator overrides, and a resuming agent may have
     // more state to save.
     driver.persist_state();
+
     if needs_reload {
         tracing::warn!(
             "the config file has changed since the previous agent was killed; continuing with the \
@@ -451,11 +468,7 @@ async fn serve(
         );
         driver.reload_and_log();
     }
-    if !up {
-        driver.handle(Input::Link { up });
-    }
-
-    driver.drive(inputs).await
+    Ok(())
 }
 
 /// Starts chitchat, and the measurement of the packet rates that it publishes.

@@ -72,7 +72,7 @@ struct Worker {
     interface: String,
     vips: Vec<IpAddr>,
     /// Base directory for relative paths in health checks.
-    base: PathBuf,
+    config_dir: PathBuf,
     /// The MAC address of the servers' gateway.
     gateway: Option<MacAddr>,
 
@@ -114,7 +114,7 @@ struct Worker {
 
     table: Table,
     /// Global IPVS settings from the configuration.
-    general: ipvs::GlobalSettings,
+    ipvs_settings: ipvs::GlobalSettings,
     /// The most recently requested state of the IPVS table.
     wanted: ipvs::DesiredState,
     reconciled_at: Time,
@@ -161,7 +161,7 @@ pub fn start(
         config: None,
         interface: String::new(),
         vips: Vec::new(),
-        base: PathBuf::new(),
+        config_dir: PathBuf::new(),
         gateway: None,
         selector: Selector::new(saved.previous_run(), clock::now()),
         selection: Selection::default(),
@@ -187,7 +187,7 @@ pub fn start(
         saved: None,
         update_rules,
         table,
-        general: ipvs::GlobalSettings::default(),
+        ipvs_settings: ipvs::GlobalSettings::default(),
         wanted: ipvs::DesiredState::default(),
         reconciled_at: Time::default(),
     };
@@ -478,11 +478,15 @@ impl Worker {
     /// Updates the desired IPVS state, looking up the interfaces that the virtual services need.
     /// Returns whether the services or settings have changed.
     async fn update_desired_ipvs(&mut self) -> bool {
-        if self.virtual_services == self.wanted.services && self.general == self.wanted.general {
+        if self.virtual_services == self.wanted.services
+            && self.ipvs_settings == self.wanted.general
+        {
             return false;
         }
 
-        match ipvs::DesiredState::new(self.virtual_services.clone(), self.general.clone()).await {
+        match ipvs::DesiredState::new(self.virtual_services.clone(), self.ipvs_settings.clone())
+            .await
+        {
             Ok(wanted) => self.wanted = wanted,
             Err(error) => tracing::warn!("{error}; the existing IPVS table stays in effect"),
         }
@@ -511,7 +515,7 @@ impl Worker {
                 seed,
             } => {
                 self.gateway = setup::gateway(&config).map(|gateway| gateway.mac);
-                self.general = ipvs::GlobalSettings::from(&*config);
+                self.ipvs_settings = ipvs::GlobalSettings::from(&*config);
                 self.config = Some(config.clone().into());
 
                 let ClusterConfig { services, vips, .. } = *config;
@@ -522,7 +526,7 @@ impl Worker {
                 self.selector.reconfigure(services, now);
                 self.selector.hosts = hosts;
 
-                self.base = base;
+                self.config_dir = base;
                 self.vips = vips;
                 self.interface = device;
                 self.seed = seed;
@@ -532,7 +536,7 @@ impl Worker {
 
         // Changing the servers affects the future slots, even if the current ones stay the same.
         self.count_schedule.is_urgent = true;
-        let jobs = checks::jobs(&mut self.selector, &self.vips, &self.base, now);
+        let jobs = checks::jobs(&mut self.selector, &self.vips, &self.config_dir, now);
         self.runner.replace(jobs);
     }
 

@@ -143,7 +143,7 @@ enum Request {
         done: oneshot::Sender<Option<Traces>>,
     },
     /// Reply once all earlier requests have completed.
-    Finish { done: oneshot::Sender<()> },
+    Barrier { done: oneshot::Sender<()> },
     /// The lease was renewed. Sent only when requested with
     /// [`LeaseHandle::notify_on_next_renewal`].
     Renewed,
@@ -321,7 +321,7 @@ impl Netfilter {
 
     /// Waits until the kernel has applied all earlier requests.
     pub async fn finish(&self) {
-        let _ = self.call(|done| Request::Finish { done }).await;
+        let _ = self.call(|done| Request::Barrier { done }).await;
     }
 
     /// Sets the end of the kernel's lease, or revokes the lease if `until` is `None`. The result is

@@ -7,6 +7,9 @@
 //! the host's filter and masquerade rules see only the VIP. The replies take the path in `hairpin`
 //! and `guest_replies`.
 //!
+//! Such a packet is *tagged* with the priority [`REMOTE`]. Conntrack labels record which host
+//! serves its connection.
+//!
 //! A host without guests has none of these rules.
 
 use std::net::Ipv4Addr;
@@ -287,12 +290,12 @@ impl Plan<'_> {
             stay(
                 "A connection to this host.",
                 Statement::CtEstablished,
-                self.serve_here(),
+                self.local_verdict(),
             ),
             stay(
                 "Datagrams to a published port on this host.",
                 Statement::Translated,
-                self.serve_here(),
+                self.local_verdict(),
             ),
         ];
 

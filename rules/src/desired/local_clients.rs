@@ -242,7 +242,7 @@ impl Plan<'_> {
             rules.push(rule(
                 why,
                 "",
-                vec![Statement::Translated, self.serve_here()],
+                vec![Statement::Translated, self.local_verdict()],
             ));
         }
 

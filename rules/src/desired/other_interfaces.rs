@@ -118,7 +118,7 @@ impl Plan<'_> {
             rule(
                 "Local containers, if the reply is routed through the same interface.",
                 "local containers and VMs",
-                join(from_guest(), [self.serve_here()]),
+                join(from_guest(), [self.local_verdict()]),
             ),
             rule(
                 "Any other interface may lead to a network on which several hosts receive the \

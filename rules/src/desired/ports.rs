@@ -241,6 +241,7 @@ impl Plan<'_> {
             .collect()
     }
 
+    /// Returns the rules for one layout of the packet that an ICMP error quotes.
     fn by_quote(&self, error: &[Statement], version: &IpVersion, quote: Quote) -> Vec<Rule> {
         let quoted = quote.port;
         let mut is_readable_error = join(error.to_vec(), quote.matching);

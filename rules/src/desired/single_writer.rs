@@ -37,8 +37,9 @@ impl Plan<'_> {
         self.all().any(|service| service.cut)
     }
 
-    /// Returns the verdict for an untagged packet that no other host can serve.
-    pub(super) fn serve_here(&self) -> Statement {
+    /// Returns the verdict for an untagged packet that no other host can serve. It is accepted,
+    /// unless the single-writer chain drops it.
+    pub(super) fn local_verdict(&self) -> Statement {
         if self.has_single_writer() {
             goto(SINGLE_WRITER)
         } else {

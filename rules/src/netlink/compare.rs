@@ -128,7 +128,7 @@ impl Comparison {
         );
 
         self.compare_value(place, "flags", wanted.flags(), found.flags);
-        if !has_timeout(wanted, found.timeout) {
+        if !timeout_matches(wanted, found.timeout) {
             self.compare_value(
                 place,
                 "timeout in ms",
@@ -281,7 +281,7 @@ pub(super) fn has_same_declaration(wanted: &Set, found: &FoundSet) -> bool {
         && wanted.key.len() == found.key_len
         && wanted_data == found.data_type.unwrap_or(0)
         && wanted.flags() == found.flags
-        && has_timeout(wanted, found.timeout)
+        && timeout_matches(wanted, found.timeout)
         && wanted.size.unwrap_or(0) == found.size.unwrap_or(0)
         && wanted.is_declared_by(&found.userdata)
 }
@@ -296,7 +296,7 @@ fn timeout(set: &Set) -> u64 {
 
 /// Whether the set has the desired timeout. Allows for the kernel rounding it to jiffies (100 to
 /// 1,000 per second).
-fn has_timeout(set: &Set, found: Option<u64>) -> bool {
+fn timeout_matches(set: &Set, found: Option<u64>) -> bool {
     let wanted = timeout(set);
     let found = found.unwrap_or(0);
     (wanted == 0) == (found == 0) && wanted.abs_diff(found) < 10

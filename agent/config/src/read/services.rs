@@ -189,7 +189,7 @@ fn service(
     }
     let forwarded = fields.boolean_or("forwarded", false, sink);
     let track = match fields.keyword_or("track", Track::Auto, sink) {
-        // The other program's NAT needs conntrack, also for UDP.
+        // The program that forwards the port needs conntrack, also for UDP.
         Some(Track::Auto) if forwarded == Some(true) => Some(Track::Always),
         track => track,
     };

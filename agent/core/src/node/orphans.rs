@@ -330,19 +330,14 @@ impl Node {
         lists
     }
 
-    /// Requests any missing lists.
+    /// Requests any missing lists, or forgets the orphaned slices once they have expired.
     pub(super) fn request_lists(&mut self, now: Time) {
         if self.orphans.slices.is_empty() {
             return;
         }
 
         if now >= self.orphans.until {
-            let round = self.orphans.round + 1;
-            self.orphans = Orphans {
-                round,
-                ..Orphans::default()
-            };
-            self.handover.stale = true;
+            self.forget_orphans();
             return;
         }
 
@@ -373,6 +368,14 @@ impl Node {
                 });
             }
         }
+    }
+
+    fn forget_orphans(&mut self) {
+        self.orphans = Orphans {
+            round: self.orphans.round + 1,
+            ..Orphans::default()
+        };
+        self.handover.stale = true;
     }
 
     /// Returns, for each host, our orphaned slices in which it has yet to list its connections.

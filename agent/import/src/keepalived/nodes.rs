@@ -58,7 +58,8 @@ pub(super) fn read(
         let is_repeated = files[..index]
             .iter()
             .any(|earlier| earlier.text == file.text);
-        if hosts.len() == 1 && nodes.len() == 1 && (files.len() == 1 || is_repeated) {
+        let is_shared = files.len() == 1 || is_repeated;
+        if is_shared && hosts.len() == 1 && nodes.len() == 1 {
             nodes.push(read_node(file.text, offset, None, own_files, &mut usage)?);
         }
 

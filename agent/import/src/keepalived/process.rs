@@ -3,7 +3,7 @@
 use super::Reader;
 use super::command::{ENV_BINARY, shell_join};
 use super::syntax::Statement;
-use super::tracking::{COUNT_MAX, Kind, POLLING, Timing, Tracker, interface};
+use super::tracking::{COUNT_MAX, Kind, POLLING, Timing, Tracker};
 
 /// The kernel truncates the name of a process to this many bytes.
 const NAME_MAX: usize = 15;
@@ -48,11 +48,7 @@ impl Reader<'_> {
             rise: self.runs_during_delay(block, "fork_delay"),
             ..POLLING
         };
-        let tracker = Tracker {
-            kind: Kind::Process { timing },
-            command,
-            ..interface(entry.line, name)
-        };
+        let tracker = Tracker::new(entry.line, name, Kind::Process { timing }, command);
         Some(self.weighted(tracker, entry, block.all("weight").next()))
     }
 

@@ -67,6 +67,21 @@ pub(super) struct Timing {
 }
 
 impl Tracker {
+    /// Creates a tracker without a weight.
+    pub(super) fn new(line: usize, name: &str, kind: Kind, command: Vec<String>) -> Self {
+        Tracker {
+            line,
+            name: name.to_owned(),
+            kind,
+            command,
+            weight: 0,
+            is_bonus: false,
+            ignored: None,
+            analysis: Rc::default(),
+            active_only: false,
+        }
+    }
+
     /// Returns the name used for this tracker in notes.
     pub(super) fn title(&self) -> String {
         match self.kind {
@@ -325,10 +340,8 @@ impl<'a> Reader<'a> {
             user: self.user(script.value_of("user")),
         };
         let tracker = Tracker {
-            kind,
-            command: command.words,
             analysis: command.analysis,
-            ..interface(entry.line, name)
+            ..Tracker::new(entry.line, name, kind, command.words)
         };
         Some(self.weighted(tracker, entry, script.get("weight")))
     }
@@ -440,15 +453,5 @@ pub(super) fn interface(line: usize, name: &str) -> Tracker {
     let command = ["/bin/grep", "-qx", "-e", "up", "-e", "unknown", &path]
         .map(String::from)
         .to_vec();
-    Tracker {
-        line,
-        name: name.to_owned(),
-        kind: Kind::Interface,
-        command,
-        weight: 0,
-        is_bonus: false,
-        ignored: None,
-        analysis: Rc::default(),
-        active_only: false,
-    }
+    Tracker::new(line, name, Kind::Interface, command)
 }

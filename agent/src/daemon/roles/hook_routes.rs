@@ -64,7 +64,7 @@ impl HookRoutes {
         service: &Service,
         before: Option<&ManualRoutes>,
     ) -> Option<ManualRoute> {
-        let now = list()?;
+        let current = list()?;
         let hooks: BTreeSet<String> = active_hooks(service).map(digest).collect();
         let is_inherited = before.is_none() && !self.services.contains_key(&service.name);
         let record = self.services.entry(service.name.clone()).or_default();
@@ -81,15 +81,16 @@ impl HookRoutes {
                 not_restored = record
                     .routes
                     .iter()
-                    .find(|route| now.is_missing(route))
+                    .find(|route| current.is_missing(route))
                     .cloned();
             }
-            record.routes.retain(|route| now.routes.contains(route));
-            record.routes.extend(&now.routes - &before.routes);
+            record.routes.retain(|route| current.routes.contains(route));
+            record.routes.extend(&current.routes - &before.routes);
         }
 
-        // Releases up to 0.5.0 kept no record, so their hooks' routes have to be inferred.
-        for route in now.routes {
+        // A route that a hook names counts even if it existed before. Releases up to 0.5.0 kept no
+        // record, so after an upgrade the routes on the service's interfaces count too.
+        for route in current.routes {
             let is_named = active_hooks(service).any(|hook| names_route(&hook.command, &route));
             if is_named || (is_inherited && uses_address_interface(service, &route)) {
                 record.routes.insert(route);

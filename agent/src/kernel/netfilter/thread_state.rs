@@ -177,7 +177,7 @@ impl State {
                 Request::AllowProbesFrom(hosts) => self.allow_probes_from(hosts),
                 Request::RelayingHosts(hosts) => self.set_relaying_hosts(hosts),
                 Request::ProbeCounters { trace, done } => reply(done, self.probe_counters(trace)),
-                Request::Finish { done } => reply(done, ()),
+                Request::Barrier { done } => reply(done, ()),
                 Request::Renewed => self.handle_renewal(),
                 Request::Repair { error, .. } => {
                     self.repair(&error);

@@ -51,6 +51,7 @@ impl Plan {
                 in_the_way.push(host);
             }
         }
+        // The active host is drained last, so that the role moves only once.
         in_the_way.sort_by_key(|host| is_active(host, name));
 
         let preempting = in_the_way
