@@ -349,7 +349,7 @@ fn drop_excess_services(built: &mut Vec<Built>, lost: &mut Vec<Note>) {
     }
 }
 
-/// Renders a valid config, headed by the notes.
+/// Renders a config, headed by the notes. Parts that would make it invalid are dropped with a note.
 fn render(
     source: Source,
     vips: &[IpAddr],
@@ -366,8 +366,8 @@ fn render(
 
     let vips = vips.iter().map(|&vip| {
         let prefix = source.prefixes.get(&vip).copied();
-        let needed = prefix.filter(|length| needs_route(vip, *length, &source.directors));
-        (vip, needed)
+        let prefix = prefix.filter(|length| needs_route(vip, *length, &source.directors));
+        (vip, prefix)
     });
     let mut config = text::ConfigText {
         port_offset: source.port_offset,

@@ -126,7 +126,8 @@ pub fn keepalived_cluster(
     assemble(source)
 }
 
-/// Reads a file as keepalived does on `host`. `offset` is added to its line numbers.
+/// Reads a file as keepalived does on `host`. `offset` is added to its line numbers, which continue
+/// from one file to the next. `usage` counts towards the size limits of the whole import.
 fn read_node(
     text: &str,
     offset: usize,
@@ -141,30 +142,24 @@ fn read_node(
         ..Statement::default()
     };
 
-    let excess = file
-        .all("vrrp_instance")
-        .nth(MAX_INSTANCES)
-        .map(|instance| instance.line);
-    limits::ensure(excess.is_none(), excess.unwrap_or_default(), || {
-        format!("a node has more than {MAX_INSTANCES} VRRP instances")
-    })?;
+    ensure_instance_limit(&file)?;
 
     let mut reader = Reader::new(&file, files, usage, lost);
     // Global settings are read first, wherever they are in the file.
     for block in file.all("global_defs") {
-        reader.global(block, &file);
+        reader.read_global_defs(block, &file);
     }
     for block in file.all("SSL") {
         reader.ssl(block);
     }
-    reader.review(&["top"], &file);
+    reader.review_keywords(&["top"], &file);
     reader.report_mail(&file);
     reader.source.stops_with_real_server = reader.stops_with_real_server(&file);
 
     for statement in &file.block {
         match statement.keyword() {
-            "vrrp_instance" => reader.vrrp_instance(statement),
-            "vrrp_sync_group" => reader.review(&["vrrp_sync_group"], statement),
+            "vrrp_instance" => reader.read_vrrp_instance(statement),
+            "vrrp_sync_group" => reader.review_keywords(&["vrrp_sync_group"], statement),
             "virtual_server" => reader.virtual_server(statement),
             _ => {}
         }
@@ -175,6 +170,16 @@ fn read_node(
         name: host.map(str::to_owned),
         source: reader.source,
         instances: reader.instances,
+    })
+}
+
+fn ensure_instance_limit(file: &Statement) -> Result<(), ImportErrors> {
+    let excess = file
+        .all("vrrp_instance")
+        .nth(MAX_INSTANCES)
+        .map(|instance| instance.line);
+    limits::ensure(excess.is_none(), excess.unwrap_or_default(), || {
+        format!("a node has more than {MAX_INSTANCES} VRRP instances")
     })
 }
 
@@ -237,7 +242,7 @@ struct Reader<'a> {
     reviewed: HashSet<usize>,
     sync_groups: Vec<&'a Statement>,
     /// The `vrrp_instance` blocks, by name.
-    members: HashMap<&'a str, &'a Statement>,
+    instance_blocks: HashMap<&'a str, &'a Statement>,
     instances: Vec<vrrp::Instance>,
     has_virtual_servers: bool,
     /// Whether instances are in strict mode by default.
@@ -278,7 +283,7 @@ impl<'a> Reader<'a> {
             usage,
             reviewed: HashSet::new(),
             sync_groups: file.all("vrrp_sync_group").collect(),
-            members: blocks_by_name(file, "vrrp_instance"),
+            instance_blocks: blocks_by_name(file, "vrrp_instance"),
             instances: Vec::new(),
             has_virtual_servers: !blocks_by_name(file, "virtual_server").is_empty(),
             is_strict: false,
@@ -335,7 +340,7 @@ impl<'a> Reader<'a> {
 
     /// Adds notes for the statements in a block that onemac has no equivalent for. `kinds` names
     /// the keyword groups that are valid in the block.
-    fn review(&mut self, kinds: &[&str], block: &Statement) {
+    fn review_keywords(&mut self, kinds: &[&str], block: &Statement) {
         for statement in &block.block {
             let keyword = statement.keyword();
             if syntax::is_include(keyword) {
@@ -415,8 +420,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn global(&mut self, block: &Statement, file: &Statement) {
-        self.review(&["global_defs"], block);
+    fn read_global_defs(&mut self, block: &Statement, file: &Statement) {
+        self.review_keywords(&["global_defs"], block);
 
         for statement in &block.block {
             match statement.keyword() {
@@ -434,17 +439,17 @@ impl<'a> Reader<'a> {
                     self.script_user = Some(command::SCRIPT_USER.into());
                 }
                 "lvs_sync_daemon" if self.has_virtual_servers => {
-                    if let Err(what) = self.sync_daemon(statement, file) {
+                    if let Err(what) = self.read_sync_daemon(statement, file) {
                         self.report_unsupported(statement, what);
                     }
                 }
-                "lvs_timeouts" => self.lvs_timeouts(statement),
+                "lvs_timeouts" => self.read_lvs_timeouts(statement),
                 _ => {}
             }
         }
     }
 
-    fn lvs_timeouts(&mut self, statement: &Statement) {
+    fn read_lvs_timeouts(&mut self, statement: &Statement) {
         let seconds = ["tcp", "tcpfin", "udp"].map(|name| {
             let text = word_after(statement, name)?;
             self.read(statement, number(Some(text), name))
@@ -456,7 +461,7 @@ impl<'a> Reader<'a> {
 
     /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The ID defaults to that of
     /// the VRRP instance.
-    fn sync_daemon(&mut self, statement: &Statement, file: &Statement) -> Result<(), String> {
+    fn read_sync_daemon(&mut self, statement: &Statement, file: &Statement) -> Result<(), String> {
         const OPTIONS: [&str; 4] = ["maxlen", "port", "ttl", "group"];
 
         let interface = statement

@@ -60,10 +60,10 @@ impl CheckResults {
 
     /// Returns the result for a service, or for any service if `None`.
     pub fn get(&self, service: Option<&str>) -> Result<&CheckResult> {
-        let Some(wanted) = service else {
+        let Some(service_name) = service else {
             return Ok(&self.any);
         };
-        if let Some((_, result)) = self.services.iter().find(|(name, _)| name == wanted) {
+        if let Some((_, result)) = self.services.iter().find(|(name, _)| name == service_name) {
             return Ok(result);
         }
 
@@ -73,33 +73,35 @@ impl CheckResults {
             .map(|(name, _)| name.as_str())
             .collect();
         Err(usage!(
-            "unknown service `{wanted}`; the services are {}",
+            "unknown service `{service_name}`; the services are {}",
             known.join(", ")
         ))
     }
 }
 
 /// Returns a one-line summary of what this host is serving, or the reason why it is not serving.
+/// Without a `service_name`, all services are considered.
 fn verdict(
     status: &Status,
-    wanted: Option<&str>,
+    service_name: Option<&str>,
     errors: Errors,
 ) -> std::result::Result<String, String> {
     let host = &status.host;
-    let what = wanted.unwrap_or("anything");
+    let what = service_name.unwrap_or("anything");
     ensure_active_member(status, what)?;
 
     let mut selected = status
         .services
         .iter()
-        .filter(|service| wanted.is_none_or(|name| service.name == name));
+        .filter(|service| service_name.is_none_or(|name| service.name == name));
     let served: Vec<&Service> = selected
         .clone()
         .filter(|service| service.owned > 0)
         .collect();
     if served.is_empty() {
         let me = status.hosts.iter().find(|entry| entry.name == *host);
-        let why = selected.find_map(|service| reason(me?.services.get(&service.name)?, errors));
+        let why =
+            selected.find_map(|service| why_not_serving(me?.services.get(&service.name)?, errors));
         let why = why.map(|why| format!(": {why}")).unwrap_or_default();
         return Err(format!("{host} does not serve {what}{why}"));
     }
@@ -147,7 +149,7 @@ fn ensure_active_member(status: &Status, what: &str) -> std::result::Result<(), 
     Ok(())
 }
 
-fn reason(standing: &ServiceEligibility, errors: Errors) -> Option<&str> {
+fn why_not_serving(standing: &ServiceEligibility, errors: Errors) -> Option<&str> {
     match (errors, standing.check) {
         (Errors::Hidden, Some(CheckState::Failing)) => {
             Some("unhealthy (`onemac status` shows the error to root)")

@@ -65,20 +65,30 @@ pub fn initial(config: &ClusterConfig, hosts: &Hosts, neighbours: &Neighbours) -
 
 /// Returns the slots that a service will have once all of these healthy servers are reachable. The
 /// MAC addresses are placeholders, so the result must not be installed as rules.
-pub fn projected(all: &[Service], service: &Service, servers: &[Server]) -> Option<Forward> {
+pub fn projected(
+    all_services: &[Service],
+    service: &Service,
+    servers: &[Server],
+) -> Option<Forward> {
     let placeholders = servers
         .iter()
         .filter_map(|server| Some((pool::ip(server.address)?, MacAddr([0; 6]))))
         .collect();
 
     let targets = pool::targets(service.backends.as_ref()?, servers);
-    forward(all, service, &targets, &Hosts::default(), &placeholders)
+    forward(
+        all_services,
+        service,
+        &targets,
+        &Hosts::default(),
+        &placeholders,
+    )
 }
 
 /// Returns the forwarding rules for one service, or `None` if nftables is not involved in
-/// forwarding it. `all` lists the cluster's services.
+/// forwarding it.
 pub fn forward(
-    all: &[Service],
+    all_services: &[Service],
     service: &Service,
     targets: &[Target],
     hosts: &Hosts,
@@ -86,11 +96,13 @@ pub fn forward(
 ) -> Option<Forward> {
     let backends = service.backends.as_ref()?;
     if backends.effective_engine() != Engine::Nft {
+        // IPVS may still need rules for firewall marks and for replies through the gateway.
         return ipvs_forward(service, backends, targets);
     }
     let method = match backends.method {
         Method::Direct => Forwarding::Direct,
         Method::Nat => Forwarding::Nat,
+        // The config parser rejects tunnels with the nft engine.
         Method::Tunnel => return None,
     };
 
@@ -102,7 +114,7 @@ pub fn forward(
         }
     };
     let [slots4, slots6] = IpVersion::BOTH.map(|version| {
-        slots::assign(all, service, targets, version, |target| {
+        slots::assign(all_services, service, targets, version, |target| {
             locate(target) != ServerLocation::Unknown
         })
     });

@@ -19,7 +19,8 @@ pub fn check(report: &mut Report, status: &Status) {
         .warnings
         .iter()
         .any(|warning| warning.code == RELAYED_PACKETS_DROPPED.id);
-    if status.receivers.is_none() || peers.is_empty() || is_reported {
+    let is_relay_mode = status.receivers.is_some();
+    if !is_relay_mode || peers.is_empty() || is_reported {
         return;
     }
 

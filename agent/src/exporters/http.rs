@@ -27,14 +27,14 @@ use super::source::AgentCache;
 use crate::observe::metrics;
 
 /// Timeout for a whole connection. This is ample for a response of about 100 KiB.
-const LIMIT: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent connections.
-const CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 /// Maximum size of a request including its headers, in bytes. This is the smallest value that hyper
 /// allows.
-const REQUEST: usize = 8192;
+const MAX_REQUEST_BYTES: usize = 8192;
 /// Delay before retrying a listen address that is in use or not yet configured on this host.
-const RETRY: Duration = Duration::from_secs(5);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Delay after a listener error that is not specific to one connection.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 /// Number of quick attempts to bind an address that is in use, before that is reported.
@@ -71,7 +71,7 @@ pub async fn serve(
         // Forget the finished connections, and close the oldest if there are still too many.
         while connections.try_join_next().is_some() {}
         handles.retain(|handle| !handle.is_finished());
-        if handles.len() >= CONNECTIONS
+        if handles.len() >= MAX_CONNECTIONS
             && let Some(oldest) = handles.pop_front()
         {
             oldest.abort();
@@ -80,7 +80,7 @@ pub async fn serve(
         let source = source.clone();
         handles.push_back(connections.spawn(async move {
             // Ignore errors. A client that disconnected or was too slow already knows.
-            let _ = timeout(LIMIT, serve_connection(stream, source)).await;
+            let _ = timeout(CONNECTION_TIMEOUT, serve_connection(stream, source)).await;
         }));
     }
 }
@@ -100,7 +100,7 @@ async fn bind(listen: SocketAddr, report: impl Fn(Result<(), String>)) -> TcpLis
             tokio::time::sleep(ERROR_DELAY).await;
         } else {
             report(Err(format!("cannot listen on {listen}: {error}")));
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(BIND_RETRY_DELAY).await;
         }
     }
 }
@@ -112,7 +112,7 @@ async fn serve_connection(stream: TcpStream, source: AgentCache) -> hyper::Resul
     });
     http1::Builder::new()
         .keep_alive(false)
-        .max_buf_size(REQUEST)
+        .max_buf_size(MAX_REQUEST_BYTES)
         .serve_connection(TokioIo::new(stream), respond)
         .await
 }

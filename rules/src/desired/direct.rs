@@ -437,6 +437,7 @@ impl Plan<'_> {
             return None;
         }
 
+        // The remote servers have their copies, so only a local server needs the original.
         let verdict = if has_local_server {
             goto(LOCAL)
         } else {

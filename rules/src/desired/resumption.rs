@@ -17,7 +17,7 @@ use crate::model::*;
 
 /// Maximum number of ports of a service whose connections can be resumed. Each port needs one set
 /// element per server.
-const PORTS: usize = 64;
+const MAX_PORTS: usize = 64;
 
 /// The VIPs and ports that a service's clients connect to.
 pub(super) struct VirtualEndpoints {
@@ -48,7 +48,7 @@ pub(super) fn virtual_endpoints(
     let keeps_ports = wanted
         .forward_of(service)
         .is_some_and(|forward| !forward.servers.iter().any(has_own_port));
-    let is_port_known = ports.len() == 1 || (keeps_ports && (1..=PORTS).contains(&ports.len()));
+    let is_port_known = ports.len() == 1 || (keeps_ports && (1..=MAX_PORTS).contains(&ports.len()));
     is_port_known.then_some(VirtualEndpoints { vips, ports })
 }
 
@@ -129,7 +129,8 @@ impl Plan<'_> {
     }
 
     /// Returns the outbound rules that rewrite a reply's source to the VIP that the client
-    /// connected to.
+    /// connected to. They match packets that arrived on the real servers' interface, and are in a
+    /// NAT chain, so they only see connections that conntrack does not know yet.
     pub(super) fn resumption_rules(&self, gateway: &Gateway) -> Vec<Rule> {
         let mut rules = Vec::new();
         for resumable in self.resumable_services() {

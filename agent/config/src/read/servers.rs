@@ -52,6 +52,8 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
         servers.push(server);
     }
 
+    // `weights` includes the skipped servers, so that an error in the only server with a positive
+    // weight does not cause this one too.
     if !weights.is_empty() && weights.iter().all(|weight| *weight == Some(0)) {
         slot.report_invalid(sink, "contains only servers with weight 0")
             .expected("at least one server with a weight of 1 or more")

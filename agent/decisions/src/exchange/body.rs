@@ -40,7 +40,7 @@ const STATES: [HostState; 5] = [
     HostState::Leaving,
     HostState::Left,
 ];
-const STATE: u8 = 0b111;
+const STATE_MASK: u8 = 0b111;
 const HAS_PROMISED: u8 = 1 << 3;
 const CANDIDATE: u8 = 1 << 4;
 const HAS_VIEW: u8 = 1 << 5;
@@ -64,9 +64,9 @@ pub struct Body {
     /// The view that is encoded in `bytes`.
     view: Option<ViewId>,
     /// Number of hosts that the body acknowledges.
-    acknowledged: usize,
+    ack_count: usize,
     /// Position of the acknowledgement for the receiving host.
-    place: Option<AckPosition>,
+    own_ack: Option<AckPosition>,
 }
 
 /// The serialised contents of a body. The receiver borrows the names in `heard` to avoid
@@ -117,8 +117,8 @@ impl Body {
             run,
             runs,
             view: report.view,
-            acknowledged: report.heard.len(),
-            place: None,
+            ack_count: report.heard.len(),
+            own_ack: None,
             report: Arc::new(report),
         })
     }
@@ -139,12 +139,12 @@ impl Body {
             return None;
         }
 
-        let place = heard.iter().position(|(name, _)| *name == reader);
-        let place = place.map(|nth| AckPosition {
-            nth,
-            was: heard[nth].1,
+        let own_ack = heard.iter().position(|(name, _)| *name == reader);
+        let own_ack = own_ack.map(|index| AckPosition {
+            index,
+            base: heard[index].1,
         });
-        let acknowledged = heard.len();
+        let ack_count = heard.len();
         let view = report.view;
 
         Some(Body {
@@ -153,8 +153,8 @@ impl Body {
             runs,
             report: Arc::new(report),
             view,
-            acknowledged,
-            place,
+            ack_count,
+            own_ack,
             bytes,
         })
     }
@@ -199,15 +199,15 @@ impl Body {
     /// Applies a heartbeat's changes and returns the resulting report, as seen by the host that
     /// parsed the body.
     ///
-    /// Returns `None` if the heartbeat does not belong to this body. Each incarnation has its own
-    /// body.
+    /// Returns `None` if the changes are malformed or the heartbeat does not belong to this body.
+    /// Each incarnation has its own body.
     pub fn apply_changes(&mut self, stamp: Stamp, changes: &[u8]) -> Option<ReceivedReport> {
         if self.report.stamp.incarnation != stamp.incarnation {
             return None;
         }
 
-        let (&flags, mut acks) = changes.split_first()?;
-        let state = *STATES.get(usize::from(flags & STATE))?;
+        let (&flags, mut unread) = changes.split_first()?;
+        let state = *STATES.get(usize::from(flags & STATE_MASK))?;
         let has_promised = match flags & (HAS_PROMISED | HAS_LIMITED_PROMISE) {
             HAS_PROMISED => Promised::Everyone,
             HAS_LIMITED_PROMISE => Promised::RecentPeers,
@@ -215,8 +215,8 @@ impl Body {
         };
         let candidate = flags & CANDIDATE != 0;
         let view = if flags & OTHER_VIEW != 0 {
-            let (other, rest) = acks.split_first_chunk()?;
-            acks = rest;
+            let (other, rest) = unread.split_first_chunk()?;
+            unread = rest;
             Some(ViewId(*other))
         } else if flags & HAS_VIEW != 0 {
             self.view
@@ -224,19 +224,22 @@ impl Body {
             None
         };
 
+        // Only the acknowledgement of this host matters, but the entries vary in length, so all of
+        // them are read.
         let mut acknowledged = None;
-        for nth in 0..self.acknowledged {
-            let change = AckChange::read(&mut acks)?;
-            if let Some(place) = self.place
-                && place.nth == nth
+        for index in 0..self.ack_count {
+            let change = AckChange::read(&mut unread)?;
+            if let Some(own_ack) = self.own_ack
+                && own_ack.index == index
             {
-                acknowledged = Some(change.apply_to(place.was)?);
+                acknowledged = Some(change.apply_to(own_ack.base)?);
             }
         }
-        if !acks.is_empty() || acknowledged.is_some_and(|stamp| !stamp.is_valid()) {
+        if !unread.is_empty() || acknowledged.is_some_and(|stamp| !stamp.is_valid()) {
             return None;
         }
 
+        // Most heartbeats change none of these fields, and can share the previous report.
         let old = &self.report;
         let has_changed = old.state != state
             || old.has_promised != has_promised
@@ -324,9 +327,9 @@ fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
 #[derive(Clone, Copy, Debug)]
 struct AckPosition {
     /// Zero-based index among all acknowledgements.
-    nth: usize,
+    index: usize,
     /// The acknowledgement at the time when the body was created.
-    was: Stamp,
+    base: Stamp,
 }
 
 /// Returns whether two reports differ only in fields that a heartbeat carries. The destructuring

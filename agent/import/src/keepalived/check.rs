@@ -131,7 +131,7 @@ impl Reader<'_> {
             );
         }
         if let Some(host) = host {
-            self.review(&["connection", "check"], host);
+            self.review_keywords(&["connection", "check"], host);
         }
 
         let blocks: Vec<&Statement> = host.into_iter().chain([check]).collect();
@@ -238,7 +238,7 @@ impl Reader<'_> {
             "SSL_GET" => &["check", "connection", "HTTP_GET"],
             _ => &["check", "connection", keyword],
         };
-        self.review(keyword_groups, check);
+        self.review_keywords(keyword_groups, check);
 
         match keyword {
             "TCP_CHECK" => Some(CheckKind::Tcp),
@@ -316,7 +316,7 @@ impl Reader<'_> {
 
     fn http(&mut self, check: &Statement, blocks: &[&Statement]) -> Option<CheckKind> {
         let url = self.first_url(check)?;
-        self.review(&["url"], url);
+        self.review_keywords(&["url"], url);
 
         let path = url.value_of("path").unwrap_or("/").to_owned();
         let status = self.status_codes(url);

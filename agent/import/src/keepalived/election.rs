@@ -51,12 +51,13 @@ pub(super) fn vip_group(
     } else {
         preempts(&ranked, source)
     };
-    let trackers = &mut trackers(&ranked, source).to_vec();
-    hooked_servers::mark(trackers, &preferred.scripts, source);
-    // A script that always fails on a backup keeps that node's priority below the master's.
-    let is_blocked_by_script = trackers.iter().any(|tracker| {
-        tracker.active_only && why_no_failover(tracker, &ranked, node_count).is_none()
-    });
+
+    let trackers = &mut choose_trackers(&ranked, source).to_vec();
+    hooked_servers::mark_active_only(trackers, &preferred.scripts, source);
+
+    let is_blocked_by_script = trackers
+        .iter()
+        .any(|tracker| prevents_preemption(tracker, &ranked, node_count));
     if preempt && (is_blocked_by_script || failback::is_manual(preferred, trackers, source)) {
         preempt = false;
     }
@@ -66,6 +67,8 @@ pub(super) fn vip_group(
         None
     };
 
+    // Without preemption, any node may be the master now. If it is this machine, it goes first so
+    // that it keeps the VIPs.
     let is_master = addresses.iter().any(|vip| machine.addresses.contains(vip));
     if !preempt && is_master {
         move_machine_first(&mut order, &source.directors, machine);
@@ -79,14 +82,12 @@ pub(super) fn vip_group(
         .general
         .tolerate_pause(master_down, first.line, &mut source.lost);
 
-    // `track_interfaces` reacts at once, whereas a weighted link may be down briefly. A director
-    // cannot always have a check.
     let is_director = !source.services.is_empty();
-    let (links, tested): (Vec<&Tracker>, Vec<&Tracker>) = trackers
+    let (links, checked): (Vec<&Tracker>, Vec<&Tracker>) = trackers
         .iter()
-        .partition(|tracker| tracker.is_plain_link() && (tracker.weight == 0 || is_director));
+        .partition(|tracker| becomes_tracked_interface(tracker, is_director));
     let links: BTreeSet<String> = links.iter().map(|link| link.name.clone()).collect();
-    let checks = tested.iter().map(|tracker| tracker.check(master_down));
+    let checks = checked.iter().map(|tracker| tracker.check(master_down));
 
     Some(VipGroup {
         line: first.line,
@@ -105,6 +106,21 @@ pub(super) fn vip_group(
         all_failed: all_failed(trackers, delay.is_some(), source),
         unknown,
     })
+}
+
+/// Whether a tracker keeps a backup's priority below the master's: it always fails on a backup, and
+/// its weight is enough to decide the election.
+fn prevents_preemption(tracker: &Tracker, ranked: &[&Candidate], node_count: usize) -> bool {
+    tracker.active_only && why_no_failover(tracker, ranked, node_count).is_none()
+}
+
+/// Whether a tracker becomes an entry of `track_interfaces` instead of a health check.
+///
+/// `track_interfaces` reacts at once, whereas keepalived tolerates a brief failure of a weighted
+/// link. Such a link therefore becomes a check, except on a director, whose services cannot always
+/// have one.
+fn becomes_tracked_interface(tracker: &Tracker, is_director: bool) -> bool {
+    tracker.is_plain_link() && (tracker.weight == 0 || is_director)
 }
 
 /// Sorts the nodes as VRRP does while all are healthy, with the master first.
@@ -307,7 +323,7 @@ fn pairs<'a>(ranked: &'a [&Candidate]) -> impl Iterator<Item = (&'a Instance, &'
 
 /// Returns the trackers of the most preferred node that has any. All hosts run the same check, so
 /// any differences get a note.
-fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] {
+fn choose_trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] {
     let instances = ranked.iter().map(|candidate| &candidate.instance);
     let Some(chosen) = instances
         .clone()

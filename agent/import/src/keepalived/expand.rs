@@ -83,11 +83,12 @@ pub(super) fn expand(
 
             if let Some((name, first)) = parse_assignment(&line.text) {
                 let following = source.by_ref().map(|(_, next)| next);
-                defined.insert(name.to_owned(), value(first, following));
+                defined.insert(name.to_owned(), read_value(first, following));
                 continue;
             }
 
             let Some(lines) = expand_once(&line, host, &defined, notes) else {
+                // The line is fully expanded.
                 note_predefined(&line, notes);
                 if !line.text.is_empty() {
                     usage.add_line(number, line.text.len())?;
@@ -96,6 +97,7 @@ pub(super) fn expand(
                 continue;
             };
 
+            // Each resulting line may need further expansion, starting with the first.
             let start = waiting.len();
             for text in lines {
                 usage.add_work(number, text.len())?;
@@ -148,7 +150,7 @@ fn note_predefined(line: &Line, notes: &mut Vec<Note>) {
 }
 
 /// Returns the lines of a variable's value, which continues on the next line after a `\`.
-fn value(first: &str, mut following: impl Iterator<Item = String>) -> Vec<String> {
+fn read_value(first: &str, mut following: impl Iterator<Item = String>) -> Vec<String> {
     let mut lines = vec![first.to_owned()];
     while let Some(continued) = lines.last().and_then(|last| last.strip_suffix('\\')) {
         let continued = continued.trim_end().to_owned();

@@ -11,7 +11,7 @@ use crate::assemble::Source;
 use crate::notes::Note;
 
 /// Sets `active_only` where the scripts leave no doubt, and otherwise asks the operator.
-pub(super) fn mark(trackers: &mut [Tracker], scripts: &[Script], source: &mut Source) {
+pub(super) fn mark_active_only(trackers: &mut [Tracker], scripts: &[Script], source: &mut Source) {
     let started = started_on_master(scripts);
     let stopped_on_backup = started
         .iter()

@@ -152,7 +152,7 @@ impl<'a> Reader<'a> {
     {
         let names = group.into_iter().flat_map(members);
         let instances: Vec<&Statement> = names
-            .filter_map(|name| self.members.get(name).copied())
+            .filter_map(|name| self.instance_blocks.get(name).copied())
             .collect();
         if instances.is_empty() {
             vec![instance]
@@ -282,7 +282,7 @@ impl<'a> Reader<'a> {
     /// Reviews a block that many instances may refer to, but only once.
     pub(super) fn review_once(&mut self, block: &Statement) {
         if self.reviewed.insert(block.line) {
-            self.review(&[block.keyword()], block);
+            self.review_keywords(&[block.keyword()], block);
         }
     }
 

@@ -103,7 +103,7 @@ impl Reader<'_> {
             service.name = block.word(2).map(str::to_owned);
         }
 
-        self.review(&["virtual_server"], block);
+        self.review_keywords(&["virtual_server"], block);
         for statement in &block.block {
             if let Err(what) = self.apply_setting(statement, &mut service) {
                 self.report_unsupported(statement, what);
@@ -173,7 +173,7 @@ impl Reader<'_> {
     fn real_server(&mut self, real: &Statement, service: &Statement) -> Option<RealServer> {
         let parsed = endpoint(real).map_err(|what| format!("this real server is skipped: {what}"));
         let (address, port) = self.read(real, parsed)?;
-        self.review(&["real_server"], real);
+        self.review_keywords(&["real_server"], real);
 
         let (method, tunnel) = match method_setting(real).or_else(|| method_setting(service)) {
             Some(statement) => self.forwarding_method(statement),

@@ -80,8 +80,9 @@ pub(super) struct Vip {
 }
 
 impl Reader<'_> {
-    pub(super) fn vrrp_instance(&mut self, block: &Statement) {
-        self.review(&["vrrp_instance"], block);
+    /// Reads a `vrrp_instance` block and adds it to `self.instances`.
+    pub(super) fn read_vrrp_instance(&mut self, block: &Statement) {
+        self.review_keywords(&["vrrp_instance"], block);
         let name = block.value().unwrap_or_default();
         let group = self
             .sync_groups
@@ -92,17 +93,17 @@ impl Reader<'_> {
 
         let state = block.value_of("state");
         let priority = self.priority(block, state);
-        let is_owner = priority == OWNER_PRIORITY;
-        let is_strict = self.strict(block, is_owner);
+        let is_address_owner = priority == OWNER_PRIORITY;
+        let is_strict = self.strict(block, is_address_owner);
         let starts_as_master = if is_strict || state.is_none() {
-            is_owner
+            is_address_owner
         } else {
             state == Some("MASTER")
         };
-        let looks_preferred =
-            starts_as_master || (priority > DEFAULT_PRIORITY && priority >= self.master_priority());
+        let looks_preferred = starts_as_master
+            || (priority > DEFAULT_PRIORITY && priority >= self.highest_master_priority());
         let (preempt, preempt_delay) =
-            self.preemption(block, starts_as_master || is_owner, is_strict);
+            self.preemption(block, starts_as_master || is_address_owner, is_strict);
 
         let vips: Vec<Vip> = vip_entries(block)
             .filter_map(|entry| self.vip(entry, interface.as_deref()))
@@ -112,11 +113,12 @@ impl Reader<'_> {
         let peers = self.unicast_peers(block);
 
         if self.has_virtual_servers {
-            self.sync_daemon_interface(block);
+            self.enable_connection_sync(block);
         }
+
         let routes = self.routes(block, group);
         let adverts = self.adverts(block);
-        let trackers = self.trackers(block, group, is_owner);
+        let trackers = self.trackers(block, group, is_address_owner);
         let scripts = self.instance_scripts(block, group);
 
         self.instances.push(Instance {
@@ -166,7 +168,8 @@ impl Reader<'_> {
         peers
     }
 
-    fn sync_daemon_interface(&mut self, block: &Statement) {
+    /// Enables IPVS connection synchronisation if the instance has `lvs_sync_daemon_interface`.
+    fn enable_connection_sync(&mut self, block: &Statement) {
         let Some(statement) = block.get("lvs_sync_daemon_interface") else {
             return;
         };
@@ -265,9 +268,9 @@ impl Reader<'_> {
 
     /// Returns the highest priority of any instance with `state MASTER`. An instance with a lower
     /// priority is probably a backup for another node.
-    fn master_priority(&self) -> u8 {
+    fn highest_master_priority(&self) -> u8 {
         let masters = self
-            .members
+            .instance_blocks
             .values()
             .filter(|member| member.value_of("state") == Some("MASTER"));
         masters
@@ -382,13 +385,14 @@ impl Reader<'_> {
 
     /// Whether the instance is in strict mode. Adds a note if keepalived then drops packets to its
     /// VIPs.
-    fn strict(&mut self, block: &Statement, is_owner: bool) -> bool {
+    fn strict(&mut self, block: &Statement, is_address_owner: bool) -> bool {
         let is_strict = block
             .get("strict_mode")
             .map_or(self.is_strict, |mode| !is_off(mode));
 
         // VRRP version 2 has no accept mode.
-        let accepts = is_owner || (self.is_version_3(block) && block.get("accept").is_some());
+        let accepts =
+            is_address_owner || (self.is_version_3(block) && block.get("accept").is_some());
         // `no_accept` has a note of its own.
         if is_strict && self.has_firewall_rules && !accepts && block.get("no_accept").is_none() {
             self.report_unsupported(

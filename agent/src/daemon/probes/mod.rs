@@ -182,7 +182,7 @@ impl Probes {
         if self.send_socket.is_some()
             && let Some(round) = self.monitor.poll_round(now, agent)
         {
-            self.send(now, round, context, agent, path);
+            self.send_round(now, round, context, agent, path);
         }
 
         let wanted = self.monitor.wanted_evidence(now, agent);
@@ -267,7 +267,16 @@ impl Probes {
         true
     }
 
-    fn send(&mut self, now: Time, round: Round, context: &Context, node: &Node, path: &PathState) {
+    /// Sends a round's probes to the cluster MAC. In relay mode, sends them to each peer instead,
+    /// together with the packets of the relay test ([`onemac_decisions::delivery::relay`]).
+    fn send_round(
+        &mut self,
+        now: Time,
+        round: Round,
+        context: &Context,
+        node: &Node,
+        path: &PathState,
+    ) {
         let Some(socket) = &self.send_socket else {
             return;
         };
@@ -305,6 +314,8 @@ impl Probes {
                 continue;
             }
 
+            // Reply to the peers' test SYNs, so that a stateful firewall in this host's hypervisor
+            // sees a whole handshake. No peer needs the reply, so it goes to this host's own MAC.
             for &(request_version, request) in &syn_acks {
                 if request_version == version {
                     sender.send_test_packet(path.mac, request, Packet::SynAck);

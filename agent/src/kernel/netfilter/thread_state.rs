@@ -131,17 +131,19 @@ impl State {
         Ok((state, leftover))
     }
 
+    /// Handles requests in order, until [`Request::Remove`] arrives or the channel is closed.
     pub(super) fn serve(
         &mut self,
         inbox: &mpsc::Receiver<Request>,
         committed: &async_mpsc::UnboundedSender<Committed>,
     ) {
-        // Set the priority only now. Otherwise the lease thread would inherit it and might lack
-        // permission to raise its own.
-        take_priority_for(&self.wanted);
+        // Set the priority only after `open` has started the lease thread, which would otherwise
+        // inherit it and might lack permission to raise its own.
+        set_thread_priority(&self.wanted);
 
         let mut queue = VecDeque::new();
         while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
+            // Read ahead, because a later request may supersede this one.
             queue.extend(inbox.try_iter());
             if self.is_obsolete(&request, &queue) {
                 continue;
@@ -161,8 +163,8 @@ impl State {
                     sources,
                     done,
                 } => reply(done, self.rebase(*wanted, &sources)),
-                Request::InternalInterfaces(devices) => {
-                    self.update_rules(|wanted| wanted.internal_interfaces = devices);
+                Request::InternalInterfaces(interfaces) => {
+                    self.update_rules(|wanted| wanted.internal_interfaces = interfaces);
                     self.shared.state_changed.notify_one();
                 }
                 Request::NetworkRouted(is_routed) => {
@@ -254,8 +256,9 @@ impl State {
         reply(done, state);
     }
 
+    /// Installs the rules for a new configuration, keeping the slice states.
     fn rebase(&mut self, mut wanted: DesiredState, sources: &Sources) -> bool {
-        take_priority_for(&wanted);
+        set_thread_priority(&wanted);
 
         // The installed rules are unknown after a failure, or if an interface has changed.
         let is_known = self.refused.is_none() && !look_up_interfaces(&mut self.wanted.addresses);
@@ -319,6 +322,8 @@ impl State {
         }
     }
 
+    /// Applies new slice states, and returns whether that succeeded. `elsewhere` replaces
+    /// [`DesiredState::remote_connections`].
     fn change(&mut self, mut services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) -> bool {
         let from = self.wanted.clone();
         for service in &mut services {
@@ -575,7 +580,7 @@ fn adopt_previous_state(wanted: &mut DesiredState, mut previous: ReadBack) -> Le
 
 /// Drops this thread to normal priority if the desired ruleset is large, so that it cannot starve
 /// the agent's event loop or the servers for seconds.
-fn take_priority_for(wanted: &DesiredState) {
+fn set_thread_priority(wanted: &DesiredState) {
     let total_slices = wanted.services.len() * wanted.slices as usize;
 
     // If the agent has no real-time priority or cannot regain it, the thread continues without it.

@@ -6,7 +6,7 @@ use onemac_config::ServiceRoute;
 
 use crate::assemble::is_valid_interface;
 
-/// Returns `None` for a route that is invalid or has any other attribute.
+/// Parses a route. Returns `None` if it is invalid or has an attribute that `routes` lacks.
 pub(super) fn route(arguments: &[String]) -> Option<ServiceRoute> {
     let mut route = ServiceRoute {
         to: Ipv4Addr::UNSPECIFIED.into(),
@@ -23,6 +23,7 @@ pub(super) fn route(arguments: &[String]) -> Option<ServiceRoute> {
     while let Some(word) = words.next() {
         match word {
             "to" | "unicast" => {}
+            // The address may be preceded by its family, `inet` or `inet6`.
             "via" => route.via = Some(words.find(|it| !it.starts_with("inet"))?.parse().ok()?),
             "src" => route.source = Some(words.next()?.parse().ok()?),
             "dev" | "oif" => route.interface = Some(words.next()?.to_owned()),
@@ -36,12 +37,15 @@ pub(super) fn route(arguments: &[String]) -> Option<ServiceRoute> {
                 }
             }
             // The scope follows from `via`, and the agent marks its routes itself.
+            // With any other value, the keyword falls through and is rejected as a destination.
             "scope" if matches!(words.next()?, "link" | "global" | "universe") => {}
             "proto" | "protocol" if words.next()? == "static" => {}
             _ if destination.is_none() => destination = Some(word),
             _ => return None,
         }
     }
+
+    // `via 0.0.0.0` and `via ::` mean that there is no gateway.
     route.via.take_if(|via| via.is_unspecified());
 
     (route.to, route.prefix_length) = match (destination?, route.via.or(route.source)) {
