@@ -53,7 +53,8 @@ pub(super) fn resolve(
             // If the service exists but failed to parse, its errors have already been reported.
             if !names.contains_key(name) {
                 let known = names.keys().chain([&implicit_default.name]);
-                report_unknown_leader(slot, name, known.map(String::as_str), sink);
+                let others = known.filter(|other| **other != follower.name);
+                report_unknown_leader(slot, name, others.map(String::as_str), sink);
             }
             continue;
         };

@@ -181,7 +181,9 @@ fn service(
         cut_connections(slot, mode, is_default, sink)
     });
     let follows = fields.optional("follows", |slot| follows::read(slot, fields, sink));
-    let preempt_delay = fields.optional("preempt_delay", |slot| preempt_delay(slot, preempt, sink));
+    let preempt_delay = fields.optional("preempt_delay", |slot| {
+        preempt_delay(slot, fields, preempt, sink)
+    });
 
     let affinity = fields.keyword_or("affinity", context.affinity, sink);
     if let Some(protocol) = protocols.portless.first() {
@@ -322,8 +324,16 @@ fn single_mode_flag(slot: &Slot<'_>, mode: Option<Mode>, sink: &mut Sink) -> Opt
     Some(is_on)
 }
 
-fn preempt_delay(slot: &Slot<'_>, preempt: Option<bool>, sink: &mut Sink) -> Option<Duration> {
-    if preempt == Some(false) {
+fn preempt_delay(
+    slot: &Slot<'_>,
+    fields: &Fields<'_>,
+    preempt: Option<bool>,
+    sink: &mut Sink,
+) -> Option<Duration> {
+    if fields.get("follows").is_some() {
+        slot.conflict(sink, "cannot be used together with `follows`")
+            .hint("set it on the other service, or remove `follows`");
+    } else if preempt == Some(false) {
         slot.conflict(sink, "has no effect without `preempt: true`")
             .hint("add `preempt: true`, or remove `preempt_delay`");
     }

@@ -12,3 +12,5 @@ services:
   - { name: sip, ports: [5060], follows: ftp-data, mode: single, affinity: network }
   - { name: many, ports: [80], affinity: client-port }
   - { name: more, ports: [81], follows: many }
+  - { name: late, ports: [82], follows: default, preempt_delay: 5s }
+  - { name: imaps, ports: [993], follows: imap }
