@@ -308,7 +308,7 @@ fn number(text: &str) -> Option<i64> {
     };
     value
         .ok()
-        .filter(|value| value.abs() <= i64::from(u32::MAX))
+        .filter(|value| value.unsigned_abs() <= u64::from(u32::MAX))
 }
 
 /// Splits a list into groups, so that `a, {b, c}` becomes `[[a], [b, c]]`.
@@ -418,5 +418,10 @@ mod tests {
                 "{text}: {notes:?}"
             );
         }
+    }
+
+    #[test]
+    fn smallest_integer_is_out_of_range() {
+        assert_eq!(super::number(&i64::MIN.to_string()), None);
     }
 }
