@@ -98,7 +98,9 @@ impl HookRoutes {
         }
 
         record.state = State::Complete;
-        let _ = files::write(&self.file, &self.services);
+        if let Err(error) = files::write(&self.file, &self.services) {
+            tracing::warn!("{error}; after a restart, the hooks' routes may no longer be watched");
+        }
         not_restored
     }
 
