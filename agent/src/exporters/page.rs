@@ -399,7 +399,21 @@ fn subject(event: &Event) -> String {
 mod tests {
     use super::*;
     use crate::observe::events::{Events, Kind, NewEvent};
-    use crate::observe::status::{Warning, example};
+    use crate::observe::status::{ReducedShare, ShareReason, Warning, example};
+
+    #[test]
+    fn reduced_share_has_its_reason() {
+        let mut status = example();
+        for state in status.hosts[0].services.values_mut() {
+            state.reduced_share = Some(ReducedShare {
+                percent: 42,
+                reason: ShareReason::Load,
+            });
+        }
+
+        let page = html(&status, None, &[]);
+        assert!(page.contains("weight reduced to 42 % (overload)"), "{page}");
+    }
 
     #[test]
     fn untrusted_text_is_escaped() {

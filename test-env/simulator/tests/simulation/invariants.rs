@@ -72,6 +72,18 @@ fn invariants_hold_in_admin_runs() {
     }
 }
 
+/// In run 780032, a slow start begins only after the faults have healed.
+#[test]
+fn invariants_hold_while_shares_change() {
+    let series = Series {
+        from: 780_000,
+        runs: Runs::Shares,
+        ..series(100)
+    };
+    let summary = run_all(&series, |_| {});
+    assert_eq!((summary.violations, summary.runs), (vec![], 100));
+}
+
 #[test]
 fn pauses_cost_no_connections() {
     let summary = run_all(

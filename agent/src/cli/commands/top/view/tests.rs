@@ -62,6 +62,16 @@ fn assert_shows(board: &Board, words: &[&str]) -> String {
 }
 
 #[test]
+fn reduced_share_has_its_reason() {
+    let status = status(|status| {
+        let share = json!({ "percent": 42, "reason": "load" });
+        status["hosts"][1]["services"]["default"] =
+            json!({ "eligible": true, "healthy": true, "reduced_share": share });
+    });
+    assert_shows(&Board::new(status, false), &["overload 42 %"]);
+}
+
+#[test]
 fn healthy_cluster() {
     let text = assert_shows(
         &Board::new(status(|_| {}), false),
