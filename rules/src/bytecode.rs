@@ -95,12 +95,14 @@ impl Rule {
 }
 
 impl Statement {
+    /// Appends the statement to `code`, with any protocol matches that it needs and that are not
+    /// yet `known` from earlier in the rule.
     fn lower(&self, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) {
         match self {
             Self::Compare(left, op, right) => {
                 left.lower(known, code);
                 code.push(compare(*op, right.bytes()));
-                known.note(*left, *op, right);
+                known.record_comparison(*left, *op, right);
             }
             Self::In(left, set) => {
                 left.lower(known, code);
@@ -311,6 +313,8 @@ impl Expr {
         }
     }
 
+    /// Appends the code that loads the value into the registers from `REG` on, after any protocol
+    /// matches that it needs and that are not yet `known`.
     fn lower(self, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) {
         match self {
             Self::Field(field) => {
@@ -531,7 +535,7 @@ impl MatchedProtocols {
     }
 
     /// Records a protocol that a comparison has tested.
-    fn note(&mut self, left: Expr, op: Op, right: &Value) {
+    fn record_comparison(&mut self, left: Expr, op: Op, right: &Value) {
         match (left, op, right) {
             (Expr::Protocol, Op::Eq, Value::Named2(ethertype, _)) => {
                 self.ethertype = Some(*ethertype);

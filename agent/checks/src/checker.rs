@@ -143,7 +143,7 @@ impl Checker {
 
         let checker = &*self;
         let attempts = endpoints.into_iter().map(|(address, protocol)| async move {
-            let result = checker.attempt(address, protocol, clock).await;
+            let result = checker.check_endpoint(address, protocol, clock).await;
             let ending = classify(&result, clock);
             (
                 result.map_err(|why| Failure::at(address, protocol, why)),
@@ -172,7 +172,7 @@ impl Checker {
     }
 
     /// Checks one endpoint.
-    async fn attempt(
+    async fn check_endpoint(
         &self,
         to: SocketAddr,
         protocol: Protocol,
@@ -240,9 +240,11 @@ impl Checker {
 
                 match protocol {
                     Protocol::Udp => {
-                        let is_lost = dns::query_udp(ends, &dns_query, wanted, clock).await?;
-                        // A resolver that has waited for its upstream may answer in any order.
-                        success.has_lost_query = is_lost && !random_label;
+                        let retry_answered =
+                            dns::query_udp(ends, &dns_query, wanted, clock).await?;
+                        // A random label makes a resolver wait for its upstream, after which it may
+                        // answer either query first.
+                        success.has_lost_query = retry_answered && !random_label;
                     }
                     Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, clock).await?,
                 }
@@ -254,6 +256,7 @@ impl Checker {
                 let stream = BoundedStream::connect(ends, clock).await?;
                 smtp::greet(stream, host.as_deref(), clock).await?;
             }
+            // Not reached: a command has no endpoints, and `check_once` runs it.
             CheckKind::Exec { .. } => {}
         }
         Ok(success)

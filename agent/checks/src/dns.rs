@@ -197,7 +197,9 @@ pub(crate) async fn query_udp(
     Ok(response.metadata.id != dns_query.id)
 }
 
-/// Sends the query and waits for its response. Returns `None` after too many `unrelated` messages.
+/// Sends the query, retransmits it once after half of the timeout, and returns the first response
+/// to either. Counts all other messages in `unrelated`, and returns `None` after too many. The
+/// caller enforces the timeout.
 async fn exchange_udp(
     ends: Endpoints,
     dns_query: &DnsQuery,
@@ -207,6 +209,8 @@ async fn exchange_udp(
     // The bind fails while the address is not on this host, which prevents another host from
     // responding.
     let default_socket = UdpSocket::bind(ends.from).await?;
+
+    // Query a VIP from the host's own address, to expose a server that replies from the wrong one.
     let host_address = if ends.from.ip().is_unspecified() {
         None
     } else {

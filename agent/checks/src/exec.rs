@@ -151,8 +151,9 @@ impl CommandInput<'_> {
     }
 }
 
-/// Runs a command to completion and returns the start of its output. A command that was killed on
-/// timeout but has not exited yet is stored in `lingering`.
+/// Runs a command and returns the start of its output if it succeeds. Kills its process group
+/// afterwards, unless scripts are unrestricted and the command exited by itself. A command that was
+/// killed but has not exited yet is stored in `lingering`, and later runs fail until it has.
 pub(crate) async fn run(
     command: &[String],
     user: Option<&str>,
@@ -161,7 +162,7 @@ pub(crate) async fn run(
     lingering: &mut Option<Running>,
 ) -> Result<Vec<u8>, Failure> {
     if let Some(previous) = lingering
-        && previous.status().is_none()
+        && previous.try_reap().is_none()
     {
         let why = "the previous run of the command was killed but has not exited yet";
         return Err(why.to_owned().into());
@@ -175,16 +176,17 @@ pub(crate) async fn run(
     };
 
     let is_unrestricted = scripts_are_unrestricted();
-    // The agent may restart while a hook is still running. Checks run too often to prepare for that
-    // every time.
-    let spare = if is_unrestricted && captured.log.is_some() {
+    // A spare reader keeps the pipe open if the agent restarts while a hook is still running.
+    // Checks, which have no log, run too often to prepare for that every time.
+    let spare_reader = if is_unrestricted && captured.log.is_some() {
         Some(SpareReader::start(&output))
     } else {
         None
     };
 
+    // A role hook that runs `systemctl stop` could deadlock with systemd while the agent stops.
     let is_role_hook = matches!(input, CommandInput::Role(..));
-    let exit = watch(&running, &mut output, &mut captured);
+    let exit = read_until_exit(&running, &mut output, &mut captured);
     let exited = tokio::select! {
         result = clock.step("did not finish", exit) => result.flatten(),
         never = stop_jobs::keep_unblocking(running.group), if is_role_hook => match never {},
@@ -192,8 +194,8 @@ pub(crate) async fn run(
 
     // keepalived lets a script leave a process in the background, such as a server that it has
     // restarted.
-    let spares_group = is_unrestricted && exited.is_ok();
-    if !spares_group {
+    let keeps_group = is_unrestricted && exited.is_ok();
+    if !keeps_group {
         // Kill the rest of the group too. The group ID cannot have been reused, because the leader
         // has not been reaped.
         running.kill();
@@ -201,13 +203,14 @@ pub(crate) async fn run(
 
     let is_closed = captured.drain_pipe(&output);
     if is_unrestricted && !is_closed {
-        let spare = spare.unwrap_or_else(|| SpareReader::start(&output));
+        // Background processes still hold the pipe. The spare reader takes over when it is dropped.
+        let spare_reader = spare_reader.unwrap_or_else(|| SpareReader::start(&output));
         if let Some(log) = captured.log.take() {
-            log.follow(output, spare);
+            log.follow(output, spare_reader);
         }
     }
 
-    let status = running.status();
+    let status = running.try_reap();
     let why = match (exited, status) {
         (Ok(()), Some(status)) if status.success() => return Ok(captured.first),
         (Ok(()), Some(status)) => status_text(status),
@@ -330,7 +333,7 @@ enum ProcessEvent {
 }
 
 /// Reads the output until the command exits, even if other processes still hold the pipe open.
-async fn watch(
+async fn read_until_exit(
     running: &Running,
     output: &mut Receiver,
     captured: &mut CapturedOutput,
@@ -387,7 +390,7 @@ impl Running {
     }
 
     /// Reaps the command and returns its status if it has exited.
-    fn status(&mut self) -> Option<ExitStatus> {
+    fn try_reap(&mut self) -> Option<ExitStatus> {
         let status = self.child.try_wait().ok().flatten();
         self.reaped |= status.is_some();
         status
@@ -398,7 +401,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.kill();
-        if self.status().is_some() {
+        if self.try_reap().is_some() {
             return;
         }
 

@@ -35,7 +35,7 @@ use crate::watch::{self, Watch};
 /// 1,024 files, and it needs a few dozen itself.
 const SOCKETS: usize = 256;
 /// Number of [`SOCKETS`] permits that a command takes, so that 32 commands can run at once.
-const COMMAND: usize = SOCKETS / 32;
+const PERMITS_PER_COMMAND: usize = SOCKETS / 32;
 
 /// Maximum number of results queued for the agent. With fewer than a hundred checks, this covers
 /// several seconds.
@@ -215,12 +215,14 @@ impl SharedResources {
         }
     }
 
+    /// Repeats one check until the result queue is closed, measuring the interval from start to
+    /// start. A result that does not fit in the queue is dropped and counted in `lost`.
     async fn run_job(self, job: Job, mut random: Rng) {
         let interval = job.check.interval;
         let mut watch = Watch::new(job.clone(), Arc::clone(&self.watch_sockets));
         let mut checker = Checker::new(job.check.kind, job.target);
         let permits = match checker.sockets() {
-            0 => COMMAND,
+            0 => PERMITS_PER_COMMAND,
             sockets => sockets.min(SOCKETS),
         };
         let permits = u32::try_from(permits).unwrap_or(u32::MAX);
@@ -232,7 +234,7 @@ impl SharedResources {
         loop {
             sleep_until(due).await;
             due = Instant::now() + wait;
-            wait = gap(interval, &mut random);
+            wait = jittered(interval, &mut random);
 
             // Waiting for sockets does not count towards the timeout, so other services' broken
             // servers cannot use it up.
@@ -262,7 +264,7 @@ impl SharedResources {
 }
 
 /// Returns the delay between two attempts, including jitter.
-fn gap(interval: Duration, random: &mut Rng) -> Duration {
+fn jittered(interval: Duration, random: &mut Rng) -> Duration {
     interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * random.f64())
 }
 
@@ -288,7 +290,7 @@ mod tests {
     fn jitter_is_bounded_and_unbiased() {
         let (mut random, mut sum) = (Rng::with_seed(1), Duration::ZERO);
         let gaps: Vec<_> = (0..10_000)
-            .map(|_| gap(Duration::from_secs(1), &mut random))
+            .map(|_| jittered(Duration::from_secs(1), &mut random))
             .collect();
         for gap in &gaps {
             assert!((900..=1100).contains(&gap.as_millis()), "{gap:?}");
@@ -306,7 +308,7 @@ mod tests {
         let times = |seed| -> Vec<Duration> {
             let mut random = Rng::with_seed(seed);
             (0..10)
-                .map(|_| gap(Duration::from_secs(1), &mut random))
+                .map(|_| jittered(Duration::from_secs(1), &mut random))
                 .collect()
         };
         assert_eq!(times(1), times(1));

@@ -31,8 +31,9 @@ pub enum BackendCommand {
 }
 
 impl Changes {
-    /// Applies an operator command on this host. Returns a message describing what was done, or the
-    /// reason for rejecting the command. `reported` holds the servers' health as seen by this host.
+    /// Records an operator command as a change by this host, `me`, which applies to all hosts.
+    /// Returns a message describing what was done, or the reason for rejecting the command.
+    /// `reported` holds the servers' health as seen by this host.
     pub fn apply_command(
         &mut self,
         me: &str,
@@ -48,7 +49,7 @@ impl Changes {
             )));
         };
         if command == BackendCommand::Reset {
-            return Ok(with_table_warning(self.reset(me, service), reported));
+            return Ok(with_full_table_warning(self.reset(me, service), reported));
         }
 
         let (address, port) = parse(server).ok_or_else(|| {
@@ -64,15 +65,15 @@ impl Changes {
             server.healthy = !reported.is_unhealthy(server, service_port);
         }
 
-        let known = find_server(&servers, address, port, service_port);
-        let port = known.map_or(port, |server| server.port);
+        let existing = find_server(&servers, address, port, service_port);
+        let port = existing.map_or(port, |server| server.port);
         let server = pool::format_server(address, port);
         let label = names::label(
-            known.and_then(|known| names::name_of(service, known)),
+            existing.and_then(|existing| names::name_of(service, existing)),
             &server,
         );
 
-        let change = match (command, known) {
+        let change = match (command, existing) {
             // Handled above.
             (BackendCommand::Reset, _) => return Ok(String::new()),
             (BackendCommand::Add(_), Some(_)) => {
@@ -88,37 +89,37 @@ impl Changes {
             (_, None) => return Err(unknown_server(name, &server, &servers)),
             (BackendCommand::Weight(weight), Some(_)) => Change::Weight(weight),
             (BackendCommand::Drain | BackendCommand::DrainAndMove, Some(_)) => Change::Weight(0),
-            (BackendCommand::Resume, Some(known)) if known.weight > 0 => {
+            (BackendCommand::Resume, Some(existing)) if existing.weight > 0 => {
                 return Ok(format!(
                     "{label} is not drained in {name}; its weight is {}",
-                    known.weight
+                    existing.weight
                 ));
             }
-            (BackendCommand::Resume, Some(known)) => self.resumption(service, known)?,
+            (BackendCommand::Resume, Some(existing)) => self.change_to_resume(service, existing)?,
             (BackendCommand::Remove, Some(_)) => Change::Removed,
         };
 
-        if let Some(known) = known
+        if let Some(existing) = existing
             && matches!(change, Change::Weight(0) | Change::Removed)
         {
-            ensure_removable(service, backends, &servers, known)?;
-            ensure_connections_survive(name, reported, known)?;
+            ensure_removable(service, backends, &servers, existing)?;
+            ensure_connections_survive(name, reported, existing)?;
         }
 
-        let drain = match known {
-            Some(known) if change == Change::Weight(0) => Some(Drain {
-                previous_weight: self.undrained_weight(service, known),
-                moves_clients: known.moves_clients || command == BackendCommand::DrainAndMove,
+        let drain = match existing {
+            Some(existing) if change == Change::Weight(0) => Some(Drain {
+                previous_weight: self.undrained_weight(service, existing),
+                moves_clients: existing.moves_clients || command == BackendCommand::DrainAndMove,
             }),
             _ => None,
         };
         self.set(me, service, server, change, drain)?;
 
         let reply = confirmation(command, change, name, &label);
-        Ok(with_table_warning(reply, reported))
+        Ok(with_full_table_warning(reply, reported))
     }
 
-    fn resumption(&self, service: &Service, server: &Server) -> Result<Change, Refusal> {
+    fn change_to_resume(&self, service: &Service, server: &Server) -> Result<Change, Refusal> {
         match self.undrained_weight(service, server) {
             0 => Err(Refusal::Failed(format!(
                 "{} has no earlier weight in {} to restore; set one with `onemac backend weight`",
@@ -201,7 +202,7 @@ fn ensure_connections_survive(
     )))
 }
 
-fn with_table_warning(message: String, reported: &Servers) -> String {
+fn with_full_table_warning(message: String, reported: &Servers) -> String {
     if !reported.table_full {
         return message;
     }
@@ -213,7 +214,7 @@ fn with_table_warning(message: String, reported: &Servers) -> String {
 }
 
 /// Rejects draining or removing a server unless another server, other than the sorry server, can
-/// take its clients.
+/// take its clients. If there is a sorry server, also rejects a change that would lose the quorum.
 fn ensure_removable(
     service: &Service,
     backends: &Backends,

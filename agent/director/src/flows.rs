@@ -78,7 +78,9 @@ impl Fates {
             .min()
     }
 
-    /// Decides the fates. `has_failed` excludes servers that have merely not been checked yet.
+    /// Decides the fate of each server's flows, per IP version. They only leave a server that has
+    /// no weight in `targets`, and only if a healthy server or the sorry server has one.
+    /// `has_failed` excludes servers that have merely not been checked yet.
     pub(crate) fn update(
         &mut self,
         backends: &Backends,
@@ -102,7 +104,7 @@ impl Fates {
                 .filter(|target| *target.weight.get(version) > 0)
                 .map(|target| (target.address, target.port))
                 .collect();
-            let has_better = chosen.iter().any(|endpoint| {
+            let has_alternative = chosen.iter().any(|endpoint| {
                 sorry == Some(*endpoint)
                     || servers.get(endpoint).is_some_and(|server| server.healthy)
             });
@@ -110,12 +112,13 @@ impl Fates {
             for (endpoint, verdicts) in &mut self.0 {
                 let verdict = verdicts.get_mut(version);
                 match servers.get(endpoint) {
-                    _ if !has_better || chosen.contains(endpoint) => verdict.keep(now),
+                    _ if !has_alternative || chosen.contains(endpoint) => verdict.keep(now),
                     Some(server) if server.down && (server.removed || !server.healthy) => {
                         verdict.fate = Fate::Reset;
                     }
                     Some(server) if has_failed(server) => verdict.fate = Fate::Move,
                     Some(server) if !server.removed && !server.moves_clients => verdict.keep(now),
+                    // Removed, drained with `moves_clients`, or a sorry server no longer in use.
                     _ => verdict.move_after_grace(now),
                 }
             }

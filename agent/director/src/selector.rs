@@ -149,7 +149,7 @@ impl Selector {
     /// Updates the health state to match the current set of servers, and returns the health checks
     /// to run.
     pub fn checks(&mut self, now: Time) -> Vec<(&Service, Server, &Check)> {
-        let mut before = std::mem::take(&mut self.known);
+        let mut previously_known = std::mem::take(&mut self.known);
         let mut jobs = Vec::new();
 
         for service in &self.services {
@@ -164,10 +164,13 @@ impl Selector {
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
                 let was_unhealthy = self.previously_unhealthy.remove(&key);
-                let mut known = before.remove(&key).unwrap_or_else(|| ServerHealth {
-                    is_cold: self.fully_checked.contains(&service.name),
-                    ..ServerHealth::default()
-                });
+                let mut known = previously_known
+                    .remove(&key)
+                    .unwrap_or_else(|| ServerHealth {
+                        // A server that joins a running service is subject to slow start.
+                        is_cold: self.fully_checked.contains(&service.name),
+                        ..ServerHealth::default()
+                    });
 
                 known.health =
                     check.map(|check| self.resume_health(known.health, check, was_unhealthy, now));
@@ -435,8 +438,9 @@ impl Evaluation<'_> {
         );
     }
 
-    /// Copies the known health into `servers`, reports its changes, and returns the servers as
-    /// they are listed for operators.
+    /// Copies the known health and feedback into `servers`, and begins or advances their slow
+    /// start. Records unhealthy servers and health changes in `selection`, and returns the servers
+    /// as they are listed for operators.
     fn update_health(&mut self) -> Vec<Backend> {
         let mut listed = Vec::new();
         let mut recovered = Vec::new();
@@ -455,7 +459,8 @@ impl Evaluation<'_> {
             let why = reason.map(Unhealthy::encode);
 
             server.healthy = why.is_none();
-            if known.record_availability(server) && self.selector.scales_ramps {
+            let has_entered_service = known.record_availability(server);
+            if has_entered_service && self.selector.scales_ramps {
                 known.recovered_at = Some(self.now);
             }
             server.slow_start_progress =

@@ -31,6 +31,8 @@ pub fn assign(
     let some_reachable = targets
         .iter()
         .any(|target| *target.weight.get(version) > 0 && reachable(target));
+    // A server's name determines its slots. Services linked by `follows` omit the port from it, so
+    // that they send a client to the same machine.
     let names = match companions(all, service).next() {
         Some(_) => machine_names(targets),
         None => targets.iter().map(name).collect(),

@@ -17,7 +17,8 @@ impl Service {
 
 impl Plan<'_> {
     fn whole_addresses(&self) -> impl Iterator<Item = &Service> {
-        self.by_port().filter(|service| service.matches_all_ports())
+        self.services_with_ports()
+            .filter(|service| service.matches_all_ports())
     }
 
     /// Returns the rules that run before the first lookup.

@@ -42,7 +42,8 @@ impl Plan<'_> {
         is_not(Expr::InputName, self.macvlan_name())
     }
 
-    /// Builds the inet table's chain for the early pass.
+    /// Builds the inet table's chain for the *early pass*: the bridge's run of the prerouting
+    /// hooks. Returns `None` unless the service interface is a bridge or a VLAN on one.
     pub(super) fn early_pass(&self) -> Option<Chain> {
         self.wanted.indexes.macvlan_on_bridge?;
 

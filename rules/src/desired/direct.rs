@@ -319,7 +319,7 @@ impl Plan<'_> {
         let mut chains = vec![chain(LOCAL, "served here", why, local_delivery)];
 
         for forward in self.forwards(Forwarding::Direct) {
-            chains.push(self.direct(forward));
+            chains.push(self.choose_server_chain(forward));
             chains.extend(self.persistent(forward));
             chains.extend(self.direct_error_chains(forward));
             for server in &forward.servers {
@@ -359,7 +359,10 @@ impl Plan<'_> {
         chains
     }
 
-    fn direct(&self, forward: &Forward) -> Chain {
+    /// Builds the chain that chooses a packet's real server: by its connection, then by client
+    /// persistence, then by its slot. The inherited maps hold other hosts' connections, and the
+    /// mark carries the server's ID from one lookup to the next.
+    fn choose_server_chain(&self, forward: &Forward) -> Chain {
         let mut maps = self.connection_maps();
         for version in self.versions() {
             let map = version.inherited;
@@ -532,6 +535,8 @@ impl Plan<'_> {
         ]
     }
 
+    /// Returns the rules for a packet that its slot or client persistence sends to `server`. They
+    /// record that choice for TCP connections and persistent clients, and forward the packet.
     fn new_client_rules(&self, forward: &Forward, server: &RealServer) -> Vec<Rule> {
         let mut rules = Vec::new();
         if server.at == ServerLocation::Local && self.tracked {

@@ -399,7 +399,7 @@ impl Plan<'_> {
 
     /// Returns the service that is forwarded, unless it is the catch-all service.
     pub(super) fn port_service_of(&self, forward: &Forward) -> Option<&Service> {
-        self.by_port()
+        self.services_with_ports()
             .find(|service| service.name == forward.service)
     }
 
@@ -439,7 +439,7 @@ impl Plan<'_> {
         let forwards_catch_all = self.forward_by(dispatch.method, &self.catch_all).is_some();
 
         let mut verdicts = Vec::new();
-        for service in self.by_port() {
+        for service in self.services_with_ports() {
             if let Some(forward) = self.forward_by(dispatch.method, service) {
                 let chain = forward.object_name(dispatch.chain_prefix);
                 verdicts.push((service, Verdict::Goto(chain)));

@@ -272,12 +272,12 @@ impl Plan<'_> {
             goto(CHOOSE_HOST),
         ];
         let rules = vec![
-            stay(
+            untag_rule(
                 "A container replies to a health check.",
                 Statement::CtReply,
                 accept(),
             ),
-            stay(
+            untag_rule(
                 "This host has taken the connection over.",
                 Statement::HasLabel(Label::ServedHere),
                 accept(),
@@ -287,12 +287,12 @@ impl Plan<'_> {
                 "",
                 elsewhere,
             ),
-            stay(
+            untag_rule(
                 "A connection to this host.",
                 Statement::CtEstablished,
                 self.local_verdict(),
             ),
-            stay(
+            untag_rule(
                 "Datagrams to a published port on this host.",
                 Statement::Translated,
                 self.local_verdict(),
@@ -363,7 +363,7 @@ impl Plan<'_> {
 }
 
 /// Builds a rule that removes the tag from matching packets, so that they stay on this host.
-fn stay(why: &str, matching: Statement, verdict: Statement) -> Rule {
+fn untag_rule(why: &str, matching: Statement, verdict: Statement) -> Rule {
     rule(why, "", vec![matching, Statement::SetPriority(0), verdict])
 }
 

@@ -84,6 +84,7 @@ impl Plan<'_> {
         )
     }
 
+    /// Builds the chains that take requests off `lo` and put their replies back on it.
     pub(super) fn hairpin_chains(&self) -> Vec<Chain> {
         let divert = self.versions().map(|version| {
             let why = "Table inet has decided that another host serves this packet.";

@@ -176,7 +176,7 @@ impl Plan<'_> {
         chains.extend(self.published_ports_chain());
         chains.extend(self.local_delivery_chains());
 
-        for service in self.by_port() {
+        for service in self.services_with_ports() {
             let why = "Packets of local clients for one service.";
             chains.push(chain(
                 &service.local_chain(),
@@ -211,6 +211,8 @@ impl Plan<'_> {
         )
     }
 
+    /// Returns the rules for a local packet to a VIP. They pick out the packets that cannot leave
+    /// this host, and pass the rest to [`CHOOSE_HOST`]. Accepting a packet untagged keeps it here.
     fn local_request_rules(&self) -> Vec<Rule> {
         let mut rules = Vec::from_iter(self.alive_signal_rule());
         for version in self.versions() {
@@ -257,7 +259,7 @@ impl Plan<'_> {
     /// Returns the rules that tag the packets of the selected services if another host serves them.
     pub(super) fn choose_host(&self, is_selected: impl Fn(&Service) -> bool) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for service in self.by_port() {
+        for service in self.services_with_ports() {
             for mut statements in self.service_matches(service) {
                 statements.push(if is_selected(service) {
                     goto(&service.local_chain())
@@ -306,7 +308,8 @@ impl Plan<'_> {
         ))
     }
 
-    /// Builds the chains that the maps jump to while this host is serving.
+    /// Builds the chains that a service's map of protocols jumps to while this host is serving.
+    /// Tracked connections that begin here get a conntrack label, which keeps them here later.
     fn local_delivery_chains(&self) -> Vec<Chain> {
         let stay = vec![rule("The local route delivers it.", "", vec![back()])];
         let mut chains = vec![chain(
@@ -357,7 +360,7 @@ fn by_map(service: &Service) -> [Rule; 2] {
             "",
             lookup,
         ),
-        remote(),
+        tag_remote_rule(),
     ]
 }
 
@@ -379,7 +382,7 @@ pub(super) fn is_remote() -> Statement {
     is(Expr::Priority, Value::Number(REMOTE))
 }
 
-pub(super) fn remote() -> Rule {
+pub(super) fn tag_remote_rule() -> Rule {
     rule(
         "Another host serves.",
         "",

@@ -23,7 +23,7 @@ impl Plan<'_> {
     fn services_to_mark(&self) -> impl Iterator<Item = (&Service, Option<u32>)> {
         let marks_catch_all = self.mark_of(&self.catch_all).is_some();
         let marks = self
-            .by_port()
+            .services_with_ports()
             .map(|service| (service, self.mark_of(service)));
         marks.filter(move |(_, mark)| marks_catch_all || mark.is_some())
     }

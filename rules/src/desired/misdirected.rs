@@ -98,6 +98,8 @@ impl Plan<'_> {
         ]
     }
 
+    /// Returns the rules for a VIP packet that was not sent to the cluster MAC. Only the host that
+    /// it is addressed to relays it, and only if that host is in [`RELAYING_HOSTS`].
     fn relay_misdirected(&self) -> Vec<Rule> {
         let to_this_host = is(Expr::PacketType, PACKET_HOST);
         let to_other_host = is(Expr::PacketType, PACKET_OTHER);

@@ -385,11 +385,11 @@ impl<'a> Plan<'a> {
 
     /// Returns all services, including the catch-all service.
     fn all(&self) -> impl Iterator<Item = &Service> {
-        self.by_port().chain([&self.catch_all])
+        self.services_with_ports().chain([&self.catch_all])
     }
 
     /// Returns the services that are limited to specific ports.
-    fn by_port(&self) -> impl Iterator<Item = &Service> {
+    fn services_with_ports(&self) -> impl Iterator<Item = &Service> {
         self.wanted
             .services
             .iter()

@@ -89,6 +89,9 @@ impl Plan<'_> {
         Value::Name(self.wanted.macvlan.clone())
     }
 
+    /// Returns the exceptions for VIP packets from other interfaces, followed by the rule that
+    /// drops the rest. The first rules also tag guests' packets that another host serves (see
+    /// `guests`), and apply the exemptions from conntrack.
     fn other_interface_rules(&self) -> Vec<Rule> {
         let mut rules = [self.tag_guest_packets(), self.untracked_in()].concat();
         rules.push(rule(

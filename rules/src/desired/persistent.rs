@@ -16,10 +16,10 @@ use crate::model::*;
 
 /// Maximum number of persistent clients per service and IP version. Further clients are assigned by
 /// the slots alone.
-const CLIENTS: u32 = 131_072;
+const MAX_CLIENTS: u32 = 131_072;
 /// Default timeout of the map. Each element carries its service's timeout, so changing that does
 /// not require a new map.
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Client persistence settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,8 +136,8 @@ impl Plan<'_> {
             sets.push(Set {
                 name: forward.clients(&version),
                 key,
-                size: Some(CLIENTS),
-                timeout: Timeout::All(LONGEST),
+                size: Some(MAX_CLIENTS),
+                timeout: Timeout::All(DEFAULT_TIMEOUT),
                 data: Some(DataType::Mark),
                 filled: ElementSource::ByPackets,
                 comment: "clients and their real servers".into(),

@@ -81,7 +81,7 @@ impl Plan<'_> {
     /// first one wins.
     pub(super) fn port_services(&self) -> BTreeMap<u16, PortServices<'_>> {
         let mut ports: BTreeMap<u16, PortServices<'_>> = BTreeMap::new();
-        for service in self.by_port() {
+        for service in self.services_with_ports() {
             for (protocol, port) in service.listed_ports() {
                 ports.entry(port).or_default().add(protocol, service);
             }
@@ -139,7 +139,10 @@ impl Plan<'_> {
     /// version.
     pub(super) fn service_vip_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
-        for service in self.by_port().filter(|service| !service.vips.is_empty()) {
+        for service in self
+            .services_with_ports()
+            .filter(|service| !service.vips.is_empty())
+        {
             for version in self.versions() {
                 let vips = self.vips_of(service, &version);
                 if vips.len() > 1 {

@@ -135,7 +135,10 @@ impl Plan<'_> {
     /// Returns the port rules that run before the fast path.
     pub(super) fn ports_first(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
-        if self.by_port().any(|service| !service.matches_all_ports()) {
+        if self
+            .services_with_ports()
+            .any(|service| !service.matches_all_ports())
+        {
             rules.push(rule(
                 "Find the service by the port, for any protocol. Packets that do not match return \
                  from its chain.",
@@ -154,7 +157,7 @@ impl Plan<'_> {
     /// Returns the rules for protocols without ports, for the services that accept them.
     fn by_protocol(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for service in self.by_port() {
+        for service in self.services_with_ports() {
             for &(number, name) in &service.portless {
                 let is_protocol = is(Expr::L4Proto, Value::Named(number, name));
                 for to_vip in self.service_vip_matches(service) {
@@ -237,12 +240,18 @@ impl Plan<'_> {
     pub(super) fn by_quoted_port(&self, error: &[Statement], version: &IpVersion) -> Vec<Rule> {
         let quotes = version.quotes().into_iter();
         quotes
-            .flat_map(|quote| self.by_quote(error, version, quote))
+            .flat_map(|quote| self.quoted_service_rules(error, version, quote))
             .collect()
     }
 
-    /// Returns the rules for one layout of the packet that an ICMP error quotes.
-    fn by_quote(&self, error: &[Statement], version: &IpVersion, quote: Quote) -> Vec<Rule> {
+    /// Returns the rules that find an ICMP error's service from the packet that it quotes, for one
+    /// layout of that packet. `error` matches the ICMP errors.
+    fn quoted_service_rules(
+        &self,
+        error: &[Statement],
+        version: &IpVersion,
+        quote: Quote,
+    ) -> Vec<Rule> {
         let quoted = quote.port;
         let mut is_readable_error = join(error.to_vec(), quote.matching);
         // A quoted IPv4 header may have options, or belong to a non-initial fragment.
@@ -254,7 +263,10 @@ impl Plan<'_> {
         }
 
         let mut rules = Vec::new();
-        if self.by_port().any(|service| !service.matches_all_ports()) {
+        if self
+            .services_with_ports()
+            .any(|service| !service.matches_all_ports())
+        {
             let by_port = Statement::Vmap(quoted.expr(), quoted.map.into());
             rules.push(rule(
                 "An ICMP error belongs to the service that has the source port of the quoted \
@@ -264,7 +276,7 @@ impl Plan<'_> {
             ));
         }
 
-        for service in self.by_port() {
+        for service in self.services_with_ports() {
             let Some(to_vip) = self.match_service_vip(service, version) else {
                 continue;
             };
@@ -321,7 +333,8 @@ impl Plan<'_> {
         sets
     }
 
-    /// Builds the chains that the port map jumps to.
+    /// Builds the chains that the port map jumps to, and those for ICMP errors about a port whose
+    /// service also depends on the VIP.
     pub(super) fn port_chains(&self) -> Vec<Chain> {
         let by_chain: BTreeMap<String, PortServices<'_>> = self
             .port_services()
@@ -372,7 +385,7 @@ impl Plan<'_> {
         let catch_all = self.catch_all.hashes_port().then_some(&self.catch_all);
 
         let mut chains = Vec::new();
-        for service in self.by_port().chain(catch_all) {
+        for service in self.services_with_ports().chain(catch_all) {
             chains.push(self.service_chain(service));
             chains.push(self.service_errors_chain(service));
         }

@@ -446,7 +446,7 @@ impl Plan<'_> {
     }
 
     /// Returns what the slice lookup hashes for each kind of packet of a service. The first match
-    /// applies.
+    /// applies. `with_port` only includes the port if the affinity asks for it.
     fn hash_inputs(&self, service: &Service) -> Vec<(Vec<Statement>, HashInput)> {
         let affinity = service.affinity;
         // The common kinds of both IP versions are tested before the rare ones.

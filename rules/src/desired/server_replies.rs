@@ -57,7 +57,7 @@ impl Plan<'_> {
     /// Returns the services whose real servers reply through the gateway. Replies for `default` are
     /// classified by destination alone.
     pub(super) fn gateway_services(&self) -> impl Iterator<Item = &Service> {
-        self.by_port()
+        self.services_with_ports()
             .filter(|service| replies_via_gateway(self.wanted, service))
     }
 

@@ -96,7 +96,8 @@ fn maps_of_service(wanted: &DesiredState, service: &Service) -> Vec<Set> {
 }
 
 /// Builds the maps for these addresses, each of which comes with whether this host is active for
-/// it.
+/// it. An active address jumps to the lease check, and the others are dropped. Empty maps are left
+/// out.
 fn maps(addresses: impl Iterator<Item = (IpAddr, bool)>) -> Vec<Set> {
     let mut v4 = Vec::new();
     let mut v6 = Vec::new();
@@ -157,8 +158,9 @@ impl Plan<'_> {
         )
     }
 
-    /// Linux accepts a local address on any interface, so each interface gets the rules for all
-    /// addresses.
+    /// Builds the ingress and egress chains of the service interface and of each existing interface
+    /// with such an address, and an ARP chain for IPv4. Linux accepts a local address on any
+    /// interface, so each interface gets the rules for all addresses.
     pub(super) fn service_address_chains(&self) -> Vec<Chain> {
         let addresses = &self.wanted.addresses;
         if addresses.is_empty() {

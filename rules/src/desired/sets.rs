@@ -53,6 +53,7 @@ impl Plan<'_> {
         sets
     }
 
+    /// Builds the sets of IPv4 VIPs and of ICMP error types.
     fn ipv4_sets(&self) -> Vec<Set> {
         let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
         let mut sets = vec![fixed(
@@ -63,6 +64,7 @@ impl Plan<'_> {
             "The IPv4 VIPs.",
         )];
 
+        // The fast path compares a single VIP directly, and needs no set for it.
         if self.only_vip(&self.vips4).is_none() {
             let raw = self
                 .vips4

@@ -10,7 +10,7 @@ use super::{
     IPPROTO_ICMPV6, Plan, accept, chain, drop, goto,
     hairpin::port_set,
     is, is_in, jump,
-    local_clients::{LOCAL_PRIORITY, health_checks, is_agent, is_remote, remote},
+    local_clients::{LOCAL_PRIORITY, health_checks, is_agent, is_remote, tag_remote_rule},
     relay::back,
     rule,
     tracking::ICMP,
@@ -93,11 +93,16 @@ impl Plan<'_> {
         ]
     }
 
+    /// Builds the chains that keep clients from an inactive local server. [`CHOOSE_WRITER`] tags a
+    /// packet as remote, in its priority, unless this host may serve it. [`SINGLE_WRITER`] then
+    /// drops the tagged packets.
     pub(super) fn single_writer_chains(&self) -> Vec<Chain> {
         if !self.has_single_writer() {
             return Vec::new();
         }
 
+        // A lookup takes its key from the packet, so the priority is first set to the element that
+        // the agent keeps refreshing.
         let is_alive = vec![
             Statement::SetPriority(LOCAL_PRIORITY),
             is_in(Expr::Priority, AGENT_ALIVE),
@@ -110,7 +115,10 @@ impl Plan<'_> {
                 SERVED_WHILE_ALIVE,
                 "served by this host while its agent is running",
                 "Without its agent, this host must not become a second writer.",
-                vec![rule("The agent renews the lease.", "", is_alive), remote()],
+                vec![
+                    rule("The agent renews the lease.", "", is_alive),
+                    tag_remote_rule(),
+                ],
             ),
             chain(
                 FROM_VIP,
@@ -141,6 +149,9 @@ impl Plan<'_> {
     }
 }
 
+/// Returns the rules for packets from a VIP to a VIP, which let ICMP and health checks pass. A
+/// check's source port is recorded, because replies and packets sent after its socket has closed
+/// can only be recognised by that port.
 fn vip_source_rules() -> Vec<Rule> {
     let mut rules = Vec::new();
     for protocol in [ICMP, IPPROTO_ICMPV6] {

@@ -266,8 +266,12 @@ impl Plan<'_> {
         )
     }
 
+    /// Builds the previous owner's chain for a slice in which it still has connections. It passes
+    /// on the packets that may belong to them, with a mark that makes the inet table check
+    /// conntrack.
     fn moving(&self, service: &Service) -> Chain {
-        // Connections to real servers are forwarded by the new owner.
+        // `LOCAL` bypasses direct routing, because the new owner forwards the connections to real
+        // servers.
         let delivery_chain = if self.is_mixed(service) {
             LOCAL
         } else {
@@ -328,6 +332,9 @@ impl Plan<'_> {
         )
     }
 
+    /// Builds the new owner's chain for a slice that the previous owner still relays. A packet can
+    /// arrive both flooded and relayed. Its *fingerprint*, a hash that is held in the mark, is
+    /// recorded so that only the first copy is accepted.
     fn taking(&self, service: &Service) -> Chain {
         let mut rules = self.neighbour_request_rules(service);
         if self.keeps_all_connections(service) {
@@ -376,6 +383,9 @@ impl Plan<'_> {
         )
     }
 
+    /// Builds the next owner's chain for a slice that it does not own yet. It accepts relayed
+    /// packets, but flooded ones only for connections on this host. It records a flooded packet's
+    /// fingerprint, so that [`RELAYED`] knows that no further copy will come.
     fn incoming(&self, service: &Service) -> Chain {
         let mut rules = Vec::new();
         if self.keeps_all_connections(service) {

@@ -283,7 +283,7 @@ impl Plan<'_> {
     /// Returns the ports that must be exempted from conntrack individually.
     fn untracked_ports(&self) -> Vec<Key> {
         let mut ports = BTreeSet::new();
-        for service in self.by_port() {
+        for service in self.services_with_ports() {
             for (protocol, port) in service.listed_ports() {
                 if self.is_exempt_by_port(service, protocol) {
                     ports.insert(Key::ProtocolPort(protocol, port));
@@ -293,7 +293,10 @@ impl Plan<'_> {
 
         // If another service uses the same port on a different VIP, all packets for that port stay
         // tracked.
-        for service in self.by_port().filter(|service| !service.vips.is_empty()) {
+        for service in self
+            .services_with_ports()
+            .filter(|service| !service.vips.is_empty())
+        {
             for (protocol, port) in service.listed_ports() {
                 let is_exempt_on_all_vips = self.is_exempt_by_port(service, protocol)
                     && self.is_exempt_by_port(&self.catch_all, protocol);

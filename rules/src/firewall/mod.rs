@@ -252,6 +252,7 @@ impl Table {
     }
 
     /// Follows every path that the packet might take through a chain, at most `depth` chains deep.
+    /// A rule that only might match adds its exits, and the walk continues past it.
     fn walk(&self, name: &str, packet: &Packet, depth: u32) -> Exits {
         let chain = match self.chains.get(name) {
             Some(chain) if depth > 0 => chain,

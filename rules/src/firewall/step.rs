@@ -103,7 +103,7 @@ impl Verdict {
 }
 
 impl Table {
-    /// Evaluates a rule, and returns whether it matches and its verdict.
+    /// Evaluates a rule, and returns whether it matches and the verdict that applies if it does.
     pub(super) fn evaluate_rule(&self, rule: &[Step], packet: &Packet) -> (Match, Option<Verdict>) {
         let mut registers = Registers::new();
         let mut rule_matches = Match::Yes;
@@ -171,6 +171,7 @@ impl Table {
                 }
             };
 
+            // The weakest step decides: `No` < `Maybe` < `Yes`.
             rule_matches = rule_matches.min(matches);
             if rule_matches == Match::No {
                 break;

@@ -88,7 +88,7 @@ impl Comparison {
             let place = format!("set {}", set.name);
             match found.sets.iter().find(|found| found.name == set.name) {
                 Some(found) => {
-                    self.set_declaration(&place, set, found);
+                    self.compare_set_declaration(&place, set, found);
                     if set.filled == ElementSource::ByCommits {
                         self.set_elements(&place, set, found);
                     }
@@ -110,7 +110,8 @@ impl Comparison {
         }
     }
 
-    fn set_declaration(&mut self, place: &str, wanted: &Set, found: &FoundSet) {
+    /// Records the differences in everything about a set except its elements and its comment.
+    fn compare_set_declaration(&mut self, place: &str, wanted: &Set, found: &FoundSet) {
         self.compare_value(
             place,
             "key type number",

@@ -50,7 +50,7 @@ pub(super) fn repair(
     present: &impl ExistingTable,
 ) -> Result<(), Error> {
     let table_id = TableId::from(wanted);
-    let chains: BTreeSet<&str> = present.chains().collect();
+    let existing_chains: BTreeSet<&str> = present.chains().collect();
     let resized: Vec<&str> = wanted
         .sets
         .iter()
@@ -63,14 +63,14 @@ pub(super) fn repair(
         .collect();
 
     for chain in &wanted.chains {
-        if !chains.contains(chain.name.as_str()) {
+        if !existing_chains.contains(chain.name.as_str()) {
             transaction.chain(table_id, chain)?;
         }
     }
 
     let changed = chains_to_rewrite(wanted, present, &resized)?;
     for chain in &changed {
-        if chains.contains(chain.name.as_str()) {
+        if existing_chains.contains(chain.name.as_str()) {
             transaction.flush_chain(table_id, &chain.name)?;
         }
     }
@@ -172,6 +172,8 @@ impl ExistingTable for FoundTable {
         )
     }
 
+    /// Leaves a set alone if packets fill it, and refills it if it has timeouts. Otherwise, changes
+    /// only the elements that differ.
     fn repair_elements(
         &self,
         transaction: &mut Transaction,

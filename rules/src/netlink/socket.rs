@@ -293,7 +293,9 @@ impl Socket {
         self.send(&message, what)
     }
 
-    /// Reads the replies to the last request. Returns `false` if the object does not exist.
+    /// Passes the replies to the last request to `each`. Returns `false` if the object does not
+    /// exist. A dump that a concurrent change has interrupted is read to its end and then fails.
+    /// `what` and `object` only describe the request in errors.
     fn read_replies(
         &mut self,
         what: &str,

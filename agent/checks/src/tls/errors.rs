@@ -81,7 +81,7 @@ fn name_mismatch(leaf: Option<&X509Ref>, name: &str) -> String {
 }
 
 /// Explains a failed handshake, read or write.
-pub(super) fn protocol(error: &ssl::Error, has_client_cert: bool) -> String {
+pub(super) fn explain(error: &ssl::Error, has_client_cert: bool) -> String {
     let Some(stack) = error.ssl_error() else {
         let cause = error
             .io_error()

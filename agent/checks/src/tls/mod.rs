@@ -49,5 +49,5 @@ pub(crate) async fn handshake(
     {
         return Err(why);
     }
-    Err(errors::protocol(&error, has_client_cert))
+    Err(errors::explain(&error, has_client_cert))
 }

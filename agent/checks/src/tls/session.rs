@@ -111,6 +111,8 @@ fn store(roots: Vec<X509>) -> Result<X509Store, ErrorStack> {
     Ok(store.build())
 }
 
+/// Creates a connection's state. `roots` replaces the CA certificates of `context`. Without
+/// `verify`, any certificate is accepted, and so are obsolete protocol versions and ciphers.
 fn configure(
     context: &SslContext,
     verify: bool,

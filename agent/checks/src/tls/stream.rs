@@ -51,7 +51,7 @@ impl TlsStream {
 
     fn explain(&self, error: io::Error) -> io::Error {
         match tls_error(&error) {
-            Some(error) => io::Error::other(errors::protocol(error, self.has_client_cert)),
+            Some(error) => io::Error::other(errors::explain(error, self.has_client_cert)),
             None => error,
         }
     }

@@ -77,7 +77,8 @@ pub(super) fn observe(
     Ok(observation)
 }
 
-/// Observes one port at which many requests are waiting.
+/// Observes one port at which many requests are waiting. Returns an empty observation if the server
+/// makes no progress: it sends no replies or, for TCP, accepts no connections.
 fn observe_queue(
     port: &ServicePorts,
     protocol: Protocol,

@@ -58,7 +58,8 @@ impl Watch {
         }
     }
 
-    /// Runs one attempt, and returns its result with the evidence.
+    /// Runs one attempt, and returns its result with the evidence. The server is only observed once
+    /// the attempt has used a quarter of its timeout.
     pub(crate) async fn check(&mut self, checker: &mut Checker) -> (Result<(), Failure>, Attempt) {
         let mut observer = None;
         let result = {
@@ -89,6 +90,7 @@ impl Watch {
             attempt.activity = observation.explaining(slow_protocol(&result));
         }
 
+        // `start_observer` observes a server less often while it stays silent.
         if attempt.ending == Ending::TimedOut && attempt.activity.replies == 0 {
             self.silent_timeouts = self.silent_timeouts.wrapping_add(1);
         } else {
