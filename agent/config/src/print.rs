@@ -144,13 +144,14 @@ impl Block {
         }
     }
 
-    fn service(&mut self, service: &Service, affinity: Affinity) {
+    /// Writes one entry of `services`. Most keys are omitted if they have their default value.
+    fn service(&mut self, service: &Service, cluster_affinity: Affinity) {
         self.entry(2, "name", &text(&service.name));
         self.ports_and_protocols(service);
 
         match &service.follows {
             Some(leader) => self.line(4, "follows", text(leader)),
-            None => self.distribution(service, affinity),
+            None => self.distribution(service, cluster_affinity),
         }
         if service.track != Track::Auto {
             self.line(4, "track", service.track);
@@ -214,7 +215,7 @@ impl Block {
 
     /// Writes the keys that control which hosts serve a service and how clients are distributed
     /// among them.
-    fn distribution(&mut self, service: &Service, affinity: Affinity) {
+    fn distribution(&mut self, service: &Service, cluster_affinity: Affinity) {
         self.line(4, "mode", service.mode);
         if !service.hosts.is_empty() {
             self.line(4, "hosts", list(service.hosts.iter().map(service_host)));
@@ -230,7 +231,7 @@ impl Block {
             self.line(4, "cut_connections", true);
         }
 
-        if service.affinity != affinity {
+        if service.affinity != cluster_affinity {
             self.line(4, "affinity", service.affinity);
         }
     }
@@ -372,6 +373,7 @@ fn health_check(check: &Check) -> String {
     out.end()
 }
 
+/// Writes a check's `type` and the keys that are specific to that type.
 fn kind(out: &mut Flow, kind: &CheckKind) {
     match kind {
         CheckKind::Tcp => out.key("type", "tcp"),

@@ -215,6 +215,8 @@ impl<'n> Slot<'n> {
         None
     }
 
+    /// Reports why `text` is not a duration. `range` only selects the units to suggest for a bare
+    /// number.
     fn report_malformed_duration(
         &self,
         text: &str,

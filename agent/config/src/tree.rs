@@ -123,6 +123,7 @@ impl Builder {
     /// is exceeded.
     fn handle_event(&mut self, event: Event<'_>, span: Span, sink: &mut Sink) -> Option<()> {
         let at = position(span);
+        // A YAML tag, such as `!!str`, is an error but does not stop parsing.
         reject_tag(&event, span, sink);
 
         match event {

@@ -82,7 +82,8 @@ impl Service {
         let leader = self.leader(cluster);
         let mut hosts = self.shortlist(leader, cluster, members);
 
-        // The criteria are in order of importance.
+        // The criteria are in order of importance. Unlike `exclude`, `avoid` skips a criterion that
+        // would leave no host.
         hosts.avoid(Ineligible::NotServing, |_, member| !member.eligible);
         hosts.avoid(Ineligible::NoDelivery, |_, member| {
             member.serves_no_clients()
@@ -99,7 +100,8 @@ impl Service {
             hosts.exclude(Ineligible::Unhealthy, is_unhealthy);
         }
 
-        // Serving the clients of one IP version is better than failing the health check.
+        // This adds the hosts that still serve the clients of one IP version. It comes after the
+        // health check, because such a host is better than an unhealthy one.
         hosts.avoid(Ineligible::NoDelivery, |_, member| member.no_delivery);
         hosts.avoid(Ineligible::Drained, |_, member| {
             member.drained.contains(&self.name)

@@ -55,17 +55,17 @@ pub(crate) struct Source {
     /// Whether a script stops keepalived when a real server fails.
     pub(crate) stops_with_real_server: bool,
     pub(crate) general: GlobalSettings,
-    /// Settings that are missing from the file and that the operator has to fill in.
-    pub(crate) to_fill_in: Vec<Note>,
+    /// The notes for [`Imported::to_review`].
+    pub(crate) to_review: Vec<Note>,
     pub(crate) lost: Vec<Note>,
     pub(crate) unknown: Vec<Note>,
 }
 
 impl Source {
-    /// Adds a note about a value to fill in, unless the same note already exists for another line.
-    pub(crate) fn add_placeholder_once(&mut self, note: Note) {
-        if !self.to_fill_in.iter().any(|known| known.what == note.what) {
-            self.to_fill_in.push(note);
+    /// Adds a note to `to_review`, unless the same note already exists for another line.
+    pub(crate) fn add_review_note_once(&mut self, note: Note) {
+        if !self.to_review.iter().any(|known| known.what == note.what) {
+            self.to_review.push(note);
         }
     }
 }
@@ -121,7 +121,7 @@ pub(crate) struct VipGroup {
 
 impl VipGroup {
     /// Whether a host can lose the VIPs while it is running.
-    fn is_tracked(&self) -> bool {
+    fn has_checks_or_links(&self) -> bool {
         !self.checks.is_empty() || !self.links.is_empty()
     }
 
@@ -150,11 +150,11 @@ struct Built {
 pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
     let mut vips = select_services_and_vips(&mut source);
     let lists_vips = !source.vips.is_empty();
-    let placeholder_vips = vip_for_marks(
+    let placeholder_vips = add_placeholder_vips(
         &source.services,
         lists_vips,
         &mut vips,
-        &mut source.to_fill_in,
+        &mut source.to_review,
     );
     if vips.is_empty() {
         source.lost.push(Note::general(
@@ -169,7 +169,7 @@ pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
         source.interface.as_deref(),
         &vips,
         &source.services,
-        &mut source.to_fill_in,
+        &mut source.to_review,
     );
 
     let drafts = draft_services(&mut source, &vips);
@@ -177,7 +177,7 @@ pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
     let mut built: Vec<Built> = Vec::new();
     for draft in drafts {
         let line = draft.line;
-        if let Some(service) = taken.service(draft, &vips, &mut source.to_fill_in, &mut source.lost)
+        if let Some(service) = taken.service(draft, &vips, &mut source.to_review, &mut source.lost)
         {
             built.push(Built { line, service });
         }
@@ -185,7 +185,7 @@ pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
 
     let groups = apply_vip_groups(&mut source, &vips, &hosts, &mut built);
     let is_router = source.general.router;
-    source.general.cuts_sessions = is_router && groups.iter().any(VipGroup::is_tracked);
+    source.general.cuts_sessions = is_router && groups.iter().any(VipGroup::has_checks_or_links);
     built.extend(active_standby::services(
         &groups,
         &hosts,
@@ -204,7 +204,7 @@ pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
     let services: Vec<&Service> = built.iter().map(|built| &built.service).collect();
     source
         .general
-        .finalize(&services, &mut source.to_fill_in, &mut source.lost);
+        .finalize(&services, &mut source.to_review, &mut source.lost);
 
     render(source, &vips, hosts, built)
 }
@@ -232,7 +232,7 @@ fn select_services_and_vips(source: &mut Source) -> Vec<IpAddr> {
     vips.note_excess(&mut source.lost);
 
     let listed = source.vips.iter().map(|(_, address)| *address).collect();
-    note_unlisted_vips(&source.services, listed, &mut source.to_fill_in);
+    note_unlisted_vips(&source.services, listed, &mut source.to_review);
     vips.addresses
 }
 
@@ -298,7 +298,7 @@ fn apply_vip_groups(
                 active_standby::serve_on_master(group, hosts, entry, lost);
             }
         }
-        active_standby::check_directors(group, vips, built, lost);
+        active_standby::add_checks_to_directors(group, vips, built, lost);
 
         // A firewall mark may apply to any VIP.
         let vip_count = group.addresses.len();
@@ -306,6 +306,7 @@ fn apply_vip_groups(
             .addresses
             .retain(|vip| !has_marks && !balanced_vips.contains(vip));
         let had_balanced_vips = group.addresses.len() < vip_count;
+        // Without a VIP of its own, the group gets no service that could have these settings.
         if group.addresses.is_empty() {
             active_standby::drop_hooks(group, lost);
             active_standby::drop_routes(group, lost);
@@ -320,13 +321,13 @@ fn apply_vip_groups(
         if had_balanced_vips && keeps_other_traffic {
             group_for_other_traffic.get_or_insert_with(|| group.clone());
         } else if had_balanced_vips {
-            source.to_fill_in.push(Note::new(group.line, ALL_DIRECTORS));
+            source.to_review.push(Note::new(group.line, ALL_DIRECTORS));
         }
 
         if keeps_other_traffic || !group.addresses.is_empty() {
             source.unknown.append(&mut group.unknown);
             source
-                .to_fill_in
+                .to_review
                 .extend(active_standby::note_first_host(group, hosts));
         }
     }
@@ -358,7 +359,7 @@ fn render(
 ) -> Result<Imported, ImportErrors> {
     let Source {
         program,
-        to_fill_in: mut placeholders,
+        mut to_review,
         mut lost,
         mut unknown,
         ..
@@ -379,7 +380,7 @@ fn render(
     let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
 
     let mut seen = HashSet::new();
-    placeholders.retain(|note| seen.insert(note.what.clone()));
+    to_review.retain(|note| seen.insert(note.what.clone()));
     lost.sort();
     lost.dedup();
     unknown.sort();
@@ -387,7 +388,7 @@ fn render(
 
     let mut imported = Imported {
         yaml,
-        placeholders,
+        to_review,
         lost,
         unknown,
     };
@@ -502,13 +503,13 @@ impl VipList {
     }
 }
 
-/// Adds a placeholder VIP for each address family if the file has no other VIPs, because firewall
-/// mark services do not specify an address.
-fn vip_for_marks(
+/// Adds a placeholder to `vips` for each address family that has firewall mark services but no
+/// listed VIP, because such services do not specify an address. Returns the placeholders.
+fn add_placeholder_vips(
     services: &[VirtualService],
     lists_vips: bool,
     vips: &mut Vec<IpAddr>,
-    placeholders: &mut Vec<Note>,
+    to_review: &mut Vec<Note>,
 ) -> Vec<IpAddr> {
     let mut placeholder_vips = Vec::new();
     for service in services {
@@ -525,7 +526,7 @@ fn vip_for_marks(
 
         vips.push(vip);
         placeholder_vips.push(vip);
-        placeholders.push(Note::new(
+        to_review.push(Note::new(
             service.line,
             format_args!(
                 "`vips`: replace {vip} with the address whose packets get the firewall mark {mark}"
@@ -564,7 +565,7 @@ fn unused_example_address(
 fn note_unlisted_vips(
     services: &[VirtualService],
     mut named: HashSet<IpAddr>,
-    placeholders: &mut Vec<Note>,
+    to_review: &mut Vec<Note>,
 ) {
     if named.is_empty() {
         return;
@@ -578,7 +579,7 @@ fn note_unlisted_vips(
                 "`vips`: {address} is not in any `virtual_ipaddress`, but onemac will manage it \
                  as a VIP. Remove it from the hosts' interfaces, or from `vips`"
             );
-            placeholders.push(Note::new(service.line, what));
+            to_review.push(Note::new(service.line, what));
         }
     }
 }

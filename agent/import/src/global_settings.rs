@@ -131,7 +131,7 @@ impl GlobalSettings {
     pub(crate) fn finalize(
         &mut self,
         services: &[&Service],
-        placeholders: &mut Vec<Note>,
+        to_review: &mut Vec<Note>,
         lost: &mut Vec<Note>,
     ) {
         let mut backends = services
@@ -152,7 +152,7 @@ impl GlobalSettings {
             let what = format_args!(
                 "`sync`: replace the ID {id} with one that no other cluster on {interface} uses"
             );
-            placeholders.push(Note::new(*line, what));
+            to_review.push(Note::new(*line, what));
         }
     }
 

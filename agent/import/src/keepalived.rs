@@ -150,17 +150,17 @@ fn read_node(
         reader.read_global_defs(block, &file);
     }
     for block in file.all("SSL") {
-        reader.ssl(block);
+        reader.read_ssl(block);
     }
-    reader.review_keywords(&["top"], &file);
+    reader.report_keywords(&["top"], &file);
     reader.report_mail(&file);
     reader.source.stops_with_real_server = reader.stops_with_real_server(&file);
 
     for statement in &file.block {
         match statement.keyword() {
             "vrrp_instance" => reader.read_vrrp_instance(statement),
-            "vrrp_sync_group" => reader.review_keywords(&["vrrp_sync_group"], statement),
-            "virtual_server" => reader.virtual_server(statement),
+            "vrrp_sync_group" => reader.report_keywords(&["vrrp_sync_group"], statement),
+            "virtual_server" => reader.read_virtual_server(statement),
             _ => {}
         }
         reader.usage.check_servers(statement.line)?;
@@ -238,8 +238,9 @@ struct Reader<'a> {
     /// Whether a script has been reported as needing the drop-in. One note is enough.
     needs_drop_in: bool,
     usage: &'a mut Usage,
-    /// The lines of the blocks that have been reviewed and that several instances may refer to.
-    reviewed: HashSet<usize>,
+    /// The lines of the blocks that several instances may refer to, and whose keywords have been
+    /// reported.
+    reported_blocks: HashSet<usize>,
     sync_groups: Vec<&'a Statement>,
     /// The `vrrp_instance` blocks, by name.
     instance_blocks: HashMap<&'a str, &'a Statement>,
@@ -281,7 +282,7 @@ impl<'a> Reader<'a> {
             examined: HashSet::new(),
             needs_drop_in: false,
             usage,
-            reviewed: HashSet::new(),
+            reported_blocks: HashSet::new(),
             sync_groups: file.all("vrrp_sync_group").collect(),
             instance_blocks: blocks_by_name(file, "vrrp_instance"),
             instances: Vec::new(),
@@ -301,14 +302,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Adds a note for the operator to review, unless the same note has already been added.
-    fn add_placeholder_once(&mut self, note: Note) {
-        self.source.add_placeholder_once(note);
+    fn add_review_note_once(&mut self, note: Note) {
+        self.source.add_review_note_once(note);
     }
 
     /// Notes a setting that has no effect under keepalived either, although its author probably
     /// expected one.
     fn report_ignored(&mut self, statement: &Statement, what: impl Display) {
-        self.source.to_fill_in.push(Note::new(statement.line, what));
+        self.source.to_review.push(Note::new(statement.line, what));
     }
 
     /// Returns the parsed value, or adds a note and returns `None` if it is invalid.
@@ -340,7 +341,7 @@ impl<'a> Reader<'a> {
 
     /// Adds notes for the statements in a block that onemac has no equivalent for. `kinds` names
     /// the keyword groups that are valid in the block.
-    fn review_keywords(&mut self, kinds: &[&str], block: &Statement) {
+    fn report_keywords(&mut self, kinds: &[&str], block: &Statement) {
         for statement in &block.block {
             let keyword = statement.keyword();
             if syntax::is_include(keyword) {
@@ -391,14 +392,21 @@ impl<'a> Reader<'a> {
         let is_setting = SETTINGS.split(' ').any(|known| known == keyword);
         let is_command = matches!(keyword, "script" | "misc_path");
 
-        let first = if is_list { 1 } else { 2 };
-        let Some(rest) = statement.words.get(first..).filter(|rest| !rest.is_empty()) else {
+        // The line of a list has only its keyword, while other keywords are followed by one value.
+        let expected_words = if is_list { 1 } else { 2 };
+        let Some(extra) = statement
+            .words
+            .get(expected_words..)
+            .filter(|extra| !extra.is_empty())
+        else {
             return;
         };
 
         let what = match keyword {
-            "weight" if matches!(rest, [word] if word.ends_with("reverse")) => return,
-            "user" | "script_user" if rest[0].trim_start_matches(':') != statement.words[1] => {
+            "weight" if matches!(extra, [word] if word.ends_with("reverse")) => return,
+            // The extra word is a group, which keepalived does use. A group with the name of the
+            // user is assumed to be the primary one.
+            "user" | "script_user" if extra[0].trim_start_matches(':') != statement.words[1] => {
                 "onemac runs a command with the primary group of its user. Make sure that this is \
                  sufficient"
             }
@@ -412,7 +420,7 @@ impl<'a> Reader<'a> {
             _ => return,
         };
 
-        let what = format!("`{}` is ignored: {what}", rest.join(" "));
+        let what = format!("`{}` is ignored: {what}", extra.join(" "));
         if is_setting || is_command {
             self.report_ignored(statement, what);
         } else {
@@ -421,7 +429,7 @@ impl<'a> Reader<'a> {
     }
 
     fn read_global_defs(&mut self, block: &Statement, file: &Statement) {
-        self.review_keywords(&["global_defs"], block);
+        self.report_keywords(&["global_defs"], block);
 
         for statement in &block.block {
             match statement.keyword() {

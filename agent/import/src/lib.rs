@@ -43,7 +43,7 @@ pub struct Imported {
     /// in.
     pub yaml: String,
     /// Values to check or fill in, and settings that have no effect under either program.
-    pub placeholders: Vec<Note>,
+    pub to_review: Vec<Note>,
     /// Settings that were not imported, or that behave differently in onemac.
     pub lost: Vec<Note>,
     /// Information that the correct config depends on but that the given files do not contain.
@@ -57,7 +57,7 @@ impl Imported {
         [
             ("differs", &self.lost),
             ("unknown", &self.unknown),
-            ("review", &self.placeholders),
+            ("review", &self.to_review),
         ]
     }
 }

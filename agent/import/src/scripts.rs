@@ -101,7 +101,8 @@ pub struct Analysis {
     pub(crate) code: String,
 }
 
-/// Examines a command. Without `find`, only the command line is examined.
+/// Examines a command, its script, and the scripts that these source or call by absolute path.
+/// `find` looks up a file. Without it, only the command line is examined.
 #[must_use]
 pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) -> Analysis {
     let find = find.as_ref();

@@ -67,7 +67,7 @@ fn review_notes(text: &str) -> String {
     let imported = keepalived(text).unwrap();
     assert_eq!(imported.lost, [], "{text}");
     imported
-        .placeholders
+        .to_review
         .iter()
         .map(|note| note.at("f"))
         .collect::<Vec<_>>()
@@ -187,7 +187,7 @@ fn fwmark_service_gets_placeholder_vip() {
     let imported = ipvsadm(text).unwrap();
     assert!(
         imported
-            .placeholders
+            .to_review
             .iter()
             .any(|note| note.line == Some(1) && note.what.contains("firewall mark 80"))
     );

@@ -19,7 +19,8 @@ use crate::tree::Value;
 const FLAGS: &str = "one of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, \
                      `flag-2`, `flag-3`";
 
-/// Reads `backends`. `marks` maps the firewall marks of earlier services to their line numbers.
+/// Reads `backends`. `marks` maps the firewall marks of earlier services to their line numbers,
+/// and this service's mark is added to it.
 ///
 /// `Some` does not mean that the section is valid: some errors, such as a conflict between keys or
 /// an invalid server, are only reported to `sink`.

@@ -25,8 +25,12 @@ pub(super) fn read(slot: &Slot<'_>, fields: &Fields<'_>, sink: &mut Sink) -> Opt
     name::label(slot, sink)
 }
 
-/// Copies the settings of the followed service to each of `followers`. `names` contains all service
-/// names, including those of services that failed to parse.
+/// Copies `mode`, `hosts`, `preempt` and `affinity` to each follower from the service that it
+/// follows, or reports why it cannot follow that service.
+///
+/// Each of `followers` is an index into `services` with the value of its `follows`. `names`
+/// contains all service names, including those of services that failed to parse. `affinity` is the
+/// cluster's, which the service `default` has if the file does not list it.
 pub(super) fn resolve(
     services: &mut [Service],
     followers: &[(usize, Slot<'_>)],

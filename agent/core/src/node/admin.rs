@@ -193,8 +193,10 @@ impl Node {
             .any(|peer| peer.report.config == config && peer.report.state.is_serving())
     }
 
-    /// Makes the staged config the active one.
+    /// Makes the staged config the active one, and asks the caller to install it. This host starts
+    /// to leave if the config no longer lists it.
     fn switch_config(&mut self, staged: Box<Staged>) {
+        // A weight that was set at runtime stays, unless the configured weight changes.
         let old_weight = self.cluster.hosts.get(&self.me).copied();
         let new_weight = staged.cluster.hosts.get(&self.me).copied();
         if new_weight != old_weight

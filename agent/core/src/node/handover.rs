@@ -207,7 +207,7 @@ impl Node {
 
     /// Releases and acquires slices as far as the view, the agreement and the peers' claims allow.
     /// Agreement only counts while it is `backed` by the acknowledgements that justify our lease.
-    pub(super) fn hand_over(&mut self, now: Time, view_lasts: bool, backed: bool) {
+    pub(super) fn hand_over(&mut self, now: Time, is_view_stable: bool, backed: bool) {
         self.retry(now);
         let agreed =
             (self.everyone_agrees() && backed) || self.is_rule_disabled(Broken::NoAgreement);
@@ -216,7 +216,7 @@ impl Node {
         self.check_handover_timers(now);
         self.record_sessions(now);
         self.handover.end_relays(now);
-        if self.serves() && (agreed || view_lasts) {
+        if self.serves() && (agreed || is_view_stable) {
             self.update_tables();
         }
 
@@ -313,11 +313,11 @@ impl Node {
 
         // Immediately release any slice that another host also serves, even if it is assigned to
         // us. Two owners are worse than none, and the next agreement resolves the conflict.
-        let served = others.claims.union(&others.relayed_elsewhere);
+        let served_by_peers = others.claims.union(&others.relayed_elsewhere);
         let accepted = if self.yields() {
             SliceSet::new()
         } else {
-            held.accepted.difference(&served)
+            held.accepted.difference(&served_by_peers)
         };
         let mut next = ServiceSlices {
             accepted,
@@ -331,7 +331,7 @@ impl Node {
             next.incoming = next.incoming.intersection(&others.relayed_to_us);
 
             let mine = self.assigned_slices(service);
-            let free = mine.difference(&served);
+            let free = mine.difference(&served_by_peers);
             let leaving = next.accepted.difference(&mine);
             next.accepted = if may_acquire {
                 free
@@ -341,7 +341,8 @@ impl Node {
 
             self.release_or_relay(service, &leaving, held, &others.claims, &mut next);
             if may_acquire {
-                next.incoming = next.incoming.union(&mine.intersection(&served));
+                // Get ready for the current owners to relay our new slices to us.
+                next.incoming = next.incoming.union(&mine.intersection(&served_by_peers));
             }
         }
 
@@ -409,7 +410,7 @@ impl Node {
 
     /// Decides what to do with slices that are no longer assigned to this host. A slice is relayed
     /// if its new owner is ready, kept for a while if the owner may still become ready, and
-    /// released otherwise.
+    /// released otherwise, by not adding it to `next`.
     ///
     /// This includes slices that we relay and that no host claims, because the agreement shows that
     /// the relay target will no longer acquire them.
@@ -418,14 +419,16 @@ impl Node {
         service: &str,
         leaving: &SliceSet,
         held: &ServiceSlices,
-        claimed: &SliceSet,
+        claimed_by_peers: &SliceSet,
         next: &mut ServiceSlices,
     ) {
         let undecided = held
             .all_relaying()
             .difference(&held.accepted)
             .difference(&self.handed(service));
-        let unclaimed = undecided.difference(claimed).difference(&next.accepted);
+        let unclaimed = undecided
+            .difference(claimed_by_peers)
+            .difference(&next.accepted);
         let outgoing = leaving.union(&unclaimed);
         if outgoing.is_empty() {
             return;

@@ -165,11 +165,11 @@ impl Node {
             acknowledged,
         } = received;
         if report.host == self.me {
-            self.handle_later_incarnation(now, stamp);
+            self.handle_stamp_with_our_name(now, stamp);
             return;
         }
         if let Some(of_us) = acknowledged {
-            self.handle_later_incarnation(now, of_us);
+            self.handle_stamp_with_our_name(now, of_us);
         }
 
         let old = self.membership.peers.get(&report.host);
@@ -204,11 +204,12 @@ impl Node {
         };
 
         // A new incarnation has forgotten what the previous one acknowledged.
-        let before = old.filter(|old| old.stamp.incarnation == stamp.incarnation);
-        self.record_acknowledgement(&mut peer, before, acknowledged);
+        let same_incarnation = old.filter(|old| old.stamp.incarnation == stamp.incarnation);
+        self.record_acknowledgement(&mut peer, same_incarnation, acknowledged);
         peer.has_limited_promise = self.is_covered_by_limited_promise(now, &peer);
         if is_overdue(&self.timing, peer.basis, now) {
-            let earlier_contacts = before.map_or(0, |before| before.overdue_contacts);
+            let earlier_contacts = same_incarnation.map_or(0, |old| old.overdue_contacts);
+            // The first contact always counts, and a later one only after a silence.
             peer.overdue_contacts = (earlier_contacts + u8::from(was_silent)).clamp(1, 2);
         }
         let is_out_of_view =

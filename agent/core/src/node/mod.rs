@@ -224,7 +224,8 @@ impl Node {
         Self::start(params, now)
     }
 
-    /// Creates a node that starts at `now`.
+    /// Creates a node that starts at `now`. It resumes from the previous agent's checkpoint if it
+    /// can, and otherwise joins as a new incarnation.
     pub fn start(start: StartParams, now: Time) -> Self {
         let StartParams {
             host: me,
@@ -336,6 +337,7 @@ impl Node {
         let has_new_reports = matches!(input, Input::ReportsReceived(_));
         match input {
             Input::Tick | Input::SwitchFrame => {}
+            // `handle` processes these itself, so they never get here.
             Input::Renewed { .. }
             | Input::Sent { .. }
             | Input::IncompleteReport { .. }
@@ -360,7 +362,7 @@ impl Node {
             Input::CandidateWithOtherSecret { host } => {
                 self.secrets.candidates.insert(host, now);
             }
-            Input::LaterIncarnation(stamp) => self.handle_later_incarnation(now, stamp),
+            Input::LaterIncarnation(stamp) => self.handle_stamp_with_our_name(now, stamp),
             Input::OtherVersion {
                 host, part, newer, ..
             } => {
@@ -590,18 +592,22 @@ impl Node {
         if is_heartbeat {
             self.queue_heartbeat(now);
         }
-        let backed = self.renew_lease(now)
+
+        let is_lease_justified = self.renew_lease(now);
+        // Agreement on the view only counts while all of this holds.
+        let backed = is_lease_justified
             && self.may_decide(now)
             && !self.may_have_missed_a_join(now)
             && self.awaits_rejoin_until().is_none();
 
-        // Computing tables is slow with many hosts, and views are short-lived when many hosts
-        // change at once.
-        let view_lasts = is_heartbeat && self.agreement.view_seq <= self.agreement.before_beat;
+        // Computing slice tables is slow with many hosts, and views are short-lived when many hosts
+        // change at once. Without agreement, it therefore waits until a view has lasted from one
+        // heartbeat to the next.
+        let is_view_stable = is_heartbeat && self.agreement.view_seq <= self.agreement.before_beat;
         if is_heartbeat {
             self.agreement.before_beat = self.stamp.seq;
         }
-        self.hand_over(now, view_lasts, backed);
+        self.hand_over(now, is_view_stable, backed);
 
         if self.orphans.deadline().is_some_and(|at| now >= at) {
             self.request_lists(now);

@@ -46,9 +46,10 @@ impl NameConflicts {
 }
 
 impl Node {
-    /// Handles a later incarnation with our own host name. Either our clock jumped backwards or
-    /// another machine is using the name.
-    pub(super) fn handle_later_incarnation(&mut self, now: Time, of_us: Stamp) {
+    /// Handles a stamp with our own host name, which only matters if it is later than ours. In that
+    /// case, either our clock jumped backwards or another machine is using the name, and this host
+    /// may stop or rejoin.
+    pub(super) fn handle_stamp_with_our_name(&mut self, now: Time, of_us: Stamp) {
         let later = of_us > self.stamp && of_us.is_valid();
         if !later || self.phase == Phase::Left || self.is_rule_disabled(Broken::NoIncarnations) {
             return;

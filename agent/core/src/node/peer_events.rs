@@ -6,11 +6,11 @@ use super::Event;
 use crate::report::{HostState, Report};
 
 /// Returns the events that occurred between two reports from the same host.
-pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
-    let host = || Some(now.host.clone());
+pub(super) fn events_between(before: &Report, after: &Report) -> Vec<Event> {
+    let host = || Some(after.host.clone());
     let mut events = Vec::new();
 
-    match (before.state, now.state) {
+    match (before.state, after.state) {
         (a, b) if a == b => {}
         (_, HostState::Leaving) => events.push(Event::Leaving { host: host() }),
         (_, HostState::Left) => events.push(Event::Left { host: host() }),
@@ -22,18 +22,19 @@ pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
 
     // Weights can also change because of a new config or a restart, neither of which is an operator
     // command.
-    let same_run = before.config == now.config && before.stamp.incarnation == now.stamp.incarnation;
-    if same_run && (before.weight, &before.drained) != (now.weight, &now.drained) {
-        let drained = now.drained.iter().cloned().collect();
+    let same_run =
+        before.config == after.config && before.stamp.incarnation == after.stamp.incarnation;
+    if same_run && (before.weight, &before.drained) != (after.weight, &after.drained) {
+        let drained = after.drained.iter().cloned().collect();
         events.push(Event::AdminChange {
             host: host(),
-            weight: now.weight,
+            weight: after.weight,
             drained,
         });
     }
 
     // A new reason for an ongoing failure does not produce an event.
-    for (service, reason) in &now.health_failures {
+    for (service, reason) in &after.health_failures {
         if !before.health_failures.contains_key(service) {
             events.push(Event::Health {
                 host: host(),
@@ -43,7 +44,7 @@ pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
         }
     }
     for service in before.health_failures.keys() {
-        if !now.health_failures.contains_key(service) {
+        if !after.health_failures.contains_key(service) {
             events.push(Event::Health {
                 host: host(),
                 service: service.clone(),

@@ -93,6 +93,8 @@ impl Node {
             .unauthenticated
             .iter()
             .filter(|(host, _)| missing.contains(host) && self.is_listed_by_a_service(host));
+
+        // Without a rival, there is no reason to wait.
         let newest_rival_at = rivals.clone().map(|(_, rival)| rival.first_heard).max()?;
 
         let our_side_serves = self.membership.live_peers().any(|peer| {
@@ -125,6 +127,8 @@ impl Node {
             return Some(HoldReason::Secret { hosts });
         }
 
+        // For the last expiry period of its turn, this host is a candidate, which tells the hosts
+        // after it to keep waiting.
         let must_listen = now < turn_ends || !self.has_announced_candidacy(now);
         must_listen.then(|| HoldReason::Listening {
             missing: missing.to_vec(),

@@ -105,7 +105,8 @@ pub(super) fn serve_on_master(
         service.track = template.track;
     }
     let can_cut = service.backends.is_none() && service.follows.is_none();
-    service.cut_connections = can_cut && (!service.check.is_empty() || vip_group.is_tracked());
+    service.cut_connections =
+        can_cut && (!service.check.is_empty() || vip_group.has_checks_or_links());
 
     if service.backends.is_none() && service.check.is_empty() {
         service.check = vip_group.checks.clone();
@@ -129,7 +130,7 @@ fn needs_forwarding(backends: &Backends) -> bool {
 
 /// Applies a VIP group's checks to the virtual servers on its VIPs, where they determine whether a
 /// host may act as director.
-pub(super) fn check_directors(
+pub(super) fn add_checks_to_directors(
     vip_group: &VipGroup,
     vips: &[IpAddr],
     built: &mut [Built],
@@ -210,8 +211,11 @@ pub(super) fn drop_routes(vip_group: &mut VipGroup, lost: &mut Vec<Note>) {
     }
 }
 
-/// Builds the services for VIPs without virtual servers: a single one if all VIP groups follow the
-/// same rules, and otherwise one per group.
+/// Builds the services for VIPs without virtual servers. The last one is the service `default`.
+///
+/// If the VIP groups' rules differ, each group with VIPs gets a service for all ports. Otherwise,
+/// they share one such service if they have checks or tracked links, and `default` alone serves
+/// them if they do not.
 pub(super) fn services(
     vip_groups: &[VipGroup],
     hosts: &[Host],
@@ -267,7 +271,7 @@ pub(super) fn services(
                 ..Service::default()
             }
         }
-    } else if first.is_tracked() {
+    } else if first.has_checks_or_links() {
         // The service `default` can neither be silent nor cut connections.
         let vips = vip_groups
             .iter()
@@ -345,7 +349,7 @@ fn all_ports_service(
     taken: &mut Taken,
 ) -> Built {
     let service = Service {
-        name: taken.name(&vip_group.name),
+        name: taken.reserve_name(&vip_group.name),
         ports: vec![PortRange {
             first: 1,
             last: u16::MAX,
@@ -355,7 +359,7 @@ fn all_ports_service(
         all_failed: vip_group.all_failed,
         // keepalived leaves no client on a node whose check has failed, such as a former
         // database primary.
-        cut_connections: vip_group.is_tracked() && vip_group.leader.is_none(),
+        cut_connections: vip_group.has_checks_or_links() && vip_group.leader.is_none(),
         ..single_mode_service(vip_group, hosts)
     };
     Built {

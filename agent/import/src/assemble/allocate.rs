@@ -17,9 +17,9 @@ pub(super) struct Taken {
     names: HashSet<String>,
     /// Ports of the virtual services.
     ports: HashMap<(Protocol, IpAddr), Vec<u16>>,
-    /// Ports of all services, including the placeholders for the ports of firewall marks, which are
-    /// not in the file.
+    /// The same ports, regardless of protocol and address.
     used: HashSet<u16>,
+    /// Unused ports for the firewall mark services whose real ports cannot be inferred.
     placeholder_ports: Vec<u16>,
     marks: HashSet<u32>,
     /// The ports of firewall mark services, and whether their clients use IPv6.
@@ -29,6 +29,8 @@ pub(super) struct Taken {
 }
 
 impl Taken {
+    /// Records the ports and marks of `services`, and sets aside one unused port for each firewall
+    /// mark service, in case its real port cannot be inferred.
     pub(super) fn new(
         services: &[VirtualService],
         drafts: &[Draft],
@@ -72,7 +74,7 @@ impl Taken {
     }
 
     /// Reserves a unique service name of 1 to 32 characters from `[a-z0-9-]`.
-    pub(super) fn name(&mut self, preferred: &str) -> String {
+    pub(super) fn reserve_name(&mut self, preferred: &str) -> String {
         let preferred = label(preferred);
 
         let mut name = preferred.clone();
@@ -88,7 +90,7 @@ impl Taken {
         name
     }
 
-    fn free_mark(&mut self) -> Option<u32> {
+    fn reserve_mark(&mut self) -> Option<u32> {
         let mark = (1..).find(|mark| !self.marks.contains(mark))?;
         self.marks.insert(mark);
         Some(mark)
@@ -99,17 +101,19 @@ impl Taken {
         &mut self,
         draft: Draft,
         vips: &[IpAddr],
-        placeholders: &mut Vec<Note>,
+        to_review: &mut Vec<Note>,
         lost: &mut Vec<Note>,
     ) -> Option<Service> {
         match &draft.traffic {
             TrafficMatch::Mark(traffic) => {
-                Some(self.fwmark_service(&draft, *traffic, vips, placeholders))
+                Some(self.fwmark_service(&draft, *traffic, vips, to_review))
             }
             TrafficMatch::Port(traffic) => self.port_service(&draft, traffic, vips, lost),
         }
     }
 
+    /// Builds the service for one port or, for port 0, for all ports that the other virtual
+    /// services leave free. Returns `None` and adds a note if that leaves no range or too many.
     fn port_service(
         &mut self,
         draft: &Draft,
@@ -125,6 +129,7 @@ impl Taken {
         let is_all_ports = *port == 0;
 
         let ranges = if is_all_ports {
+            // Drafts for all ports are never merged, so there is one protocol and one address.
             self.unused_ranges(protocols[0], addresses[0])
         } else {
             vec![PortRange::single(*port)]
@@ -137,12 +142,16 @@ impl Taken {
         }
 
         let name = match &draft.name {
-            Some(name) => self.name(name),
-            None if is_all_ports => self.name("all-ports"),
-            None => self.name(&ports::service_name(*port, protocols)),
+            Some(name) => self.reserve_name(name),
+            None if is_all_ports => self.reserve_name("all-ports"),
+            None => self.reserve_name(&ports::service_name(*port, protocols)),
         };
         // A client must reach the same server on all ports, which requires a firewall mark.
-        let fwmark = if is_all_ports { self.free_mark() } else { None };
+        let fwmark = if is_all_ports {
+            self.reserve_mark()
+        } else {
+            None
+        };
         let served = vips.iter().copied().filter(|vip| addresses.contains(vip));
 
         Some(Service {
@@ -165,18 +174,19 @@ impl Taken {
     }
 
     /// Builds a firewall mark service. The file does not say which packets get the mark, so the
-    /// port is guessed from the real servers.
+    /// port is guessed from the real servers. If that fails or the port is taken, the service gets
+    /// a placeholder port and `mode: off`.
     fn fwmark_service(
         &mut self,
         draft: &Draft,
         traffic: MarkMatch,
         vips: &[IpAddr],
-        placeholders: &mut Vec<Note>,
+        to_review: &mut Vec<Note>,
     ) -> Service {
         let MarkMatch { mark, ipv6, .. } = traffic;
         let name = match &draft.name {
-            Some(name) => self.name(name),
-            None => self.name(&format!("mark-{mark}")),
+            Some(name) => self.reserve_name(name),
+            None => self.reserve_name(&format!("mark-{mark}")),
         };
 
         let inferred_port = traffic
@@ -195,11 +205,11 @@ impl Taken {
                  the firewall mark {mark}, and remove `mode: off`; onemac sets the mark itself"
             ),
         };
-        placeholders.push(Note::new(draft.line, what));
+        to_review.push(Note::new(draft.line, what));
 
-        let mut own = of_family(&self.placeholder_vips, ipv6);
-        if own.is_empty() {
-            own = of_family(vips, ipv6);
+        let mut service_vips = of_family(&self.placeholder_vips, ipv6);
+        if service_vips.is_empty() {
+            service_vips = of_family(vips, ipv6);
         }
 
         let mut backends = without_port(draft.backends.clone(), port);
@@ -214,10 +224,10 @@ impl Taken {
                 Mode::Off
             },
             // An empty list means all VIPs.
-            vips: if own.len() == vips.len() {
+            vips: if service_vips.len() == vips.len() {
                 Vec::new()
             } else {
-                own
+                service_vips
             },
             protocols: vec![traffic.protocol],
             all_failed: all_failed(&draft.backends),

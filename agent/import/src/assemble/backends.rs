@@ -216,6 +216,9 @@ fn is_director(server: &Server, hosts: &[IpAddr]) -> bool {
 /// Handles directors that are also real servers, and returns the scheduler to use. If every
 /// director is a real server, each serves its own clients, so they are replaced by a single `local`
 /// server with the sum of their weights.
+///
+/// If only some directors are real servers, they are removed with a note if the service uses
+/// tunnels, or direct routing with a load-based scheduler.
 fn resolve_director_servers(
     servers: &mut Vec<Server>,
     hosts: &[IpAddr],

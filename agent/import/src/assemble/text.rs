@@ -31,14 +31,14 @@ pub(super) fn hosts(
     interface: Option<&str>,
     vips: &[IpAddr],
     services: &[VirtualService],
-    placeholders: &mut Vec<Note>,
+    to_review: &mut Vec<Note>,
 ) -> Vec<Host> {
     let mut known: Vec<Director> = directors
         .iter()
         .map(|director| sanitize(director, vips))
         .collect();
     let interface = interface.filter(|name| is_valid_interface(name));
-    note_missing_host_details(&known, interface, placeholders);
+    note_missing_host_details(&known, interface, to_review);
 
     if !has_unique_names(&known) {
         for host in &mut known {
@@ -69,19 +69,19 @@ pub(super) fn hosts(
 fn note_missing_host_details(
     known: &[Director],
     interface: Option<&str>,
-    placeholders: &mut Vec<Note>,
+    to_review: &mut Vec<Note>,
 ) {
     let lacks_address = known.iter().any(|director| director.address.is_none());
     let lacks_interface =
         interface.is_none() && known.iter().any(|director| director.interface.is_none());
     if known.len() < 2 || lacks_interface || lacks_address {
-        placeholders.push(Note::general(
+        to_review.push(Note::general(
             "`hosts`: enter each host's name, its own IP address (`gossip`) and the interface on \
              which clients arrive, or import again with `--host NAME=ADDRESS` for each host. \
              `onemac check` fails until every address is filled in",
         ));
     } else if known.iter().any(|director| director.name.is_none()) {
-        placeholders.push(Note::general(
+        to_review.push(Note::general(
             "`hosts`: replace the placeholder names with the hostnames, here and in `services`",
         ));
     }
@@ -271,7 +271,9 @@ impl ConfigText {
         })
     }
 
-    /// Removes a part and returns its line in the source file and its description.
+    /// Removes a part and returns its line in the source file and its description, or `None` if
+    /// there is no such service or check. [`Part::Check`] removes one check at a time: the one that
+    /// the real servers share, or else the service's last one.
     pub(super) fn remove_part(&mut self, part: Part) -> Option<(Option<usize>, String)> {
         match part {
             Part::General => {

@@ -62,6 +62,7 @@ impl Reader<'_> {
     ) -> Option<Check> {
         let mut found: Option<(&Statement, Check)> = None;
         for check in &real.block {
+            // Skip the statements that are not supported checks.
             let Some(retries) = default_retries(check.keyword()) else {
                 continue;
             };
@@ -105,7 +106,7 @@ impl Reader<'_> {
 
     /// Reads the `SSL` block. Its `ca` has no effect, because keepalived does not verify the
     /// server's certificate.
-    pub(super) fn ssl(&mut self, block: &Statement) {
+    pub(super) fn read_ssl(&mut self, block: &Statement) {
         self.client_certificate = block.value_of("certificate").map(|cert| ClientCertificate {
             cert: cert.into(),
             key: block.value_of("key").map(Into::into),
@@ -131,7 +132,7 @@ impl Reader<'_> {
             );
         }
         if let Some(host) = host {
-            self.review_keywords(&["connection", "check"], host);
+            self.report_keywords(&["connection", "check"], host);
         }
 
         let blocks: Vec<&Statement> = host.into_iter().chain([check]).collect();
@@ -238,7 +239,7 @@ impl Reader<'_> {
             "SSL_GET" => &["check", "connection", "HTTP_GET"],
             _ => &["check", "connection", keyword],
         };
-        self.review_keywords(keyword_groups, check);
+        self.report_keywords(keyword_groups, check);
 
         match keyword {
             "TCP_CHECK" => Some(CheckKind::Tcp),
@@ -316,7 +317,7 @@ impl Reader<'_> {
 
     fn http(&mut self, check: &Statement, blocks: &[&Statement]) -> Option<CheckKind> {
         let url = self.first_url(check)?;
-        self.review_keywords(&["url"], url);
+        self.report_keywords(&["url"], url);
 
         let path = url.value_of("path").unwrap_or("/").to_owned();
         let status = self.status_codes(url);

@@ -30,8 +30,12 @@ const FURTHER: &str = "`addresses`: these move with the active host. Unlike unde
                        packets that arrive on their interfaces cannot reach the `vips`. See \
                        docs/how-to/several-networks.md";
 
+/// Merges what was read from each node into one source, and decides on the hosts, the service
+/// interface, the VIP groups, `router` and `link`.
 pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Source, ImportErrors> {
     let (mut source, other_services) = merge_sources(&mut nodes);
+    // Each VRRP virtual router is a list of the matching instances of the nodes. The first instance
+    // represents it.
     let mut routers = nodes::virtual_routers(&nodes, &mut source.lost);
     let instances: Vec<Instance> = routers
         .iter()
@@ -50,7 +54,7 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
         .map(|instance| layout.assign_vips(instance, &mut source))
         .collect();
     real_servers::merge(&mut source, other_services);
-    layout.restrict(&instances, &mut source)?;
+    layout.restrict_to_chosen_interface(&instances, &mut source)?;
 
     let mut further = layout.further_addresses_by_unit(&routers, &mut source);
     for (router, addresses) in routers.iter_mut().zip(served_vips) {
@@ -58,7 +62,7 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
             // The other members of a sync group have the scripts too, and so does the import for
             // another interface.
             let instance = &router[0].instance;
-            if instance.group.is_none() && !layout.is_explicit {
+            if instance.group.is_none() && !layout.is_chosen_by_operator {
                 notify::report_unused(&instance.scripts, &mut source);
                 routes::report_unused(instance.line, &instance.routes, &mut source);
             }
@@ -75,7 +79,7 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
         }
     }
 
-    if layout.is_explicit && layout.spans_interfaces && !layout.has_two_sides {
+    if layout.is_chosen_by_operator && layout.spans_interfaces && !layout.is_two_sided_router {
         source.lost.push(Note::general(SEPARATE_AGENTS));
     }
 
@@ -104,7 +108,7 @@ fn merge_sources(nodes: &mut [Node]) -> (Source, Vec<Vec<VirtualService>>) {
     let mut other_services = Vec::new();
     for other in sources {
         nodes::merge_notes(&mut source.lost, other.lost);
-        nodes::merge_notes(&mut source.to_fill_in, other.to_fill_in);
+        nodes::merge_notes(&mut source.to_review, other.to_review);
         nodes::merge_notes(&mut source.unknown, other.unknown);
         other_services.push(other.services);
     }
@@ -140,15 +144,16 @@ fn failover_unit(instance: &Instance) -> usize {
 struct Layout {
     /// The interface that is imported without `--interface`.
     default: Option<String>,
+    /// The service interface: the one given with `--interface`, or else `default`.
     chosen: Option<String>,
-    is_explicit: bool,
+    is_chosen_by_operator: bool,
     /// With NAT, the interfaces that have virtual servers; the others face the real servers.
     nat_outside: Vec<String>,
     /// Whether VIPs on several interfaces belong together, and there are no virtual servers. That
     /// may be a router or a proxy.
     spans_interfaces: bool,
     /// Whether they are the two sides of a router, according to the operator.
-    has_two_sides: bool,
+    is_two_sided_router: bool,
     /// The units whose VIPs on other interfaces become a service's `addresses`.
     tied: HashSet<usize>,
 }
@@ -158,13 +163,13 @@ impl Layout {
         let is_router = options.router == Some(true);
         let spans_interfaces =
             source.services.is_empty() && has_related_interfaces(instances, is_router);
-        let has_two_sides = spans_interfaces && is_router;
+        let is_two_sided_router = spans_interfaces && is_router;
 
         let outside = virtual_server_interfaces(instances, &source.services);
         let default = outside
             .first()
             .cloned()
-            .or_else(|| client_interface(instances, has_two_sides));
+            .or_else(|| client_interface(instances, is_two_sided_router));
 
         let mut servers = source.services.iter().flat_map(|service| &service.servers);
         let uses_nat = servers.any(|server| server.method == Method::Nat);
@@ -181,10 +186,10 @@ impl Layout {
             tied,
             chosen: options.interface.map(str::to_owned).or(default.clone()),
             default,
-            is_explicit: options.interface.is_some(),
+            is_chosen_by_operator: options.interface.is_some(),
             nat_outside: if uses_nat { outside } else { Vec::new() },
             spans_interfaces,
-            has_two_sides,
+            is_two_sided_router,
         }
     }
 
@@ -231,11 +236,11 @@ impl Layout {
         }
 
         // The operator has excluded this VIP, or it becomes one of a service's `addresses`.
-        if self.is_explicit || self.tied.contains(&failover_unit(instance)) {
+        if self.is_chosen_by_operator || self.tied.contains(&failover_unit(instance)) {
             return;
         }
 
-        if self.has_two_sides {
+        if self.is_two_sided_router {
             let what = format_args!(
                 "{address} on {other} is skipped, because it is not in a sync group with the \
                  gateway address. To move it with the active host, add it to the service's \
@@ -268,7 +273,7 @@ impl Layout {
         }
 
         if !further.is_empty() {
-            source.to_fill_in.push(Note::general(FURTHER));
+            source.to_review.push(Note::general(FURTHER));
         }
         further
     }
@@ -322,9 +327,17 @@ impl Layout {
         further
     }
 
-    /// If `--interface` was given, drops the virtual servers on other interfaces.
-    fn restrict(&self, instances: &[Instance], source: &mut Source) -> Result<(), ImportErrors> {
-        if !self.is_explicit {
+    /// If `--interface` was given, drops the virtual servers on other interfaces. Those that belong
+    /// to no interface, such as firewall mark services, stay with the default interface.
+    ///
+    /// For any other interface, the config is for an additional agent and gets its own gossip port.
+    /// Fails if that interface has no VIP.
+    fn restrict_to_chosen_interface(
+        &self,
+        instances: &[Instance],
+        source: &mut Source,
+    ) -> Result<(), ImportErrors> {
+        if !self.is_chosen_by_operator {
             return Ok(());
         }
 
@@ -363,7 +376,7 @@ impl Layout {
                 .is_some_and(|address| served_vips.contains(&address))
         });
 
-        source.to_fill_in.push(Note::general(
+        source.to_review.push(Note::general(
             "this config is for an additional agent. Save it as /etc/onemac/NAME.yaml and run \
              `systemctl enable --now onemac@NAME`",
         ));
@@ -402,12 +415,12 @@ fn has_related_interfaces(instances: &[Instance], is_router: bool) -> bool {
 }
 
 /// Guesses the interface on which clients arrive if no virtual server shows it.
-fn client_interface(instances: &[Instance], has_two_sides: bool) -> Option<String> {
+fn client_interface(instances: &[Instance], is_two_sided_router: bool) -> Option<String> {
     // A router's clients are on the side with the private addresses.
     let private =
         all_vips(instances).find(|vip| matches!(vip.address, IpAddr::V4(v4) if v4.is_private()));
     match private {
-        Some(vip) if has_two_sides && vip.interface.is_some() => vip.interface.clone(),
+        Some(vip) if is_two_sided_router && vip.interface.is_some() => vip.interface.clone(),
         _ => all_vips(instances).find_map(|vip| vip.interface.clone()),
     }
 }

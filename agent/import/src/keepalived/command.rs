@@ -98,7 +98,8 @@ impl Reader<'_> {
     }
 
     /// Converts the command in a statement, and reports what would keep it from working. `owner`
-    /// identifies it in notes. Returns `None` if keepalived does not run it.
+    /// identifies it in notes. Returns `None` if it cannot be parsed, or if keepalived does not run
+    /// it because its file is not executable.
     pub(super) fn command(
         &mut self,
         statement: &Statement,
@@ -119,7 +120,8 @@ impl Reader<'_> {
         }
 
         let analysis = self.analyse(&words);
-        // Several hooks often run one script, and pass the state as its last argument.
+        // Report each command only once. Several hooks often run one script, and pass the state as
+        // its last argument.
         let without_state = words.iter().filter(|word| !is_vrrp_state(word)).cloned();
         if self.examined.insert(without_state.collect()) {
             self.report_cannot_run(statement, &analysis, owner, purpose);

@@ -25,8 +25,11 @@ pub(super) struct Candidate {
     pub(super) instance: Instance,
 }
 
-/// Determines the rules by which `addresses` fail over between hosts. `node_count` is the number
-/// of hosts whose configuration was read.
+/// Determines the rules by which `addresses` fail over between hosts. `node_count` is the number of
+/// hosts whose configuration was read. Returns `None` only if there are no candidates.
+///
+/// This also lengthens the cluster's lease in `source`, so that it tolerates the same pause as
+/// VRRP.
 pub(super) fn vip_group(
     candidates: &[Candidate],
     addresses: Vec<IpAddr>,
@@ -366,7 +369,7 @@ fn is_weighted_script(tracker: &Tracker) -> bool {
 /// Replaces the note that a script was left out, because another node brings it into the config.
 fn report_script_ignored_by_owner(tracker: &Tracker, owner: &Instance, source: &mut Source) {
     let left_out = banned_weight_note(&tracker.name, AT_OWNER_PRIORITY);
-    source.to_fill_in.retain(|note| note.what != left_out);
+    source.to_review.retain(|note| note.what != left_out);
 
     let what = format!(
         "keepalived does not fail over when {} fails, because it ignores a script with a `weight` \

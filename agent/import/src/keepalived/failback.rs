@@ -46,7 +46,7 @@ pub(super) fn is_manual(preferred: &Instance, trackers: &[Tracker], source: &mut
 
     let is_manual = by_tracker || by_hook || by_real_server;
     if is_manual {
-        source.add_placeholder_once(Note::new(preferred.line, NO_FAILBACK));
+        source.add_review_note_once(Note::new(preferred.line, NO_FAILBACK));
     }
     is_manual
 }

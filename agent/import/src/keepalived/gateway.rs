@@ -16,6 +16,7 @@ use crate::notes::Note;
 const NAMES: [&str; 7] = ["gw", "gateway", "router", "lan", "wan", "firewall", "fw"];
 
 /// Sets `router` in `source`. `answer` is the operator's choice from `--router` or `--no-router`.
+/// Without an answer, `router` is off, and signs of a gateway only produce a note.
 pub(super) fn decide(
     instances: &[&Instance],
     spans_interfaces: bool,
@@ -24,7 +25,7 @@ pub(super) fn decide(
 ) {
     source.general.router = answer == Some(true);
     if source.general.router {
-        source.to_fill_in.push(Note::general(format_args!(
+        source.to_review.push(Note::general(format_args!(
             "`router`: the clients are taken to be on {}; if they are not, swap `vips` and \
              `addresses` with their interfaces. Every host needs IP forwarding and its NAT rules; \
              see docs/how-to/default-gateway.md",

@@ -37,7 +37,7 @@ fn require_relay_for_provider(instances: &[&Instance], source: &mut Source) {
             .iter()
             .all(|instance| instance.interface == source.interface);
     let notes = if meets_requirements {
-        &mut source.to_fill_in
+        &mut source.to_review
     } else {
         &mut source.lost
     };
@@ -69,7 +69,7 @@ fn choose_default(instances: &[&Instance], source: &mut Source) {
         .collect();
 
     if let Some(reason) = reason_to_flood(instances, &host_addresses, &subnets, source) {
-        source.to_fill_in.push(Note::general(format_args!(
+        source.to_review.push(Note::general(format_args!(
             "`link`: unlike keepalived, this config needs a switch that floods unknown unicast, \
              which VMware, Hyper-V and clouds do not. Relay mode was not chosen because {reason}. \
              See docs/getting-started/switches.md, and choose with --link"
@@ -81,7 +81,7 @@ fn choose_default(instances: &[&Instance], source: &mut Source) {
     if host_addresses.is_empty()
         && let Some((vip, length)) = subnets.first()
     {
-        source.to_fill_in.push(Note::general(format_args!(
+        source.to_review.push(Note::general(format_args!(
             "`link: relay` needs each host to have an address of its own in the subnet of \
              {vip}/{length}. If they have none, import again with `--link unicast`"
         )));

@@ -23,6 +23,8 @@ pub(super) struct Node {
 }
 
 /// Reads each file once for every host that it names, as keepalived would on that host.
+/// A file without `@HOST` lines is one node, and a host that several files name is read from the
+/// first.
 pub(super) fn read(
     files: &[ConfigFile<'_>],
     find_file: Option<FindFile>,

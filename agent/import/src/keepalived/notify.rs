@@ -83,7 +83,7 @@ impl Reader<'_> {
                  If it should run too, add it to `role_hooks`",
                 ignored.value().unwrap_or_default()
             );
-            self.add_placeholder_once(Note::new(ignored.line, what));
+            self.add_review_note_once(Note::new(ignored.line, what));
         }
 
         let text = statement.value().unwrap_or_default();
@@ -129,9 +129,9 @@ pub(super) fn hooks(
     if let Some(other) = instances.find(|other| !has_same_scripts(other, chosen)) {
         report_different_scripts(other, chosen, source);
     }
-    source.add_placeholder_once(Note::general(HOOKS));
+    source.add_review_note_once(Note::general(HOOKS));
     if chosen.scripts.iter().any(reads_priority) {
-        source.add_placeholder_once(Note::general(PRIORITY));
+        source.add_review_note_once(Note::general(PRIORITY));
     }
 
     let fault_is_backup = treats_fault_as_backup(chosen, trackers, source);

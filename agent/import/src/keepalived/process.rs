@@ -29,7 +29,7 @@ impl Reader<'_> {
             );
             return None;
         };
-        self.review_once(block);
+        self.report_keywords_once(block);
 
         let command = self.pgrep(block, process);
         if self.analyse(&command).cannot_run.is_some() {

@@ -106,7 +106,7 @@ pub(super) fn report_missing_vrrp(source: &mut Source) {
     let notes = if is_own_address {
         &mut source.lost
     } else {
-        &mut source.to_fill_in
+        &mut source.to_review
     };
 
     let what = "no vrrp_instance has a VIP, so something else brings the virtual servers' \

@@ -183,7 +183,7 @@ impl<'a> Reader<'a> {
 
         // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in
         // keepalived's vrrp.c.
-        let weighted_script_ban = if keeps_weights {
+        let why_weighted_scripts_are_dropped = if keeps_weights {
             is_owner.then_some(AT_OWNER_PRIORITY)
         } else {
             Some("in a sync group's members without `sync_group_tracking_weight`")
@@ -191,7 +191,7 @@ impl<'a> Reader<'a> {
         // Only weighted scripts are dropped here. Weighted processes and interfaces are kept.
         let member_trackers: Vec<Vec<Tracker>> = instances
             .iter()
-            .map(|block| self.listed_trackers(block, weighted_script_ban))
+            .map(|block| self.listed_trackers(block, why_weighted_scripts_are_dropped))
             .collect();
 
         let mut trackers = group
@@ -279,10 +279,10 @@ impl<'a> Reader<'a> {
         trackers
     }
 
-    /// Reviews a block that many instances may refer to, but only once.
-    pub(super) fn review_once(&mut self, block: &Statement) {
-        if self.reviewed.insert(block.line) {
-            self.review_keywords(&[block.keyword()], block);
+    /// Calls [`Self::report_keywords`] only once for a block that many instances may refer to.
+    pub(super) fn report_keywords_once(&mut self, block: &Statement) {
+        if self.reported_blocks.insert(block.line) {
+            self.report_keywords(&[block.keyword()], block);
         }
     }
 
@@ -325,7 +325,7 @@ impl<'a> Reader<'a> {
             self.report_ignored(entry, format_args!("`{more}` is ignored: {what}"));
         }
 
-        self.review_once(script);
+        self.report_keywords_once(script);
         let path = script.get("script");
         let text = path.and_then(Statement::value).unwrap_or_default();
         let command = self.command(

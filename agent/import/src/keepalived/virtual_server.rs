@@ -21,7 +21,9 @@ use crate::notes::Note;
 const PERSISTENCE: Duration = Duration::from_secs(360);
 
 impl Reader<'_> {
-    pub(super) fn virtual_server(&mut self, block: &Statement) {
+    /// Reads a `virtual_server` block, and adds a service to `self.source` for each address and
+    /// port or firewall mark that it applies to.
+    pub(super) fn read_virtual_server(&mut self, block: &Statement) {
         let protocol_name = block.value_of("protocol");
         if protocol_name.is_some_and(|name| name.eq_ignore_ascii_case("SCTP")) {
             let what = format!("virtual server {}", block.words[1..].join(" "));
@@ -43,16 +45,18 @@ impl Reader<'_> {
                 service.servers.push(server);
             }
         }
+        // Without checks, the setting has no effect, so it keeps onemac's default.
         let is_unchecked = checks.iter().all(|(_, check)| check.is_none());
         service.inhibit_on_failure = is_unchecked || inhibits_on_failure(block);
 
         let targets = self.targets(block, protocol);
         let server_count = targets.len().saturating_mul(service.servers.len().max(1));
+        // If the limit is exceeded, the caller fails the import.
         if targets.is_empty() || !self.usage.add_servers(server_count) {
             return;
         }
         if protocol.is_none() && targets.iter().any(|target| target.address().is_some()) {
-            self.note_udp(block);
+            self.note_default_protocol(block);
         }
 
         let service_port = targets.iter().find_map(|target| match target {
@@ -81,8 +85,8 @@ impl Reader<'_> {
     }
 
     /// Adds a note that the default protocol is UDP, which few authors expect.
-    fn note_udp(&mut self, block: &Statement) {
-        self.source.to_fill_in.push(Note::new(
+    fn note_default_protocol(&mut self, block: &Statement) {
+        self.source.to_review.push(Note::new(
             block.line,
             format_args!(
                 "virtual server {} has no `protocol`, and keepalived defaults to UDP, so the \
@@ -103,7 +107,7 @@ impl Reader<'_> {
             service.name = block.word(2).map(str::to_owned);
         }
 
-        self.review_keywords(&["virtual_server"], block);
+        self.report_keywords(&["virtual_server"], block);
         for statement in &block.block {
             if let Err(what) = self.apply_setting(statement, &mut service) {
                 self.report_unsupported(statement, what);
@@ -173,7 +177,7 @@ impl Reader<'_> {
     fn real_server(&mut self, real: &Statement, service: &Statement) -> Option<RealServer> {
         let parsed = endpoint(real).map_err(|what| format!("this real server is skipped: {what}"));
         let (address, port) = self.read(real, parsed)?;
-        self.review_keywords(&["real_server"], real);
+        self.report_keywords(&["real_server"], real);
 
         let (method, tunnel) = match method_setting(real).or_else(|| method_setting(service)) {
             Some(statement) => self.forwarding_method(statement),

@@ -82,7 +82,7 @@ pub(super) struct Vip {
 impl Reader<'_> {
     /// Reads a `vrrp_instance` block and adds it to `self.instances`.
     pub(super) fn read_vrrp_instance(&mut self, block: &Statement) {
-        self.review_keywords(&["vrrp_instance"], block);
+        self.report_keywords(&["vrrp_instance"], block);
         let name = block.value().unwrap_or_default();
         let group = self
             .sync_groups
@@ -94,7 +94,7 @@ impl Reader<'_> {
         let state = block.value_of("state");
         let priority = self.priority(block, state);
         let is_address_owner = priority == OWNER_PRIORITY;
-        let is_strict = self.strict(block, is_address_owner);
+        let is_strict = self.read_strict_mode(block, is_address_owner);
         let starts_as_master = if is_strict || state.is_none() {
             is_address_owner
         } else {
@@ -213,7 +213,7 @@ impl Reader<'_> {
              for a label to find the master must run `{IS_ACTIVE}` instead",
             labels.join(", ")
         );
-        self.add_placeholder_once(crate::Note::new(*line, what));
+        self.add_review_note_once(crate::Note::new(*line, what));
     }
 
     fn adverts(&mut self, block: &Statement) -> Adverts {
@@ -379,13 +379,13 @@ impl Reader<'_> {
                 "keepalived ignores `{keyword}` with `state MASTER` or priority 255, so it was \
                  not imported. If you want it to take effect, {fix} in the service"
             );
-            self.add_placeholder_once(crate::Note::new(statement.line, what));
+            self.add_review_note_once(crate::Note::new(statement.line, what));
         }
     }
 
     /// Whether the instance is in strict mode. Adds a note if keepalived then drops packets to its
     /// VIPs.
-    fn strict(&mut self, block: &Statement, is_address_owner: bool) -> bool {
+    fn read_strict_mode(&mut self, block: &Statement, is_address_owner: bool) -> bool {
         let is_strict = block
             .get("strict_mode")
             .map_or(self.is_strict, |mode| !is_off(mode));

@@ -340,6 +340,7 @@ fn line_of_text(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     None
 }
 
+/// Reads the keys of a DNS check. A missing `query` is only reported if `kind` is `dns`.
 fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckKind> {
     let query = required(check, "query", kind == Some(Type::Dns), name::domain, sink);
     let record = check.keyword_or("record", RecordType::A, sink);

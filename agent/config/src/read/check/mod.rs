@@ -53,6 +53,7 @@ fn one_or_more<T>(
 ///
 /// `Some` does not mean that it is valid: some errors are only reported to `sink`.
 pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Check> {
+    // A bare type name, as in `check: tcp`, is an error with its own suggestion.
     if let Value::Scalar { text, .. } = &slot.node.value
         && Type::ALL.iter().any(|kind| kind.as_str() == text)
     {

@@ -344,7 +344,7 @@ fn stops_rejoining_after_nine_name_conflicts() {
     let mut gives_way = 0;
     for _ in 0..12 {
         let before = node.incarnation();
-        node.handle_later_incarnation(NOW, stamp(before + 1, 0));
+        node.handle_stamp_with_our_name(NOW, stamp(before + 1, 0));
         gives_way += u32::from(node.incarnation() > before);
     }
     assert_eq!(gives_way, 9);
