@@ -237,7 +237,8 @@ impl Authenticator {
         })
     }
 
-    /// Verifies a datagram received from `from`.
+    /// Verifies a datagram received from `from`, and records it in that peer's session: its nonce,
+    /// its counter, and the secrets that the peer uses and accepts.
     pub fn verify<'a>(&mut self, from: SocketAddr, datagram: &'a [u8]) -> Verified<'a> {
         let Some(key) = self.find_signing_key(from, datagram) else {
             return Verified::Forged;

@@ -92,7 +92,8 @@ pub fn cluster(config: &ClusterConfig, id: ConfigId) -> Cluster {
     }
 }
 
-/// Converts a service to the core's representation.
+/// Converts a service to the core's representation. A service that the config does not list, such
+/// as the implicit `default`, is active/active on all hosts.
 pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
     let shared = Service::shared(name);
     let Some(written) = config.service(name) else {
@@ -121,7 +122,7 @@ pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
         .iter()
         .map(|host| (host.name.clone(), host.weight))
         .collect();
-    // A service without its own host list prefers hosts in config order.
+    // An active/standby service without its own host list prefers hosts in config order.
     let hosts = match mode {
         Mode::Single { .. } if listed.is_empty() => config
             .hosts

@@ -118,8 +118,9 @@ impl HealthTracker {
         inputs
     }
 
-    /// Returns the health changes for the core. `unhealthy` is as for `sync_checks`: `None` means a
-    /// fresh start.
+    /// Creates, updates and removes check states to match the config, and returns the resulting
+    /// health changes for the core. `unhealthy` lists the services that were unhealthy before, and
+    /// is `None` on a fresh start.
     fn sync_check_states(
         &mut self,
         now: Time,

@@ -105,7 +105,7 @@ pub struct ResolutionMonitor {
     next_tick: Time,
     next_proof: PerVersion<Time>,
     /// When the last ARP request was sent.
-    last_request: Time,
+    last_arp_request: Time,
     proofs: Proofs,
     vip_probes: BTreeMap<IpAddr, VipProbe>,
     /// The last machine outside the cluster that answered for a VIP, and when it did so.
@@ -244,7 +244,9 @@ impl ResolutionMonitor {
         }
     }
 
-    /// Returns the requests that are due, if this host is responsible for sending them.
+    /// Returns the requests that are due. The serving host whose name sorts first sends them for
+    /// the cluster. A joining host sends its own, to detect a holder: another machine that answers
+    /// for a VIP.
     fn poll_requests(
         &mut self,
         local: &LocalState<'_>,
@@ -274,6 +276,7 @@ impl ResolutionMonitor {
         vips.sort_by_key(|vip| (Some(*vip) != held, self.last_request_for(vip)));
 
         // The holder's silence counts only once it has been asked for a VIP that it may hold.
+        // Until then, and while this host is isolated, keep restarting its timeout.
         let has_unprobed_vip = vips
             .iter()
             .any(|vip| vip.is_ipv4() && self.last_request_for(vip).is_none());
@@ -322,7 +325,8 @@ impl ResolutionMonitor {
         }
     }
 
-    /// Returns the request for one VIP, if it is due.
+    /// Returns the request for one VIP and records it as sent, if it is due and this host has a
+    /// source address for it. ARP requests also share one rate limit, and are charged to `budget`.
     fn poll_request(
         &mut self,
         local: &LocalState<'_>,
@@ -344,7 +348,7 @@ impl ResolutionMonitor {
 
         if vip.is_ipv4() {
             // There is no interval while ARP requests are suspended.
-            let next_arp = self.last_request + pacing.arp_interval?;
+            let next_arp = self.last_arp_request + pacing.arp_interval?;
             if now < next_arp || now < budget.available_at(BACKGROUND) {
                 return None;
             }
@@ -361,10 +365,10 @@ impl ResolutionMonitor {
         }
 
         if vip.is_ipv4() && budget.spend(now, BACKGROUND) {
-            self.last_request = now;
+            self.last_arp_request = now;
         }
         if probe.owner.is_none() {
-            // No particular host is expected to reply to this request.
+            // No particular host is expected to reply, so the request must not count as lost.
             probe.tracker.record_reply();
         }
         Some(Transmit {

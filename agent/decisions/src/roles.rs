@@ -171,6 +171,8 @@ impl Roles {
     }
 
     /// Assigns each active/standby service the role that `decide` returns, given its previous role.
+    /// Returns a transition for each service that is new, has another role or other hooks, or has
+    /// to stop because it was removed from the config.
     fn assign(
         &mut self,
         config: &ClusterConfig,

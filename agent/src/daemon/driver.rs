@@ -141,6 +141,8 @@ impl Driver {
         ))
     }
 
+    /// Handles events until the agent exits. Each is followed by `finish_iteration`, which executes
+    /// the agent's decisions, unless the wake-up has brought nothing new.
     async fn run(&mut self, mut inputs: Inputs) -> Result<()> {
         let mut datagrams = Vec::new();
         let mut terminations = TerminationTracker::default();

@@ -84,7 +84,7 @@ impl EventLog {
             self.record_hold(now, why, &text);
         }
 
-        match self.kind(now, event) {
+        match self.track_and_classify(now, event) {
             Some(kind) => self.events.emit(NewEvent {
                 kind,
                 level,
@@ -151,9 +151,9 @@ impl EventLog {
         }
     }
 
-    /// Returns the operator event kind, or `None` if the event is only logged or has already been
-    /// reported.
-    fn kind(&mut self, now: Time, event: &Event) -> Option<Kind> {
+    /// Updates what is known about hosts, health and moving slices. Returns the operator event
+    /// kind, or `None` if the event is only logged or has already been reported.
+    fn track_and_classify(&mut self, now: Time, event: &Event) -> Option<Kind> {
         let kind = match event {
             // Report only the first start. Later incarnations are caused by events that have
             // already been reported.
@@ -216,6 +216,8 @@ impl EventLog {
             }
             Event::DeliveryChanged { no_delivery: false } => Kind::DeliveryRestored,
             Event::KernelRefused => Kind::KernelRefused,
+            // The core reports every long stall as `Paused`, and also as `Stalled` if the lease has
+            // expired.
             Event::Paused { .. } => Kind::Stalled,
             Event::Stalled { .. }
             | Event::PeerStalled { .. }

@@ -34,7 +34,7 @@ impl FaultLog {
     /// Logs the start and the end of this host's hold-down and of the problems. Call this
     /// about once per second.
     pub fn update(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) {
-        for line in self.changes(now, is_held_down, problems) {
+        for line in self.record(now, is_held_down, problems) {
             match line {
                 Line::Warning(text) => tracing::warn!("{text}"),
                 Line::Info(text) => tracing::info!("{text}"),
@@ -42,7 +42,9 @@ impl FaultLog {
         }
     }
 
-    fn changes(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) -> Vec<Line> {
+    /// Records the current faults, and returns the lines to log for those that have started or
+    /// ended. A problem that ends within [`GRACE`] gets no lines.
+    fn record(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) -> Vec<Line> {
         let mut lines = Vec::new();
         if is_held_down && !self.is_held_down {
             lines.push(Line::Info(
@@ -101,7 +103,7 @@ mod tests {
             } else {
                 &[]
             };
-            let changes = log.changes(Time::from_millis(second * 1000), false, problems);
+            let changes = log.record(Time::from_millis(second * 1000), false, problems);
             lines.extend(changes.into_iter().map(|line| (second, line)));
         }
         let [(15, Line::Warning(began)), (20, Line::Info(ended))] = &lines[..] else {
@@ -117,7 +119,7 @@ mod tests {
     fn hold_down_is_logged_when_it_begins_and_ends() {
         let mut log = FaultLog::default();
         let counts =
-            [false, true, true, false, false].map(|it| log.changes(Time::default(), it, &[]).len());
+            [false, true, true, false, false].map(|it| log.record(Time::default(), it, &[]).len());
         assert_eq!(counts, [0, 1, 0, 1, 0]);
     }
 }

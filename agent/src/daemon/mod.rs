@@ -89,7 +89,7 @@ use crate::util::random;
 
 /// Everything that is set up before the packet path: sockets, files, signals and the previous
 /// agent's state.
-struct Endpoints {
+struct Resources {
     socket: Arc<GossipSocket>,
     incoming: mpsc::Receiver<Incoming>,
     configs: Configs,
@@ -102,7 +102,8 @@ struct Endpoints {
     checkpoint: Option<Box<Checkpoint>>,
 }
 
-/// Runs the agent until it is told to shut down.
+/// Sets up the kernel, runs the agent until it is told to shut down, and removes the kernel state.
+/// If no other host can take over, the process may instead exit here and leave the kernel serving.
 ///
 /// Every step that can fail because of an operator error runs before the kernel is modified.
 pub async fn run(
@@ -112,6 +113,7 @@ pub async fn run(
     run_dir: &Path,
     log: Log,
 ) -> Result<()> {
+    // After an agent was killed, its config can stand in for a file that has changed or is invalid.
     let file_config = setup::load_config(file);
     let resumed_config = run_files::killed_agent_config(run_dir, host, &file_config);
     let needs_reload = resumed_config.is_some();
@@ -183,7 +185,7 @@ pub async fn run(
                 drain: DrainFile::open(&context.file),
                 recorder,
             };
-            let endpoints = Endpoints {
+            let resources = Resources {
                 socket,
                 incoming,
                 configs,
@@ -195,7 +197,7 @@ pub async fn run(
                 checkpoint: previous_run.and_then(|run| run.core),
             };
 
-            let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
+            let served = serve(context, Arc::clone(&kernel), leftover, commits, resources).await;
             if matches!(served, Ok(ExitState::KernelStillServing)) {
                 exit_if_state_may_remain(run_dir, &mut restart, &table, &kernel);
             }
@@ -332,15 +334,16 @@ fn exit_without_teardown(run_dir: &Path, is_restart: bool) -> ! {
     std::process::exit(0)
 }
 
-/// Runs the agent once all resources have been created.
+/// Starts gossip, creates the agent and its driver, and runs the event loop until the agent exits.
+/// `leftover` is what a previous agent has left in the kernel.
 async fn serve(
     context: Context,
     kernel: Arc<Kernel>,
     leftover: Leftover,
     commits: mpsc::UnboundedReceiver<Committed>,
-    endpoints: Endpoints,
+    resources: Resources,
 ) -> Result<ExitState> {
-    let Endpoints {
+    let Resources {
         socket,
         incoming,
         configs,
@@ -350,7 +353,7 @@ async fn serve(
         mut files,
         real_servers,
         checkpoint,
-    } = endpoints;
+    } = resources;
     let Context { config, host, .. } = &context;
 
     let (gossip_in, gossip_queue) = mpsc::channel(256);
@@ -378,8 +381,10 @@ async fn serve(
     };
     let mut agent = create_agent(&context, start, configs, &mut files.recorder)?;
 
+    // An agent that has resumed from the checkpoint does not have to join.
     let continued = agent.state() != HostState::Joining;
     let mut probes = Probes::new(clock::now(), &context);
+    // Another machine was already answering for a VIP during startup.
     if let Some(mac) = kernel.held_by {
         probes.resolution.set_vip_holder(clock::now(), mac);
         agent.handle(clock::now(), Input::VipProbeReply { by: Some(mac) });

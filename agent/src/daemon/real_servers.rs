@@ -39,7 +39,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 pub struct RealServers {
     run_dir: PathBuf,
     /// Initial state, held until the worker thread takes it.
-    saved: Option<(SavedState, Vec<Forward>)>,
+    initial_state: Option<(SavedState, Vec<Forward>)>,
     table: Table,
     changes: Changes,
     /// Channels to the worker thread, or `None` until a configuration defines real servers.
@@ -69,7 +69,7 @@ impl RealServers {
             run_dir,
             table,
             changes: saved.changes.clone(),
-            saved: Some((saved, forwarded)),
+            initial_state: Some((saved, forwarded)),
             worker: None,
             reported: BTreeMap::new(),
             due: clock::now(),
@@ -82,8 +82,9 @@ impl RealServers {
         }
     }
 
-    /// Starts managing the real servers of the active configuration. `continued` is true if this
-    /// agent has just resumed the previous agent's incarnation.
+    /// Passes the active configuration to the worker thread, which starts when a configuration
+    /// first has real servers. Cancels the runtime changes that conflict with it. `continued` is
+    /// true if this agent has just resumed the previous agent's incarnation.
     pub fn reconfigure(
         &mut self,
         context: &Context,
@@ -108,7 +109,7 @@ impl RealServers {
         if !config.services.iter().any(is_forwarded) && self.worker.is_none() {
             return Ok(());
         }
-        if let Some((mut saved, forwarded)) = self.saved.take() {
+        if let Some((mut saved, forwarded)) = self.initial_state.take() {
             saved.changes = self.changes.clone();
             saved.continued = continued;
             let updater = Box::new(kernel.netfilter.forward_updater());

@@ -258,7 +258,7 @@ impl Snapshot<'_> {
         } else {
             None
         };
-        let left = live.map_or(RemainingConnections::default(), |report| report.left);
+        let remaining = live.map_or(RemainingConnections::default(), |report| report.left);
         let last_frame = self.agent.exchange.last_frame_from(&host.name);
 
         Host {
@@ -275,8 +275,8 @@ impl Snapshot<'_> {
             slices,
             packets_per_second,
             moving: live.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
-            connections: left.connections,
-            oldest_s: left.oldest_s,
+            connections: remaining.connections,
+            oldest_s: remaining.oldest_s,
             drained: host.report.drained.iter().cloned().collect(),
             services: self.eligibility_by_service(host),
             secret: secrets_in_use
@@ -288,6 +288,8 @@ impl Snapshot<'_> {
         }
     }
 
+    /// Returns a service's status on this host. Only the real servers' totals include the other
+    /// live directors.
     fn service(&self, service: &ServiceStatus, core: &CoreStatus) -> Service {
         let why = self.agent.healths.unhealthy_reason(&service.name);
         let role = self.housekeeping.roles.get(&service.name);

@@ -49,6 +49,7 @@ enum Remedy {
 
 impl StopWait {
     /// Returns what the agent is waiting for, or `None` if it is not leaving.
+    /// `is_relaying` is true if it stays only to relay the VIP traffic that still arrives here.
     pub fn current(
         now: Time,
         agent: &Agent,
@@ -61,12 +62,12 @@ impl StopWait {
         }
 
         let config = agent.configs.active();
-        let moved_at = agent
+        let last_moved_at = agent
             .moving_slices()
             .values()
             .flat_map(|slices| slices.values())
             .max();
-        let drained_by = *moved_at.unwrap_or(&now) + config.timing.drain_timeout;
+        let drained_by = *last_moved_at.unwrap_or(&now) + config.timing.drain_timeout;
         let limit = agent
             .stop_deadline()
             .map_or(drained_by, |deadline| deadline.min(drained_by))

@@ -40,8 +40,8 @@ pub struct Systemd {
     watchdog_due: Time,
     /// When to next check for pending notifications.
     due: Time,
-    ready: bool,
-    stopping: bool,
+    is_ready_due: bool,
+    is_stopping_due: bool,
     /// Time at which the agent was told to stop.
     stop_requested_at: Option<Time>,
     /// When to next request a timeout extension, or `None` if the unit's own timeout is sufficient.
@@ -66,7 +66,7 @@ impl Systemd {
             watchdog_interval,
             watchdog_due: now,
             due: now,
-            ready: true,
+            is_ready_due: true,
             ..Systemd::default()
         }
     }
@@ -85,7 +85,7 @@ impl Systemd {
     /// Records that the agent was told to stop and may wait up to `stop_timeout` for its
     /// connections to close.
     pub fn stopping(&mut self, now: Time, stop_timeout: Duration) {
-        self.stopping = true;
+        self.is_stopping_due = true;
         self.stop_requested_at = Some(now);
         self.due = now;
         self.extension_due = (stop_timeout > MAX_WAIT_WITHOUT_EXTENSION).then_some(now);
@@ -101,6 +101,8 @@ impl Systemd {
     }
 
     /// Sends the notifications that are due, unless the socket is full. `line` is the status line.
+    /// While `is_leaving`, a long wait also extends systemd's stop timeout. Schedules the next
+    /// call, which retries whatever could not be sent.
     pub fn notify(&mut self, now: Time, line: String, is_leaving: bool) {
         let Some((socket, systemd)) = &self.to else {
             return;
@@ -113,8 +115,8 @@ impl Systemd {
             && self.extension_due.is_some_and(|due| now >= due);
 
         let notifications = [
-            self.ready.then_some(NotifyState::Ready),
-            self.stopping.then_some(NotifyState::Stopping),
+            self.is_ready_due.then_some(NotifyState::Ready),
+            self.is_stopping_due.then_some(NotifyState::Stopping),
             is_extension_due.then_some(NotifyState::ExtendTimeoutUsec(
                 TIMEOUT_EXTENSION.as_micros() as u32,
             )),
@@ -135,8 +137,8 @@ impl Systemd {
             return;
         }
 
-        self.ready = false;
-        self.stopping = false;
+        self.is_ready_due = false;
+        self.is_stopping_due = false;
         if is_extension_due {
             self.extension_due = Some(now + TIMEOUT_EXTENSION / 3);
         }

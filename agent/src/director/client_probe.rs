@@ -29,14 +29,14 @@ pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {
             && backends.method == Method::Nat
             && is_probed(service, backends)
         {
-            clients.extend(config.vips.iter().map(|vip| client(backends, *vip)));
+            clients.extend(config.vips.iter().map(|vip| test_client(backends, *vip)));
         }
     }
     clients
 }
 
 /// Returns the test client address of the same IP version as `server`.
-fn client(backends: &Backends, server: IpAddr) -> IpAddr {
+fn test_client(backends: &Backends, server: IpAddr) -> IpAddr {
     match backends.test_client {
         Some(configured) if configured.is_ipv4() == server.is_ipv4() => configured,
         _ if server.is_ipv4() => TEST_CLIENT4.into(),
@@ -44,8 +44,9 @@ fn client(backends: &Backends, server: IpAddr) -> IpAddr {
     }
 }
 
-/// Builds the probe for one server. Returns `None` if there is nothing to probe or the server's MAC
-/// address is unknown.
+/// Builds the probe for one server. Returns `None` if there is nothing to probe, or if something
+/// that the method needs is missing: `direct` and `tunnel` need a VIP of the server's IP version,
+/// and `direct` also needs `mac`.
 pub fn build_probe(
     service: &Service,
     vips: &[IpAddr],
@@ -85,7 +86,7 @@ pub fn build_probe(
         ),
         Method::Nat => {
             let at = SocketAddr::new(address, server.port.unwrap_or(port));
-            (at, ProbePath::Routed(client(backends, address)))
+            (at, ProbePath::Routed(test_client(backends, address)))
         }
     };
 

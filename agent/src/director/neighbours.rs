@@ -134,7 +134,9 @@ impl NeighbourMonitor {
         })
     }
 
-    /// Reads the neighbour table and triggers resolution for servers whose entries are stale.
+    /// Updates the servers' reachability from the neighbour table. Then makes the kernel check
+    /// those that are unhealthy or silent, and the directly routed ones that have no fresh entry. A
+    /// later call sees the results.
     pub async fn refresh(&mut self, now: Time, device: &str, watched: &WatchedServers) {
         if watched.all.is_empty() {
             return;
@@ -155,7 +157,7 @@ impl NeighbourMonitor {
         for neighbour in &table {
             let is_assumed = matches!(neighbour.entry, Entry::Known { believed: true, .. });
             if is_assumed && watched.unhealthy.contains(&neighbour.address) {
-                verify(&self.handle, neighbour).await;
+                force_probe(&self.handle, neighbour).await;
             }
         }
 
@@ -238,7 +240,7 @@ async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
 }
 
 /// Makes the kernel probe a machine that it currently considers reachable.
-async fn verify(handle: &Handle, neighbour: &Neighbour) {
+async fn force_probe(handle: &Handle, neighbour: &Neighbour) {
     let request = handle
         .neighbours()
         .add(neighbour.device, neighbour.address)
@@ -288,7 +290,7 @@ fn trigger_resolution(server: IpAddr) {
 
 /// Rejects servers with method `direct` that are not on the service network. This runs before any
 /// kernel state is created. Returns the MAC addresses that the kernel already knows for the valid
-/// servers.
+/// servers, and triggers resolution for them.
 pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Result<Neighbours> {
     let direct: BTreeSet<IpAddr> = servers(config, Method::Direct).collect();
     if direct.is_empty() {

@@ -15,9 +15,9 @@ use crate::kernel::packet_filter::{capture, jump_if_equal};
 
 /// Length of an Ethernet header.
 pub const ETHERNET: usize = 14;
-const IPV4: usize = 20;
-const IPV6: usize = 40;
-const TCP: usize = 20;
+const IPV4_HEADER_LEN: usize = 20;
+const IPV6_HEADER_LEN: usize = 40;
+const TCP_HEADER_LEN: usize = 20;
 const SYN_ACK: u8 = TcpFlags::SYN | TcpFlags::ACK;
 
 /// A TCP segment with no payload.
@@ -33,8 +33,12 @@ impl Segment {
     /// Encodes the segment as an IP packet. Returns `None` if the two endpoints have different IP
     /// versions.
     pub fn packet(&self) -> Option<Vec<u8>> {
-        let header = if self.to.is_ipv4() { IPV4 } else { IPV6 };
-        let mut packet = vec![0; header + TCP];
+        let header = if self.to.is_ipv4() {
+            IPV4_HEADER_LEN
+        } else {
+            IPV6_HEADER_LEN
+        };
+        let mut packet = vec![0; header + TCP_HEADER_LEN];
         let (ip, segment) = packet.split_at_mut(header);
 
         let mut tcp = MutableTcpPacket::new(segment)?;
@@ -52,7 +56,7 @@ impl Segment {
                 let mut ip = MutableIpv4Packet::new(ip)?;
                 ip.set_version(4);
                 ip.set_header_length(5);
-                ip.set_total_length((IPV4 + TCP) as u16);
+                ip.set_total_length((IPV4_HEADER_LEN + TCP_HEADER_LEN) as u16);
                 ip.set_ttl(64);
                 ip.set_next_level_protocol(IpNextHeaderProtocols::Tcp);
                 ip.set_source(from);
@@ -64,7 +68,7 @@ impl Segment {
 
                 let mut ip = MutableIpv6Packet::new(ip)?;
                 ip.set_version(6);
-                ip.set_payload_length(TCP as u16);
+                ip.set_payload_length(TCP_HEADER_LEN as u16);
                 ip.set_next_header(IpNextHeaderProtocols::Tcp);
                 ip.set_hop_limit(64);
                 ip.set_source(from);
@@ -149,7 +153,7 @@ pub fn syn_ack_filter() -> [SockFilter; 16] {
         jump_if_equal(0x60, 0, 5),
         load(libc::BPF_ABS, 6),
         jump_if_equal(libc::IPPROTO_TCP as u32, 0, 3),
-        load(libc::BPF_ABS, (IPV6 + 13) as i32),
+        load(libc::BPF_ABS, (IPV6_HEADER_LEN + 13) as i32),
         // Require SYN and ACK.
         and(SYN_ACK.into()),
         jump_if_equal(SYN_ACK.into(), 1, 0),

@@ -140,6 +140,7 @@ struct ReportedState {
 
 /// Starts the worker thread. `forwarded` is the initial forwarding state of the rules, and
 /// `update_rules` is called to update it.
+/// The worker has no services until it gets [`Instruction::Reconfigure`].
 pub fn start(
     run_dir: PathBuf,
     saved: SavedState,
@@ -206,6 +207,8 @@ pub fn start(
 }
 
 impl Worker {
+    /// Runs until the daemon or the health check thread exits. After every event, it re-evaluates
+    /// the servers, updates the kernel and sends the changes to `updates`.
     async fn serve(
         mut self,
         mut instructions: UnboundedReceiver<Instruction>,
@@ -256,6 +259,7 @@ impl Worker {
             self.evaluate_servers(now);
 
             if self.selector.services.is_empty() {
+                // No further count will run, so clear any warning about exhausted SNAT ports.
                 PortUsage::default().report(&self.table.warnings);
             } else if self.count_schedule.is_due(now) {
                 self.start_count(count_sender.clone());
@@ -493,6 +497,8 @@ impl Worker {
         true
     }
 
+    /// Applies an instruction. One that can change the set of servers also replaces the health
+    /// check jobs and brings the next connection count forward.
     fn handle_instruction(&mut self, instruction: Instruction) {
         let now = clock::now();
         // Make a refresh of the neighbour table due.

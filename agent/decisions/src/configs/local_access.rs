@@ -62,6 +62,8 @@ struct LocalAccess<'a> {
 }
 
 impl<'a> LocalAccess<'a> {
+    /// Collects the commands and files of a config. Here and below, a loop or pattern that binds
+    /// nothing exists only to make a new field a compile error.
     fn of(config: &'a ClusterConfig) -> Self {
         let ClusterConfig {
             secret_file,

@@ -130,6 +130,7 @@ pub struct Exchange {
     /// The protocol version of this host's messages.
     version: u8,
     me: String,
+    /// The hash of `me` that identifies this host in the lists of missing messages.
     tag: u16,
     run: RunId,
     timing: Timing,
@@ -143,7 +144,8 @@ pub struct Exchange {
     body: Option<Arc<Body>>,
     /// This host's latest heartbeat.
     heartbeat: Option<Heartbeat>,
-    /// Whether the current body has been sent to all hosts.
+    /// Whether the current body has been sent to all hosts. Clearing it makes the next heartbeat
+    /// carry the body again.
     body_sent: bool,
     /// Digest of the last body passed to chitchat.
     published_digest: Option<Digest>,
@@ -151,7 +153,7 @@ pub struct Exchange {
     /// to get a datagram.
     next_unknown: usize,
     /// The time since which this host has sent its heartbeats on schedule.
-    in_time_since: Time,
+    on_schedule_since: Time,
     /// When the last heartbeat was sent to all hosts.
     last_sent: Time,
     /// Number of unicasts allowed before the next heartbeat.
@@ -179,7 +181,7 @@ impl Exchange {
             body_sent: false,
             published_digest: None,
             next_unknown: 0,
-            in_time_since: now,
+            on_schedule_since: now,
             last_sent: now,
             unicasts_left: UNICASTS_MAX,
             congested: false,
@@ -220,7 +222,8 @@ impl Exchange {
         self.peers_miss_frames
     }
 
-    /// Builds the messages for a report, or returns `None` if it is too large.
+    /// Builds the messages for a report and records them as sent. The caller transmits them.
+    /// Returns `None` if the report is too large.
     pub fn send(
         &mut self,
         now: Time,
@@ -232,11 +235,11 @@ impl Exchange {
         // An agent that was too busy to send was also too busy to receive, so missing messages may
         // be queued in its sockets.
         if now.since(self.last_sent) > self.timing.heartbeat * 3 / 2 {
-            self.in_time_since = now;
+            self.on_schedule_since = now;
         }
 
         let report = &*self.with_former_incarnations(now, report);
-        let changes = self.changes(report, details)?;
+        let changes = self.update_body(report, details)?;
         let body = self.body.clone()?;
         let heartbeat = Heartbeat {
             version: self.version,
@@ -251,12 +254,12 @@ impl Exchange {
         // when our serving role changes, because hosts that are missing the body act on that role
         // too.
         let is_last = report.state == HostState::Left;
-        let awaits_resume = to_all && self.may_have_paused_peer(now);
+        let may_have_paused_peer = to_all && self.may_have_paused_peer(now);
         let has_new_role = self
             .heartbeat
             .as_ref()
             .is_some_and(|before| before.part != heartbeat.part);
-        if is_last || awaits_resume || has_new_role {
+        if is_last || may_have_paused_peer || has_new_role {
             self.body_sent = false;
         }
 
@@ -272,7 +275,7 @@ impl Exchange {
             self.detect_missed_frames(now);
         }
 
-        let room = if awaits_resume {
+        let room = if may_have_paused_peer {
             SMALL
         } else {
             self.max_message_size(now)
@@ -313,7 +316,7 @@ impl Exchange {
         self.last_sent = now;
 
         self.congested = self.is_congested(now);
-        let is_late = now == self.in_time_since || self.is_backing_off(now);
+        let is_late = now == self.on_schedule_since || self.is_backing_off(now);
         self.unicasts_left = if is_late { 0 } else { UNICASTS_MAX };
     }
 
@@ -338,9 +341,9 @@ impl Exchange {
         report
     }
 
-    /// Returns the changes to put in the heartbeat for this report, creating a new body if
-    /// necessary.
-    fn changes(&mut self, report: &Report, details: &Details) -> Option<Vec<u8>> {
+    /// Creates a new body if the current one cannot express this report. Returns the changes to put
+    /// in the heartbeat, or `None` if the report is too large.
+    fn update_body(&mut self, report: &Report, details: &Details) -> Option<Vec<u8>> {
         let mut runs: Vec<RunId> = self.peers.values().flat_map(Peer::runs).collect();
         runs.sort_unstable();
         let runs = extension::append(runs, details);
@@ -500,7 +503,7 @@ impl Exchange {
 
     /// Returns whether missing messages may still be queued in this host's sockets.
     fn is_settling(&self, now: Time) -> bool {
-        now.since(self.in_time_since) < self.timing.heartbeat * SETTLING
+        now.since(self.on_schedule_since) < self.timing.heartbeat * SETTLING
     }
 
     /// Returns whether this host should back off because it was recently late in a large cluster.
@@ -551,7 +554,9 @@ impl Exchange {
         }
     }
 
-    /// Processes a received message. Returns `None` if it contains nothing new.
+    /// Processes a received message. The result has the sender's report once it is complete and
+    /// trusted, and the messages to relay or resend to hosts that are missing them. Returns `None`
+    /// if the message is malformed or stale, or is a fragment that completes no body.
     pub fn receive(&mut self, now: Time, via: Via<'_>, message: &[u8]) -> Option<Received> {
         let (header, rest) = Header::read(message)?;
         let host = header.host;
@@ -583,13 +588,13 @@ impl Exchange {
             self.body_sent = false;
         }
 
-        let had_body = old_digest.is_some_and(|digest| peer.has_body(digest));
+        let is_same_body = old_digest.is_some_and(|digest| peer.has_body(digest));
         let report = peer.take_report(now, self.timing.expiry());
         let has_requests = is_news && peer.proven && !peer.missing.is_empty();
 
         let mut unicasts = Vec::new();
         if report.is_some() && self.unicasts_left > 0 {
-            self.relay_to_all(now, host, !had_body, &mut unicasts);
+            self.relay_to_all(now, host, !is_same_body, &mut unicasts);
         }
         if has_requests {
             self.send_missing(now, host, &mut unicasts);
@@ -752,8 +757,9 @@ fn handle_fragment(
     Some(false)
 }
 
-/// Processes a heartbeat, which may include its body. Returns whether it is the latest one, or
-/// `None` if it is stale or malformed.
+/// Processes a heartbeat, which may include its body. Returns whether it has replaced the peer's
+/// latest heartbeat, which a duplicate or an anti-entropy copy never does. Returns `None` if it is
+/// stale or malformed.
 fn handle_heartbeat(
     peer: &mut Peer,
     now: Time,

@@ -78,6 +78,9 @@ impl Ramp {
     }
 
     /// Advances a ramp that takes `duration`. `may_step` is asked only when a step is due.
+    /// Going out of service resets the ramp, except briefly after a restart of the agent. If no
+    /// peer is warm, there is no host to leave the clients with, so the ramp jumps to 100 % after
+    /// waiting for the hosts that are starting too.
     pub fn update(
         &mut self,
         now: Time,

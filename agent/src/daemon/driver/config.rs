@@ -130,7 +130,9 @@ impl Driver {
         }
     }
 
-    /// Re-executes the binary, keeping the same incarnation. Returns only on failure.
+    /// Carries out the pending restart request, if any: re-executes the binary, keeping the same
+    /// incarnation. Does not return if that succeeds. While the log or the recording is blocked,
+    /// the request stays pending until its deadline.
     pub(super) async fn restart(&mut self) {
         let Some((deadline, reply_to)) = self.requests.restart.pending.take() else {
             return;

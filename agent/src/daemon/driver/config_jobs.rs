@@ -148,7 +148,8 @@ impl Driver {
         }
     }
 
-    /// Continues the first job after its disk I/O.
+    /// Continues the first job after its disk I/O: loads the result, updates what a rollback would
+    /// restore, replies, and starts the next job.
     pub(super) fn continue_job(&mut self, result: DiskResult) {
         let result = match (result, self.requests.config.queue.front()) {
             (DiskResult::Read(files), Some(&Job::Reload { force, .. })) => {
@@ -172,6 +173,7 @@ impl Driver {
 
                 // The load is forced, because `admit_text` has already accepted this text.
                 match self.load_files(files, true) {
+                    // A rollback must still lead to the state before the first attempt.
                     Ok(message) if is_repeated => Ok(message),
                     Ok(message) => {
                         self.requests.config.undo = Some(undo);

@@ -56,7 +56,8 @@ pub struct NoticeSources {
 }
 
 impl NoticeSources {
-    /// Merges all sources into one stream, which also reports the termination of chitchat's task.
+    /// Merges all sources into one stream. It yields [`Notice::Failed`] if the netfilter thread or
+    /// chitchat's gossip task ends.
     pub fn merge(
         self,
         gossip_ended: impl Future<Output = anyhow::Result<()>> + 'static,

@@ -153,6 +153,9 @@ impl Probes {
         inputs
     }
 
+    /// Reads the peers' probes and sends this host's if they are due, after updating the sockets
+    /// and the senders that the rules accept. Returns an input for the core if the assessment of
+    /// delivery has changed.
     fn poll_delivery(
         &mut self,
         now: Time,

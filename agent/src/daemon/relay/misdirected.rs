@@ -19,6 +19,9 @@ pub struct Misdirected {
 }
 
 impl Misdirected {
+    /// Updates two sets of MAC addresses in the kernel. The set of known peers, which the delivery
+    /// probes use too, only grows. The set of relaying hosts has all current members, or none if
+    /// any of them runs a release that cannot relay.
     pub fn tick(
         &mut self,
         config: &ClusterConfig,

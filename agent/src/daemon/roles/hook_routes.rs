@@ -57,8 +57,11 @@ impl HookRoutes {
         }
     }
 
-    /// Starts watching a service for which this host is active. `before` is the listing from before
-    /// its hooks, if any have just run. Returns a lost route that they have failed to restore.
+    /// Works out and saves which routes belong to the hooks of a service for which this host is
+    /// active, and starts watching them. Does nothing if the routes cannot be listed.
+    ///
+    /// `before` is the listing from before the hooks, if any have just run. Returns a lost route
+    /// that they have failed to restore, which is then no longer watched.
     pub(super) fn watch(
         &mut self,
         service: &Service,

@@ -27,6 +27,7 @@ pub(super) struct PathTest {
     has_segment: bool,
     /// Number of consecutive attempts of which nothing has arrived.
     misses: usize,
+    /// Number of consecutive SYNs that were lost, whether or not their datagrams arrived.
     lost_syns: usize,
     port_index: usize,
     probe_number: Option<u32>,
@@ -74,7 +75,7 @@ impl PathTest {
         }
 
         let next = match self.request {
-            None if now >= self.next_test => self.open(ports, client_port),
+            None if now >= self.next_test => self.open_request(ports, client_port),
             Some(request) if sent == Some(request) => match request.step {
                 Step::Open => self.after_open(request, ports, client_port),
                 Step::Complete => self.after_complete(request, client_port),
@@ -99,7 +100,7 @@ impl PathTest {
         next.filter(|request| request.step == Step::Complete)
     }
 
-    fn open(&self, ports: &[u16], client_port: u16) -> Option<Request> {
+    fn open_request(&self, ports: &[u16], client_port: u16) -> Option<Request> {
         let index = self.port_index.checked_rem(ports.len())?;
         let port = *ports.get(index)?;
         Some(Request {
@@ -149,9 +150,12 @@ impl PathTest {
             return None;
         }
 
-        self.open(ports, client_port)
+        self.open_request(ports, client_port)
     }
 
+    /// Evaluates the `Complete` step and returns the next request. The SYN has arrived, so an ACK
+    /// that keeps getting lost indicates a stateful firewall. The `Resume` step then tests whether
+    /// it also breaks open connections.
     fn after_complete(&mut self, request: Request, client_port: u16) -> Option<Request> {
         if self.has_segment {
             self.misses = 0;
@@ -162,14 +166,14 @@ impl PathTest {
             });
         }
 
-        let is_known = matches!(
+        let is_known_firewall = matches!(
             self.outcome,
             Some(Outcome::Failed {
                 cause: Cause::StatefulFirewall,
                 ..
             })
         );
-        let attempts = if is_known {
+        let attempts = if is_known_firewall {
             ATTEMPTS_TO_CONFIRM
         } else {
             ATTEMPTS
@@ -179,7 +183,7 @@ impl PathTest {
             return Some(request);
         }
 
-        if !is_known {
+        if !is_known_firewall {
             self.outcome = Some(Outcome::Failed {
                 cause: Cause::StatefulFirewall,
                 breaks_connections: false,

@@ -67,8 +67,8 @@ pub struct ResolutionProbes {
 }
 
 impl ResolutionProbes {
-    /// Reads received replies and sends the frames that are due. Returns inputs for the core. Never
-    /// blocks.
+    /// Reads received replies, sends the frames that are due, and answers clients on behalf of
+    /// hosts whose replies are blocked. Returns inputs for the core. Never blocks.
     pub(super) fn tick(&mut self, probe_context: &ProbeContext<'_>) -> Vec<Input> {
         if probe_context.now < self.monitor.next_deadline() {
             return Vec::new();
@@ -96,6 +96,7 @@ impl ResolutionProbes {
             }
         };
 
+        // This host's faults are published together with the probe results.
         let faults = context
             .warnings
             .client_affecting()
