@@ -80,7 +80,8 @@ impl CheckResults {
 }
 
 /// Returns a one-line summary of what this host is serving, or the reason why it is not serving.
-/// Without a `service_name`, all services are considered.
+/// Without a `service_name`, all services are considered, and serving one of them is enough.
+/// It is also an error if a served service has too few healthy real servers.
 fn verdict(
     status: &Status,
     service_name: Option<&str>,

@@ -66,6 +66,8 @@ pub async fn check_running_agent(report: &mut Report, status: &Status) {
 }
 
 impl Site<'_> {
+    /// Runs every check that depends on the configuration. If no agent is running, this includes a
+    /// rehearsal, which executes the services' health checks.
     pub async fn check(&self, report: &mut Report) {
         let unit = Unit::read();
         files::check(report, self, unit.as_ref());
@@ -79,6 +81,7 @@ impl Site<'_> {
             }
             rehearsal::check(report, self, unit.as_ref(), is_migration).await;
 
+            // Look again, because a script written for keepalived may stop it to force a failover.
             if is_migration && !keepalived::manages(&self.config.vips) {
                 report.bad(
                     "keepalived has stopped while the health checks were being tried",
@@ -108,10 +111,10 @@ impl Site<'_> {
         };
         self.check_gossip(report, &links).await;
         if let Some(service) = self.find_service_interface(report, &links).await {
-            self.check_interface(report, &links, &service).await;
+            self.check_packet_path(report, &links, &service).await;
         }
 
-        self.check_servers(report);
+        self.check_local_servers(report);
         for note in self.config.missing_return_paths() {
             let why = "clients discard a reply that comes from a real server's own address";
             report.bad(note.what, why, note.advice);
@@ -161,7 +164,7 @@ impl Site<'_> {
         }
     }
 
-    fn check_servers(&self, report: &mut Report) {
+    fn check_local_servers(&self, report: &mut Report) {
         let pid = self.agent.map(|agent| agent.process.pid);
         for warning in super::check_servers(self.config, self.host, pid) {
             report.note(
@@ -240,7 +243,7 @@ impl Site<'_> {
         report.good(format!("the gossip address {gossip} is available"), why);
     }
 
-    async fn check_interface(
+    async fn check_packet_path(
         &self,
         report: &mut Report,
         links: &Links,
@@ -439,6 +442,8 @@ impl Site<'_> {
         }
     }
 
+    /// Reports whether the VIPs are free for an agent to start. `has_vip_interface` is true if the
+    /// agent's macvlan interface already exists.
     fn report_vip_use(&self, report: &mut Report, vip_use: VipUse, has_vip_interface: bool) {
         match vip_use {
             VipUse::Unused | VipUse::ServedBy { .. } if has_vip_interface => report.note(

@@ -56,13 +56,15 @@ fn is_permission_denied(file: &Path) -> bool {
 }
 
 /// Reports why the unit cannot read a file, and returns `true` if it can. The finding is only a
-/// note unless the unit is known to use the file.
+/// note unless the unit is known to use the file. Without a `unit`, it assumes one that cannot
+/// override permissions.
 fn check_access(
     report: &mut Report,
     file: &Path,
     unit: Option<&Unit>,
     is_config_installed: bool,
 ) -> bool {
+    // A missing file is reported when it is loaded.
     let Ok(target) = file.canonicalize() else {
         return true;
     };

@@ -45,6 +45,8 @@ pub enum Ports {
     InUse,
 }
 
+/// Reads the firewall rules and evaluates them for test packets: gossip, client requests and their
+/// replies. No packet is sent. Also reports NAT and NOTRACK rules that do not suit the services.
 pub async fn check(
     report: &mut Report,
     site: &Site<'_>,
@@ -79,14 +81,15 @@ pub async fn check(
     let replies = reply_packets(site, &interface, &firewall, &requests);
 
     let why = "docs/reference/firewalls.md lists the ports that must be open";
-    // `report_drops` returns `true` if it found nothing to report.
-    if report_drops(report, &firewall, &gossip) {
+    let admits_gossip = report_drops(report, &firewall, &gossip);
+    if admits_gossip {
         report.good(
             "no firewall rule on this host drops gossip from the other hosts",
             why,
         );
     }
-    if !requests.is_empty() && report_drops(report, &firewall, &requests) {
+    let admits_requests = report_drops(report, &firewall, &requests);
+    if admits_requests && !requests.is_empty() {
         report.good("no firewall rule on this host blocks a service", why);
     }
     report_drops(report, &firewall, &replies);
@@ -294,7 +297,8 @@ fn request_packets(site: &Site<'_>, interface: &Interface, which: Ports) -> Vec<
     tests
 }
 
-/// Returns the test packets for one service. `listening` limits them to [`Ports::InUse`].
+/// Returns the test packets for one service. With `listening`, they cover only its first port and
+/// those on which a server listens ([`Ports::InUse`]).
 fn service_requests(
     config: &ClusterConfig,
     service: &Service,
@@ -431,6 +435,8 @@ struct UntrackedPorts {
     unlisted: BTreeSet<String>,
 }
 
+/// Finds the ports that a NAT rule publishes, as for a container, but whose VIP traffic onemac
+/// exempts from conntrack. NAT ignores untracked packets, so these never reach the container.
 fn untracked_published_ports(
     site: &Site<'_>,
     interface: &Interface,

@@ -13,6 +13,8 @@ use crate::observe::conditions::codes::host::TC_FILTERS_UNAVAILABLE;
 /// Maximum number of interfaces that a finding names. A Kubernetes node may have one for each pod.
 const NAMES_MAX: usize = 4;
 
+/// Adds a note for each reason why guests cannot reach another host through a VIP. The guests are
+/// identified by the internal interfaces that lead to them.
 pub async fn check(
     report: &mut Report,
     site: &Site<'_>,
@@ -47,7 +49,7 @@ pub async fn check(
         check_ipv4(report, site, &guests);
     }
     if site.config.vips.iter().any(IpAddr::is_ipv6)
-        && let Some(names) = list(&guests, |name| has_global_ipv6(name, &addresses))
+        && let Some(names) = join_names_where(&guests, |name| has_global_ipv6(name, &addresses))
     {
         report.note(
             format!("guests behind {names} cannot reach another host through an IPv6 VIP"),
@@ -64,7 +66,7 @@ fn has_global_ipv6(name: &str, addresses: &[(IpAddr, String)]) -> bool {
 }
 
 fn check_ipv4(report: &mut Report, site: &Site<'_>, guests: &[String]) {
-    if let Some(names) = list(guests, is_forwarding_disabled) {
+    if let Some(names) = join_names_where(guests, is_forwarding_disabled) {
         report.note(
             describe_unreachable(&names),
             "IPv4 forwarding is disabled, so their packets cannot be sent to another host",
@@ -79,7 +81,7 @@ fn check_ipv4(report: &mut Report, site: &Site<'_>, guests: &[String]) {
             .iter()
             .any(|warning| warning.code == TC_FILTERS_UNAVAILABLE.id)
     });
-    if lacks_filters && let Some(names) = list(guests, |_| true) {
+    if lacks_filters && let Some(names) = join_names_where(guests, |_| true) {
         report.note(
             describe_unreachable(&names),
             "without its tc filters, the agent cannot safely forward other hosts' replies",
@@ -100,7 +102,7 @@ fn is_forwarding_disabled(name: &str) -> bool {
 }
 
 /// Names the selected interfaces, or returns `None` if there are none.
-fn list(guests: &[String], is_selected: impl Fn(&str) -> bool) -> Option<String> {
+fn join_names_where(guests: &[String], is_selected: impl Fn(&str) -> bool) -> Option<String> {
     let names: Vec<&str> = guests
         .iter()
         .map(String::as_str)

@@ -285,6 +285,8 @@ fn check_unresponsive_agent(why: String) -> Report {
 }
 
 /// Checks the agent that uses this run directory, and its environment.
+///
+/// An agent that is missing or does not respond is part of the diagnosis, and not an error.
 pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
     let reply: Value = match client::get(run_dir, "/status").await {
         Ok(reply) => reply,

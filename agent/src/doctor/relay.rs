@@ -8,6 +8,8 @@ use crate::control::messages::{Host, Status};
 use crate::observe::conditions::codes::network::RELAYED_PACKETS_DROPPED;
 use crate::observe::conditions::{Condition, ProbeFault, Text};
 
+/// Reports whether each live peer can relay packets to this host, according to the status. It runs
+/// no test itself.
 pub fn check(report: &mut Report, status: &Status) {
     let peers: Vec<&Host> = status
         .hosts

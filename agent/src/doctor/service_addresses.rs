@@ -104,6 +104,7 @@ async fn find_conflicts(links: &Links, wanted: &DesiredState) -> Result<Vec<Addr
     Ok(found)
 }
 
+/// Reports whether the interface that `entry` names is ready for its address.
 async fn check_interface(report: &mut Report, links: &Links, entry: &ServiceAddress) {
     let ServiceAddress {
         service,

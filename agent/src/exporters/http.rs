@@ -48,7 +48,7 @@ pub async fn serve(
     source: AgentCache,
     report: impl Fn(Result<(), String>),
 ) {
-    let listener = bind(listen, &report).await;
+    let listener = bind_with_retry(listen, &report).await;
     report(Ok(()));
 
     let mut connections = JoinSet::new();
@@ -86,7 +86,7 @@ pub async fn serve(
 }
 
 /// Binds the listener, retrying until that succeeds. Calls `report` with the failures.
-async fn bind(listen: SocketAddr, report: impl Fn(Result<(), String>)) -> TcpListener {
+async fn bind_with_retry(listen: SocketAddr, report: impl Fn(Result<(), String>)) -> TcpListener {
     let mut quick_retries = 0;
     loop {
         let error = match TcpListener::bind(listen).await {

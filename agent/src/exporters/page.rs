@@ -63,7 +63,7 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
         .hosts
         .iter()
         .enumerate()
-        .map(|(index, host)| row(status, index, host))
+        .map(|(index, host)| host_row(status, index, host))
         .collect();
 
     format!(
@@ -119,7 +119,7 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
         verdict = Text(verdict),
         notes = notes(status),
         here = local_details(status, rates),
-        events = list(events),
+        events = event_list(events),
     )
 }
 
@@ -157,6 +157,8 @@ fn problem(group: &WarningGroup) -> String {
 
 /// Renders a ring chart of each host's current share of a service.
 fn ring(status: &Status, service: &Service) -> String {
+    const MIN_LEGEND_PERCENT: f64 = 4.0;
+
     let total = f64::from(status.slices.max(1));
     let mut arcs = String::new();
     let mut legend = String::new();
@@ -166,6 +168,7 @@ fn ring(status: &Status, service: &Service) -> String {
 
     for (index, host) in status.hosts.iter().enumerate() {
         let claimed = host.slices.get(&service.name).copied().unwrap_or(0);
+        // The hosts' claims may overlap, but the arcs must not exceed a full circle.
         let slices = f64::from(claimed).min(total - served);
         if slices <= 0.0 {
             continue;
@@ -184,7 +187,7 @@ fn ring(status: &Status, service: &Service) -> String {
         arcs += &arc(&colour, served, slices, total);
 
         let share = slices * 100.0 / total;
-        if share >= 4.0 {
+        if share >= MIN_LEGEND_PERCENT {
             let _ = write!(
                 legend,
                 r#"<span><i class="{colour}"></i>{} {share:.0}&nbsp;%</span>"#,
@@ -239,7 +242,7 @@ fn arc(colour: &str, start: f64, slices: f64, total: f64) -> String {
 }
 
 /// Renders one row of the hosts table.
-fn row(status: &Status, index: usize, host: &Host) -> String {
+fn host_row(status: &Status, index: usize, host: &Host) -> String {
     let role = overview::host_role(status, host);
     let share = status.share(host) * 100.0;
     let services = Vec::from_iter(overview::main_services(status));
@@ -357,7 +360,7 @@ fn local_details(status: &Status, rates: Option<Rates>) -> String {
 }
 
 /// Renders the list of events, newest first.
-fn list(events: &[Event]) -> String {
+fn event_list(events: &[Event]) -> String {
     if events.is_empty() {
         return "<li>No events yet.\n".into();
     }

@@ -71,7 +71,7 @@ pub fn frame(
     segment.set_destination(to.port());
     segment.set_sequence(sequence);
     segment.set_acknowledgement(acknowledged);
-    segment.set_data_offset(5);
+    segment.set_data_offset(5); // In 32-bit words: a header without options.
     segment.set_flags(flags);
     segment.set_window(1024);
 

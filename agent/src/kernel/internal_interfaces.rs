@@ -259,6 +259,9 @@ enum Wakeup {
 impl Monitor {
     /// Rescans the interfaces whenever the network changes. `update_rules` receives the indexes of
     /// the internal ones, and returns `false` if the netfilter thread has exited.
+    ///
+    /// Each scan also updates the warnings about the routes to clients. After a failed scan, no
+    /// interface counts as internal.
     async fn run(
         mut self,
         mut notifications: impl Stream + Unpin,
@@ -278,7 +281,8 @@ impl Monitor {
                 drain_during(&mut notifications, read_snapshot(&self.handle)).await;
             let scan_failed = snapshot.is_err();
             if let Ok(snapshot) = &snapshot {
-                self.check_routes(snapshot, &external, &mut baseline).await;
+                self.update_route_monitoring(snapshot, &external, &mut baseline)
+                    .await;
             }
 
             let internal = self.classify_and_warn(snapshot, &external);
@@ -328,7 +332,7 @@ impl Monitor {
     }
 
     /// Updates the warnings about the reverse path filter and the return path.
-    async fn check_routes(
+    async fn update_route_monitoring(
         &self,
         snapshot: &NetworkSnapshot,
         external: &ExternalNetwork,
@@ -417,6 +421,7 @@ fn classify(snapshot: &NetworkSnapshot, external: &ExternalNetwork) -> BTreeSet<
         .collect()
 }
 
+/// Reads the host's interfaces, addresses and routes from the kernel.
 async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
     let mut snapshot = NetworkSnapshot {
         devices: link::list_interfaces(handle).await?,
@@ -454,12 +459,13 @@ async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
         }
     }
 
-    // No client is reachable through link-local addresses alone.
     for (index, network) in &snapshot.on_link {
         if is_link_local(network) {
             snapshot.link_local.insert(*index);
         }
     }
+
+    // No client is reachable through link-local addresses alone, or the agent's placeholder route.
     snapshot
         .on_link
         .retain(|(index, net)| !is_link_local(net) && *net != routes::placeholders(*index));
@@ -482,6 +488,8 @@ fn subnet(message: &AddressMessage) -> Option<(u32, IpNet)> {
     Some((message.header.index, network.trunc()))
 }
 
+/// Adds a unicast route's gateways to the snapshot, and records either its interfaces as uplinks or
+/// its destination as on-link. `snapshot.ip_tunnels` must already be complete.
 fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     if route.header.kind != RouteType::Unicast {
         return;
@@ -526,6 +534,7 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     let is_tunnelled = interfaces
         .iter()
         .all(|index| snapshot.ip_tunnels.contains(index));
+    // A network behind an IP tunnel, such as a VPN's, counts as on-link even with a gateway.
     if prefix_length == 0 || (has_gateway && !is_tunnelled) {
         snapshot.uplinks.extend(interfaces);
     } else if let Some(destination) = rtnl::destination(route)

@@ -35,7 +35,7 @@ impl Links {
     /// Makes the VIPs unreachable for local clients until [`Self::remove_legacy_routing`] is
     /// called. Otherwise the old routes combined with the new nftables rules would send every
     /// packet to another host, which would reset this host's connections.
-    pub(super) async fn hold_legacy_routes(&self, vips: &[IpAddr]) -> Result<()> {
+    pub(super) async fn block_legacy_routes(&self, vips: &[IpAddr]) -> Result<()> {
         for vip in vips {
             let query = self.handle().route().get(rtnl::route_to(*vip)?).execute();
             let used: Vec<RouteMessage> = query.try_collect().await.unwrap_or_default();

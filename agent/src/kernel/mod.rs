@@ -171,7 +171,7 @@ impl Kernel {
 
         // The rules refer to the agent's interfaces, so create those first and leave them down.
         let interfaces = StartupInterfaces::create(&links, &mut wanted, &service).await?;
-        links.hold_legacy_routes(&wanted.vips).await?;
+        links.block_legacy_routes(&wanted.vips).await?;
         let gate = interfaces.gate();
 
         let shared = Shared {
@@ -242,10 +242,11 @@ impl Kernel {
     }
 
     /// Changes the VIPs and services without interrupting traffic. The rules cover each address for
-    /// as long as the interface has it.
+    /// as long as the interface has it. `sources` maps each service to those whose traffic it takes
+    /// over.
     pub async fn change(
         &self,
-        before: &[IpAddr],
+        previous_vips: &[IpAddr],
         mut wanted: DesiredState,
         sources: &Sources,
     ) -> Result<()> {
@@ -255,7 +256,8 @@ impl Kernel {
         wanted.interface_mac = path.wanted.interface_mac;
         wanted.indexes = path.wanted.indexes;
 
-        // If a step fails, the next check retries with these rules.
+        // `path.base` stays unset while the rules change. If a step fails, that makes the next
+        // check regenerate them from `path.wanted`.
         path.wanted = wanted.clone();
         let base = path.base.take();
         let gateway = reconcile_gateway(&self.links, &mut wanted).await?;
@@ -263,7 +265,7 @@ impl Kernel {
 
         // The rules must cover an address until it has been removed, which then takes a second
         // update.
-        let mut removed_vips = before.to_vec();
+        let mut removed_vips = previous_vips.to_vec();
         removed_vips.retain(|vip| !wanted.vips.contains(vip));
         let mut transitional = wanted.clone();
         transitional.vips.extend(&removed_vips);

@@ -89,6 +89,8 @@ pub(super) fn desired_routes(
             mtu: source.and(Some(service.mtu)),
         };
 
+        // An IPv6 VIP needs its fallback even without a source, since the kernel's route is
+        // deleted.
         if source.is_some() || fallback.replaces_kernel_route() {
             routes.insert(fallback);
         }
@@ -177,14 +179,16 @@ impl Links {
     /// which a router has a million.
     pub(super) async fn has_routes(&self, routes: &BTreeSet<Route>) -> bool {
         for route in routes {
-            if !self.has_route(route).await {
+            if !self.is_in_effect(route).await {
                 return false;
             }
         }
         true
     }
 
-    async fn has_route(&self, route: &Route) -> bool {
+    /// Returns whether the route is in effect. A missing subnet route or IPv4 fallback route is
+    /// added as a side effect.
+    async fn is_in_effect(&self, route: &Route) -> bool {
         if route.kind == Kind::Preferred {
             return self.route_used_for(route.to.addr()).await == Some(*route);
         }
@@ -197,7 +201,8 @@ impl Links {
         self.request(NewRoute(route.message()), NLM_F_CREATE).await == Err(Errno::EEXIST)
     }
 
-    /// Replaces this instance's routes with `wanted`.
+    /// Replaces this instance's routes with `wanted`, and deletes the kernel's own local routes to
+    /// the IPv6 VIPs, which would take precedence.
     pub(super) async fn set_routes(&self, wanted: &BTreeSet<Route>) -> Result<()> {
         let found = self.routes_of_instance().await?;
 
@@ -227,7 +232,7 @@ impl Links {
         for route in wanted.intersection(&found) {
             if route.kind == Kind::Preferred
                 && route.to.addr().is_ipv4()
-                && !self.has_route(route).await
+                && !self.is_in_effect(route).await
             {
                 self.delete_route(route).await?;
                 self.add_route(route).await?;

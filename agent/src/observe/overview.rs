@@ -99,7 +99,7 @@ impl Standing {
 
         let role = if slices > 0 {
             Role::Active
-        } else if let Some(role) = presence(status, host) {
+        } else if let Some(role) = non_member_role(status, host) {
             role
         } else if host.drained.contains(&service.name) {
             Role::Drained
@@ -206,7 +206,7 @@ fn has_warning(status: &Status, code: &Code) -> bool {
 }
 
 /// Returns the role of a host that is not a serving member of the cluster.
-fn presence(status: &Status, host: &Host) -> Option<Role> {
+fn non_member_role(status: &Status, host: &Host) -> Option<Role> {
     let is_local = host.name == status.host;
 
     match host.state {
@@ -245,7 +245,7 @@ pub fn host_role(status: &Status, host: &Host) -> Role {
         main_services(status).filter_map(|service| Some(Standing::of(status, service, host)?.role));
     roles
         .min()
-        .or(presence(status, host))
+        .or(non_member_role(status, host))
         .unwrap_or(Role::Unused)
 }
 
@@ -348,7 +348,7 @@ pub fn local_activity(status: &Status) -> String {
         (State::Serving, None) => "serving (removed from the configuration)".into(),
         (State::Draining, _) => "drained".into(),
         (State::Joining, _) => {
-            let role = me.and_then(|me| presence(status, me));
+            let role = me.and_then(|me| non_member_role(status, me));
             format!("not serving clients ({})", role.unwrap_or(Role::Joining))
         }
         (state, _) => state.to_string(),

@@ -284,6 +284,8 @@ fn direct(name: &str, vips: &[IpAddr]) -> Plan {
     }
 }
 
+/// Builds the plan for the service `name` with `method: tunnel`: the tunnel interfaces, the
+/// sysctls, and the VIPs. IPv4 VIPs go on the tunnels, and IPv6 VIPs on the loopback interface.
 fn tunnel(
     name: &str,
     encapsulation: Tunnel,
@@ -292,6 +294,7 @@ fn tunnel(
     endpoints: &BTreeSet<IpAddr>,
 ) -> Plan {
     let tunnels = tunnel_interfaces(encapsulation, vips, servers, endpoints);
+    // These can carry packets for an IPv4 VIP. A SIT tunnel is only used for IPv6 ones.
     let ipv4_tunnels: Vec<&str> = tunnels
         .iter()
         .filter_map(|tunnel| match tunnel {
@@ -557,6 +560,7 @@ impl fmt::Display for Plan {
 }
 
 impl fmt::Display for Step {
+    /// Writes the shell command that performs this step.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Step::Tunnel { name, kind, local } => {

@@ -241,6 +241,8 @@ fn describe_remaining(
         ));
     }
 
+    // These slices have a new owner, but may still have connections on the host. An older agent
+    // reports only the total for all services.
     let moving_slices = service
         .and_then(|service| host.services.get(service)?.moving)
         .unwrap_or(host.moving);

@@ -70,7 +70,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
         .ensure_not_superseded()
         .map_err(|why| failed!("the file was applied, but has already been replaced: {why}"))?;
 
-    report_other_hosts(run_dir, &config, &status, &hosts);
+    report_down_and_added_hosts(run_dir, &config, &status, &hosts);
     Ok(())
 }
 
@@ -266,7 +266,12 @@ fn confirm(send: impl Fn() -> Result<()>) -> Result<()> {
 }
 
 /// Reports on the configured hosts that were not sent the file, because they are down or new.
-fn report_other_hosts(run_dir: &Path, config: &ClusterConfig, before: &Status, sent: &[&str]) {
+fn report_down_and_added_hosts(
+    run_dir: &Path,
+    config: &ClusterConfig,
+    before: &Status,
+    sent: &[&str],
+) {
     let others = config
         .hosts
         .iter()

@@ -12,6 +12,7 @@ use crate::director::command::BackendCommand;
 use crate::util::error::Result;
 use crate::util::stdout::print_json;
 
+/// Lists the real servers, or sends a change to the agent and, with `--wait`, waits for its effect.
 pub fn execute(subcommand: Backend) -> Result<()> {
     let (should_wait, timeout) = match subcommand {
         Backend::Drain { wait, timeout, .. } | Backend::Resume { wait, timeout, .. } => {

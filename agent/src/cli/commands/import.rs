@@ -100,7 +100,7 @@ pub fn import(source: &Import) -> Result<()> {
         eprintln!("review: {note}");
     }
 
-    verdict(imported.lost.len() + imported.unknown.len())
+    ensure_no_differences(imported.lost.len() + imported.unknown.len())
 }
 
 /// Reads each node's keepalived.conf, with the files that it includes.
@@ -134,7 +134,7 @@ fn import_failure(input: &Input, errors: &[Note]) -> Failure {
 }
 
 /// Fails if any notes say that the imported config may behave differently.
-fn verdict(differences: usize) -> Result<()> {
+fn ensure_no_differences(differences: usize) -> Result<()> {
     let lines = match differences {
         0 => return Ok(()),
         1 => "line".to_owned(),

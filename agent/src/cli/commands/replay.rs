@@ -181,6 +181,7 @@ fn describe_slices(services: Vec<&ServiceSlices>) -> String {
     text
 }
 
+/// Describes a recorded input in one line. The `Retired` inputs come from older recordings.
 fn describe(input: &Input) -> String {
     match input {
         Input::Tick => "timer".into(),

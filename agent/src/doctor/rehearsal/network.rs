@@ -20,9 +20,9 @@ pub async fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_mi
     let interface = &site.host.interface;
 
     if let Some(platform) = platform::detect(interface) {
-        let names_link = fs::read_to_string(site.file)
+        let is_link_explicit = fs::read_to_string(site.file)
             .is_ok_and(|text| text.lines().any(|line| line.starts_with("link:")));
-        check_platform(report, config, platform, is_migration, names_link);
+        check_platform(report, config, platform, is_migration, is_link_explicit);
     }
 
     if config.link == Link::Relay {
@@ -66,14 +66,15 @@ fn check_vip_subnets(
     }
 }
 
-/// `names_link` is true if the operator has chosen the mode, and so may have set the platform up
-/// for it.
+/// Reports a link mode that does not work by default on this cloud or hypervisor. With
+/// `is_link_explicit`, the operator has chosen the mode, and so may have set the platform up for
+/// it.
 fn check_platform(
     report: &mut Report,
     config: &ClusterConfig,
     platform: &Platform,
     is_migration: bool,
-    names_link: bool,
+    is_link_explicit: bool,
 ) {
     let Platform { name, network } = platform;
     let has_one_active_host = has_one_active_host(config);
@@ -94,7 +95,7 @@ fn check_platform(
         );
     } else if !is_relay {
         report.add(
-            is_migration && !names_link,
+            is_migration && !is_link_explicit,
             format!(
                 "this machine runs on {name}, which by default does not flood the VIP's traffic \
                  to every host"

@@ -37,6 +37,9 @@ pub(super) fn inherit_routes(
 
 /// Returns a service's slice states after a configuration change. Mirrors
 /// `onemac_core::slice_states::inherit`.
+///
+/// `sources` names the services in `before` whose traffic it takes over. With `None`, it keeps its
+/// own states. A slice that is missing from the result is `Foreign`.
 pub(super) fn inherited(
     before: &[Service],
     service: &Service,
@@ -66,6 +69,7 @@ pub(super) fn inherited(
         return slices;
     }
 
+    // Without conntrack, the rules cannot tell existing connections from new ones.
     if !service.tracked {
         return BTreeMap::new();
     }

@@ -212,7 +212,8 @@ impl LeaseThread {
         Ok(())
     }
 
-    /// Extends the kernel's lease. `installs` is the installation that `renewal` belongs to.
+    /// Extends the kernel's lease and reports the renewal. An error means that the rules need
+    /// repair. `installs` is the value of [`DesiredLease::installs`] when `renewal` was read.
     fn renew(
         &mut self,
         renewal: &Renewal,
@@ -244,7 +245,7 @@ impl LeaseThread {
             }
             Err(error @ Error::LeaseRemoved) => {
                 // The tables may be stale, so they get no lease until they have been installed
-                // again.
+                // again. If the count has changed, that has already happened.
                 let mut desired = self.desired.lock();
                 if desired.installs == installs {
                     desired.renewal = None;

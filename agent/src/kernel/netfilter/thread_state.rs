@@ -66,6 +66,8 @@ struct ProbeTrace {
 }
 
 impl State {
+    /// Opens the netfilter socket, installs the rules and starts the lease thread. With
+    /// `take_over`, it adopts and returns the previous run's slice states and remaining lease.
     pub(super) fn open(
         mut wanted: DesiredState,
         take_over: bool,
@@ -126,7 +128,7 @@ impl State {
             xdp_filter,
             local_dnat,
         };
-        state.await_renewal();
+        state.request_renewal_notification();
         state.publish_addresses();
         Ok((state, leftover))
     }
@@ -427,7 +429,7 @@ impl State {
     /// Updates the kernel's set elements from the previous desired state to the current one.
     fn write(&mut self, from: &DesiredState) -> bool {
         let is_applied = self.apply(|rules, wanted| rules.change(from, wanted).map(|()| true));
-        self.await_renewal();
+        self.request_renewal_notification();
         is_applied
     }
 
@@ -462,7 +464,7 @@ impl State {
     }
 
     /// Requests a notification of the next renewal if there will be work to do after it.
-    fn await_renewal(&self) {
+    fn request_renewal_notification(&self) {
         if self.has_change_after_renewal() || self.xdp_filter.is_loaded() {
             self.lease.notify_on_next_renewal();
         }
@@ -484,7 +486,7 @@ impl State {
             self.write(&from);
         }
 
-        self.await_renewal();
+        self.request_renewal_notification();
     }
 
     fn publish_addresses(&self) {

@@ -152,6 +152,9 @@ struct Task {
 }
 
 impl Task {
+    /// Reconciles the addresses and routes whenever something may have changed, and sends the
+    /// gratuitous ARP and neighbour advertisements that are due. `rules` publishes the addresses
+    /// that the nftables rules cover, and those for which this host is active.
     async fn run(
         mut self,
         mut inbox: mpsc::UnboundedReceiver<Request>,
@@ -190,11 +193,12 @@ impl Task {
                 Wakeup::Shutdown => return,
             }
 
-            self.follow(&mut rules).await;
+            self.adopt_rules(&mut rules).await;
             let is_unused =
                 self.fenced.all.is_empty() && self.routes.borrow().by_service.is_empty();
+            // Before it goes idle, the task must succeed in removing what is left.
             if !(is_idle && is_unused) {
-                let is_ok = self.check().await;
+                let is_ok = self.reconcile_and_warn().await;
                 is_idle = is_ok && is_unused;
             }
 
@@ -236,7 +240,7 @@ impl Task {
     }
 
     /// Adopts the current state of the rules.
-    async fn follow(&mut self, rules: &mut watch::Receiver<Fenced>) {
+    async fn adopt_rules(&mut self, rules: &mut watch::Receiver<Fenced>) {
         let has_interface_changed = look_up_interfaces(&mut self.fenced.all.clone());
         if has_interface_changed {
             // This gives a new interface its chains. If it fails, no address is active.
@@ -276,7 +280,7 @@ impl Task {
     }
 
     /// Updates the addresses, the routes and the warnings. Returns whether there is no fault.
-    async fn check(&mut self) -> bool {
+    async fn reconcile_and_warn(&mut self) -> bool {
         let kernel = Arc::clone(&self.kernel);
         // The lock keeps this task from adding an address during the teardown.
         let path = kernel.path.lock().await;
@@ -328,7 +332,8 @@ impl Task {
         removed.and(fault)
     }
 
-    /// Removes and adds addresses, and returns the first fault.
+    /// Adds the addresses for which this host is active, removes the agent's other service
+    /// addresses, and updates which ones are announced. Returns the first fault.
     async fn reconcile_addresses(
         &mut self,
         service_interface: &str,
@@ -353,6 +358,7 @@ impl Task {
             let Some(interface) = inventory.interface(&entry.interface) else {
                 continue;
             };
+            // An interface with another index has been recreated, and has no rules yet.
             let is_usable = interface.up && Some(interface.index) == entry.index;
             if !is_usable || self.withheld.contains(&entry.address) {
                 continue;

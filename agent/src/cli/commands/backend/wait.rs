@@ -18,9 +18,10 @@ use crate::observe::conditions::Unhealthy;
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
 
-/// Interval between polls of the agent, and how long after the command its connection counts may
-/// still be stale.
+/// Interval between polls of the agent.
 const POLL: Duration = Duration::from_secs(1);
+
+/// How long after a command the agent's connection counts may still be stale.
 const COUNT_DELAY: Duration = Duration::from_secs(8);
 /// Number of client addresses to print.
 const EXAMPLES: usize = 5;
@@ -45,7 +46,7 @@ pub fn wait(run_dir: &Path, request: &BackendRequest, timeout: Option<Duration>)
     loop {
         sleep(POLL);
         let status: Status = inspect::query(run_dir, "/status")?;
-        let entries = Entries::find(&status, request);
+        let entries = Entries::in_requested_state(&status, request);
 
         // An agent that has just restarted lists no servers for a moment.
         if !entries.backends.is_empty() {
@@ -95,7 +96,7 @@ struct Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
-    fn find(status: &'a Status, request: &BackendRequest) -> Self {
+    fn in_requested_state(status: &'a Status, request: &BackendRequest) -> Self {
         let wants_weight = request.command == BackendCommand::Resume;
 
         let mut entries = Entries::default();
@@ -156,6 +157,8 @@ impl<'a> Entries<'a> {
         longest + POLL
     }
 
+    /// Decides whether a drain that began `elapsed` ago is complete. It waits for the server's
+    /// connections, and only with `--move-clients` also for its UDP and persistent clients.
     fn drain_outcome(&self, request: &BackendRequest, elapsed: Duration) -> Outcome {
         let server = &request.server;
         let connections: Option<u32> = self
@@ -164,6 +167,7 @@ impl<'a> Entries<'a> {
             .map(|backend| backend.cluster.connections)
             .sum();
         match connections {
+            // An earlier count of zero may date from before the drain.
             Some(0) if elapsed >= COUNT_DELAY => {}
             Some(0) | None => {
                 return Outcome::Waiting(format!("counting the connections to {server}"));

@@ -192,7 +192,8 @@ fn start_command() -> String {
     }
 }
 
-/// Writes both files and runs the doctor. The inner result is the doctor's verdict.
+/// Writes the config file and the secret, runs the doctor, and prints the next steps. `link_reason`
+/// tells the operator why the link mode was chosen. The inner result is the doctor's verdict.
 fn write_and_check(
     settings: &Settings,
     secret: Secret,

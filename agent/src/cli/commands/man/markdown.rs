@@ -33,7 +33,7 @@ pub(super) fn page(markdown: &str) -> String {
             while let Some(row) = lines.next_if(|line| line.starts_with('|')) {
                 rows.push(row);
             }
-            roff += &items(&rows);
+            roff += &table_as_list(&rows);
         } else if let Some(item) = line.strip_prefix("- ") {
             let mut item = item.to_owned();
             while let Some(more) = lines.next_if(|line| line.starts_with("  ")) {
@@ -66,7 +66,7 @@ pub(super) fn table(markdown: &str, header: &str) -> String {
         .skip_while(|line| !line.starts_with(header))
         .take_while(|line| line.starts_with('|'))
         .collect();
-    items(&rows)
+    table_as_list(&rows)
 }
 
 /// Converts the table row that describes `file`.
@@ -74,7 +74,7 @@ pub(super) fn row(markdown: &str, file: &str) -> String {
     let begins = format!("| `{file}`");
     let found = markdown.lines().find(|line| line.starts_with(&begins));
     found
-        .map(|row| items(&["| | |", "|---|---|", row]))
+        .map(|row| table_as_list(&["| | |", "|---|---|", row]))
         .unwrap_or_default()
 }
 
@@ -89,7 +89,7 @@ pub(super) fn verbatim(text: &str) -> String {
 
 /// Converts a table to a tagged list. The first cell of a row is the tag. The "Value" column
 /// follows without a label, and the other columns are labelled with their headers.
-fn items(rows: &[&str]) -> String {
+fn table_as_list(rows: &[&str]) -> String {
     let [header, _separator, rows @ ..] = rows else {
         return String::new();
     };

@@ -3,6 +3,7 @@
 
 use crate::control::messages::{Host, State, Status, format_slice_count};
 
+/// Returns the table of hosts, followed by this host's own state.
 pub fn lines(status: &Status) -> Vec<String> {
     let membership = match (&status.view.id, status.view.agreed) {
         (None, _) => "none yet".into(),

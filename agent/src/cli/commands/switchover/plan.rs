@@ -19,6 +19,8 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Plans the drains that make `host` the active host of a service. Fails if it could not take
+    /// over. Nothing is changed yet.
     pub fn new(
         config: &ClusterConfig,
         status: &Status,
