@@ -9,6 +9,7 @@ fn routes(entries: &str) -> String {
 #[test]
 fn converts_every_spelling() {
     for (entry, expected) in [
+        ("default via :: dev eth1", "to: '::/0', interface: eth1"),
         (
             "0.0.0.0/0 gw 192.0.2.1 no_track",
             "to: default, via: 192.0.2.1",

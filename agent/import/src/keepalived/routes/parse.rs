@@ -45,14 +45,14 @@ pub(super) fn route(arguments: &[String]) -> Option<ServiceRoute> {
         }
     }
 
-    // `via 0.0.0.0` and `via ::` mean that there is no gateway.
-    route.via.take_if(|via| via.is_unspecified());
-
     (route.to, route.prefix_length) = match (destination?, route.via.or(route.source)) {
         ("default", Some(IpAddr::V6(_))) => (Ipv6Addr::UNSPECIFIED.into(), 0),
         ("default", _) => (Ipv4Addr::UNSPECIFIED.into(), 0),
         (text, _) => network(text)?,
     };
+
+    // `via 0.0.0.0` and `via ::` mean that there is no gateway.
+    route.via.take_if(|via| via.is_unspecified());
     is_valid(&route).then_some(route)
 }
 
