@@ -12,6 +12,9 @@ use crate::control::messages::Problem;
 /// one of them starts.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// The current problems. One that keeps its key is the same problem, even if its text changes.
+pub type ProblemsByKey = BTreeMap<String, Problem>;
+
 #[derive(Debug, PartialEq, Eq)]
 enum Line {
     Warning(String),
@@ -21,19 +24,20 @@ enum Line {
 #[derive(Default)]
 pub struct FaultLog {
     is_held_down: bool,
-    /// The problems by their text.
+    /// The problems by their key in [`ProblemsByKey`].
     problems: BTreeMap<String, Ongoing>,
 }
 
 struct Ongoing {
     since: Time,
-    is_logged: bool,
+    /// The text with which it has been logged.
+    logged: Option<String>,
 }
 
 impl FaultLog {
     /// Logs the start and the end of this host's hold-down and of the problems. Call this
     /// about once per second.
-    pub fn update(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) {
+    pub fn update(&mut self, now: Time, is_held_down: bool, problems: &ProblemsByKey) {
         for line in self.record(now, is_held_down, problems) {
             match line {
                 Line::Warning(text) => tracing::warn!("{text}"),
@@ -44,7 +48,7 @@ impl FaultLog {
 
     /// Records the current faults, and returns the lines to log for those that have started or
     /// ended. A problem that ends within [`GRACE`] gets no lines.
-    fn record(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) -> Vec<Line> {
+    fn record(&mut self, now: Time, is_held_down: bool, problems: &ProblemsByKey) -> Vec<Line> {
         let mut lines = Vec::new();
         if is_held_down && !self.is_held_down {
             lines.push(Line::Info(
@@ -59,26 +63,26 @@ impl FaultLog {
         self.is_held_down = is_held_down;
 
         let mut previous = std::mem::take(&mut self.problems);
-        for problem in problems {
+        for (key, problem) in problems {
             let Problem {
                 what, code, advice, ..
             } = problem;
-            let mut ongoing = previous.remove(what).unwrap_or(Ongoing {
+            let mut ongoing = previous.remove(key).unwrap_or(Ongoing {
                 since: now,
-                is_logged: false,
+                logged: None,
             });
 
             let is_due = now.since(ongoing.since) >= GRACE;
-            if is_due && !ongoing.is_logged {
+            if is_due && ongoing.logged.is_none() {
                 lines.push(Line::Warning(format!("{what} [{code}]; {advice}")));
+                ongoing.logged = Some(what.clone());
             }
-            ongoing.is_logged = is_due;
-            self.problems.insert(what.clone(), ongoing);
+            self.problems.insert(key.clone(), ongoing);
         }
 
         // The problems that are left over have ended.
-        for (what, ended) in previous {
-            if ended.is_logged {
+        for ended in previous.into_values() {
+            if let Some(what) = ended.logged {
                 lines.push(Line::Info(format!("resolved: {what}")));
             }
         }
@@ -93,24 +97,28 @@ mod tests {
 
     #[test]
     fn lasting_problem_is_logged_once_and_then_resolved() {
-        let problem = [Problem::from(Condition::Probe(ProbeFault::HostsIsolated {
-            port: 7953,
-        }))];
+        let problem = Problem::from(Condition::Probe(ProbeFault::HostsIsolated { port: 7953 }));
         let (mut log, mut lines) = (FaultLog::default(), Vec::new());
         for second in 0..30 {
-            let problems = if matches!(second, 0..3 | 10..20) {
-                &problem[..]
-            } else {
-                &[]
-            };
-            let changes = log.record(Time::from_millis(second * 1000), false, problems);
+            let mut problems = ProblemsByKey::new();
+            if matches!(second, 0..3 | 10..20) {
+                let what = format!("text {second}");
+                problems.insert(
+                    "key".into(),
+                    Problem {
+                        what,
+                        ..problem.clone()
+                    },
+                );
+            }
+            let changes = log.record(Time::from_millis(second * 1000), false, &problems);
             lines.extend(changes.into_iter().map(|line| (second, line)));
         }
         let [(15, Line::Warning(began)), (20, Line::Info(ended))] = &lines[..] else {
             panic!("{lines:?}")
         };
         assert!(
-            began.contains("[vip-traffic-not-received]") && ended.starts_with("resolved: "),
+            began.contains("[vip-traffic-not-received]") && ended == "resolved: text 15",
             "{lines:?}"
         );
     }
@@ -118,8 +126,8 @@ mod tests {
     #[test]
     fn hold_down_is_logged_when_it_begins_and_ends() {
         let mut log = FaultLog::default();
-        let counts =
-            [false, true, true, false, false].map(|it| log.record(Time::default(), it, &[]).len());
+        let counts = [false, true, true, false, false]
+            .map(|it| log.record(Time::default(), it, &ProblemsByKey::new()).len());
         assert_eq!(counts, [0, 1, 0, 1, 0]);
     }
 }

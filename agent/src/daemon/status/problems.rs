@@ -18,6 +18,7 @@ pub(super) use self::services::excluded;
 use super::Snapshot;
 use crate::config::setup;
 use crate::control::messages::Problem;
+use crate::daemon::fault_log::ProblemsByKey;
 use crate::observe::conditions::Condition;
 
 impl Snapshot<'_> {
@@ -52,16 +53,27 @@ impl Snapshot<'_> {
     }
 
     /// Returns the problems that matter to clients, but that no event reports.
-    pub fn problems_to_log(&self) -> Vec<Problem> {
+    pub fn problems_to_log(&self) -> ProblemsByKey {
         let core = &self.agent.status(self.now);
         let detector = Detector {
             snapshot: self,
             core,
         };
 
-        let mut problems = self.probe_problems(core);
-        problems.retain(|problem| problem.urgent);
-        problems.extend(detector.load_faults().into_iter().map(Problem::from));
+        let mut problems = ProblemsByKey::new();
+        for problem in self.probe_problems(core) {
+            if problem.urgent {
+                problems.insert(problem.what.clone(), problem);
+            }
+        }
+
+        // The hosts that these texts name may change every second.
+        for service in &self.context.config.services {
+            for fault in detector.load_faults_of(service) {
+                let key = format!("{} {}", fault.code().id, service.name);
+                problems.insert(key, fault.into());
+            }
+        }
         problems
     }
 }

@@ -7,12 +7,15 @@ use crate::observe::conditions::{Condition, LoadFault};
 
 impl Detector<'_> {
     pub(super) fn load_faults(&self) -> Vec<Condition> {
-        let mut faults = Vec::new();
-        for service in &self.snapshot.context.config.services {
-            faults.extend(self.overload(service));
-            faults.extend(self.missing_signal(service));
-        }
-        faults.into_iter().map(Condition::Load).collect()
+        let services = self.snapshot.context.config.services.iter();
+        services
+            .flat_map(|service| self.load_faults_of(service))
+            .collect()
+    }
+
+    pub(super) fn load_faults_of(&self, service: &Service) -> Vec<Condition> {
+        let faults = [self.overload(service), self.missing_signal(service)];
+        faults.into_iter().flatten().map(Condition::Load).collect()
     }
 
     fn overload(&self, service: &Service) -> Option<LoadFault> {
