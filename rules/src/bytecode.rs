@@ -328,11 +328,11 @@ impl Expr {
                 code.push(load(second, next_register(REG, first)));
             }
             Self::Raw(bytes) => code.push(load(bytes, REG)),
-            Self::Bits(bytes, bits) => {
+            Self::Masked16(bytes, bits) => {
                 code.push(load(bytes, REG));
                 code.push(mask(REG, &bits.to_be_bytes()));
             }
-            Self::Bits4(bytes, bits) => {
+            Self::Masked32(bytes, bits) => {
                 code.push(load(bytes, REG));
                 code.push(mask(REG, &bits.to_be_bytes()));
             }

@@ -329,7 +329,7 @@ impl Op {
     fn to_nft(self, left: Expr) -> &'static str {
         let is_masked = matches!(
             left,
-            Expr::Ip4Fragment | Expr::Ip4FragmentOffset | Expr::Bits(..) | Expr::Bits4(..)
+            Expr::Ip4Fragment | Expr::Ip4FragmentOffset | Expr::Masked16(..) | Expr::Masked32(..)
         );
         match self {
             // nft requires an explicit operator after `&`.
@@ -360,8 +360,8 @@ impl Expr {
             Self::Field(field) => field.to_nft().into(),
             Self::FieldPair(a, b) => format!("{} . {}", a.to_nft(), b.to_nft()),
             Self::Raw(raw) => raw.to_nft(),
-            Self::Bits(raw, mask) => format!("{} & {mask:#x}", raw.to_nft()),
-            Self::Bits4(raw, mask) => format!("{} & {mask:#x}", raw.to_nft()),
+            Self::Masked16(raw, mask) => format!("{} & {mask:#x}", raw.to_nft()),
+            Self::Masked32(raw, mask) => format!("{} & {mask:#x}", raw.to_nft()),
             Self::RawPair(a, b) => format!("{} . {}", a.to_nft(), b.to_nft()),
             Self::ProtocolPort => "meta l4proto . th dport".into(),
             Self::ProtocolSourcePort => "meta l4proto . th sport".into(),

@@ -459,6 +459,9 @@ impl Evaluation<'_> {
             let why = reason.map(Unhealthy::encode);
 
             server.healthy = why.is_none();
+
+            // A health check that passes again always begins slow start, when it is recorded. This
+            // also covers added and resumed servers, but only if all directors support that.
             let has_entered_service = known.record_availability(server);
             if has_entered_service && self.selector.scales_ramps {
                 known.recovered_at = Some(self.now);
@@ -467,8 +470,8 @@ impl Evaluation<'_> {
                 slow_start_progress(known.recovered_at, self.backends.slow_start, self.now);
             server.feedback_percent = known.feedback_percent.unwrap_or(100);
 
-            // Do not report a server with weight 0 as unhealthy, and do not report it as recovered
-            // just because its weight is 0.
+            // A server that awaits its first check is unhealthy, but has no fault. A faulty server
+            // with weight 0 is reported neither as failed nor as recovered.
             if !is_fault {
                 if known.record_recovery() {
                     recovered.push(changed_server(self.service, server, None));

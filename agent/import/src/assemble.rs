@@ -53,8 +53,8 @@ pub(crate) struct Source {
     /// Offset from the default gossip port, used when the hosts run an additional instance.
     pub(crate) port_offset: u16,
     /// Whether a script stops keepalived when a real server fails.
-    pub(crate) stops_with_real_server: bool,
-    pub(crate) general: GlobalSettings,
+    pub(crate) notify_down_stops_keepalived: bool,
+    pub(crate) globals: GlobalSettings,
     /// The notes for [`Imported::to_review`].
     pub(crate) to_review: Vec<Note>,
     pub(crate) lost: Vec<Note>,
@@ -141,7 +141,7 @@ const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports
                              on one host, add the service `{ name: default, mode: single }`";
 
 /// A service with its line number in the source file.
-struct Built {
+struct BuiltService {
     line: usize,
     service: Service,
 }
@@ -174,18 +174,18 @@ pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
 
     let drafts = draft_services(&mut source, &vips);
     let mut taken = Taken::new(&source.services, &drafts, placeholder_vips);
-    let mut built: Vec<Built> = Vec::new();
+    let mut built: Vec<BuiltService> = Vec::new();
     for draft in drafts {
         let line = draft.line;
         if let Some(service) = taken.service(draft, &vips, &mut source.to_review, &mut source.lost)
         {
-            built.push(Built { line, service });
+            built.push(BuiltService { line, service });
         }
     }
 
     let groups = apply_vip_groups(&mut source, &vips, &hosts, &mut built);
-    let is_router = source.general.router;
-    source.general.cuts_sessions = is_router && groups.iter().any(VipGroup::has_checks_or_links);
+    let is_router = source.globals.router;
+    source.globals.cuts_sessions = is_router && groups.iter().any(VipGroup::has_checks_or_links);
     built.extend(active_standby::services(
         &groups,
         &hosts,
@@ -203,7 +203,7 @@ pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
     );
     let services: Vec<&Service> = built.iter().map(|built| &built.service).collect();
     source
-        .general
+        .globals
         .finalize(&services, &mut source.to_review, &mut source.lost);
 
     render(source, &vips, hosts, built)
@@ -273,7 +273,7 @@ fn apply_vip_groups(
     source: &mut Source,
     vips: &[IpAddr],
     hosts: &[text::Host],
-    built: &mut [Built],
+    built: &mut [BuiltService],
 ) -> Vec<VipGroup> {
     let Source { services, lost, .. } = source;
     let balanced_vips: HashSet<IpAddr> = services
@@ -317,7 +317,7 @@ fn apply_vip_groups(
 
         // On a router, or alongside an active/standby virtual server, the remaining traffic also
         // stays on the master.
-        let keeps_other_traffic = source.general.router || group.leader.is_some();
+        let keeps_other_traffic = source.globals.router || group.leader.is_some();
         if had_balanced_vips && keeps_other_traffic {
             group_for_other_traffic.get_or_insert_with(|| group.clone());
         } else if had_balanced_vips {
@@ -339,8 +339,8 @@ fn apply_vip_groups(
     groups
 }
 
-fn drop_excess_services(built: &mut Vec<Built>, lost: &mut Vec<Note>) {
-    if let Some(Built { line, .. }) = built.get(MAX_SERVICES) {
+fn drop_excess_services(built: &mut Vec<BuiltService>, lost: &mut Vec<Note>) {
+    if let Some(BuiltService { line, .. }) = built.get(MAX_SERVICES) {
         let what = format_args!(
             "the VIPs without a virtual server need a service, but the limit of {MAX_SERVICES} is \
              reached. Move them to a second cluster"
@@ -355,7 +355,7 @@ fn render(
     source: Source,
     vips: &[IpAddr],
     hosts: Vec<text::Host>,
-    built: Vec<Built>,
+    built: Vec<BuiltService>,
 ) -> Result<Imported, ImportErrors> {
     let Source {
         program,
@@ -374,7 +374,7 @@ fn render(
         port_offset: source.port_offset,
         vips: vips.collect(),
         hosts,
-        general: source.general,
+        globals: source.globals,
         built,
     };
     let yaml = validate::prune_until_valid(&mut config, &mut lost)?;

@@ -49,13 +49,15 @@ pub fn ipvsadm_cluster(text: &str, hosts: &[GivenHost]) -> Result<Imported, Impo
     if let Some(note) = check_input_format(text) {
         return Err(ImportErrors::one(note));
     }
-    limits::ensure(text.lines().count() <= MAX_LINES, MAX_LINES + 1, || {
+
+    let first_excess_line = MAX_LINES + 1;
+    limits::ensure(text.lines().count() <= MAX_LINES, first_excess_line, || {
         format!("the input has more than {MAX_LINES} lines")
     })?;
 
     let Table {
         services,
-        general,
+        globals,
         mut lost,
         other_command_lines,
         ..
@@ -89,7 +91,7 @@ pub fn ipvsadm_cluster(text: &str, hosts: &[GivenHost]) -> Result<Imported, Impo
         directors,
         program: "ipvsadm",
         services,
-        general,
+        globals,
         lost,
         ..Source::default()
     })
@@ -175,7 +177,7 @@ struct Table {
     services: Services,
     /// The skipped virtual services, as named in the file. Their real servers are skipped too.
     refused: HashSet<String>,
-    general: GlobalSettings,
+    globals: GlobalSettings,
     lost: Vec<Note>,
     /// The line of each command other than ipvsadm.
     other_command_lines: Vec<usize>,
@@ -271,7 +273,7 @@ impl Table {
             Command::SetTimeouts => self.set_timeouts(line_number, arguments)?,
             Command::StartDaemon => self.start_daemon(line_number, arguments)?,
             // onemac runs either both sync daemons or neither.
-            Command::StopDaemon => self.general.disable_sync(),
+            Command::StopDaemon => self.globals.disable_sync(),
             Command::Restore => return Err(RESTORE_NOTE.into()),
             Command::Other => {}
         }
@@ -336,14 +338,14 @@ impl Table {
             );
         };
 
-        self.general
+        self.globals
             .set_timeouts(line_number, [tcp, tcpfin, udp].map(Some), &mut self.lost);
         Ok(())
     }
 
     fn start_daemon(&mut self, line_number: usize, arguments: &Arguments) -> Result<(), String> {
         let interface = arguments.value("mcast-interface").unwrap_or("eth0");
-        self.general
+        self.globals
             .enable_sync(line_number, interface, arguments.value("syncid"))?;
 
         let others = ["mcast-group", "mcast-port", "mcast-ttl", "sync-maxlen"];

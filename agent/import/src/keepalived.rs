@@ -128,6 +128,7 @@ pub fn keepalived_cluster(
 
 /// Reads a file as keepalived does on `host`. `offset` is added to its line numbers, which continue
 /// from one file to the next. `usage` counts towards the size limits of the whole import.
+/// `files` looks up other files of the node, such as its scripts.
 fn read_node(
     text: &str,
     offset: usize,
@@ -152,9 +153,10 @@ fn read_node(
     for block in file.all("SSL") {
         reader.read_ssl(block);
     }
+
     reader.report_keywords(&["top"], &file);
     reader.report_mail(&file);
-    reader.source.stops_with_real_server = reader.stops_with_real_server(&file);
+    reader.source.notify_down_stops_keepalived = reader.notify_down_stops_keepalived(&file);
 
     for statement in &file.block {
         match statement.keyword() {
@@ -463,8 +465,8 @@ impl<'a> Reader<'a> {
             self.read(statement, number(Some(text), name))
         });
 
-        let Source { general, lost, .. } = &mut self.source;
-        general.set_timeouts(statement.line, seconds, lost);
+        let Source { globals, lost, .. } = &mut self.source;
+        globals.set_timeouts(statement.line, seconds, lost);
     }
 
     /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The ID defaults to that of
@@ -493,7 +495,7 @@ impl<'a> Reader<'a> {
         let router_id = instance.and_then(|block| block.value_of("virtual_router_id"));
         let id = word_after(statement, "id").or(router_id);
         self.source
-            .general
+            .globals
             .enable_sync(statement.line, interface, id)
     }
 }

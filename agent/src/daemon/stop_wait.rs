@@ -83,6 +83,7 @@ impl StopWait {
         };
 
         let remedy = match agent.stop_deadline() {
+            // The host is leaving because of its configuration, and has not been told to stop.
             None => Remedy::Stop(config.timing.stop_timeout()),
             Some(_) if has_systemd => Remedy::SystemctlKill,
             Some(_) => Remedy::SecondSignal,

@@ -489,7 +489,8 @@ fn subnet(message: &AddressMessage) -> Option<(u32, IpNet)> {
 }
 
 /// Adds a unicast route's gateways to the snapshot, and records either its interfaces as uplinks or
-/// its destination as on-link. `snapshot.ip_tunnels` must already be complete.
+/// its destination as on-link. The interfaces of a usable default route also go into
+/// `snapshot.default`. `snapshot.ip_tunnels` must already be complete.
 fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     if route.header.kind != RouteType::Unicast {
         return;
@@ -546,6 +547,7 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     }
 }
 
+/// Unlike [`rtnl::has_gateway`], ignores a gateway of the other IP version (`RTA_VIA`).
 fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     rtnl::ip(attribute!(attributes, RouteAttribute::Gateway)?)
 }

@@ -140,6 +140,7 @@ pub fn plan(
         }
     };
 
+    // The server has the VIPs, so it would respond to client frames sent to a multicast MAC.
     if config.link != Link::Unicast {
         let devices: BTreeSet<&str> = own
             .iter()

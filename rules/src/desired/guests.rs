@@ -142,7 +142,7 @@ impl Plan<'_> {
 
     fn match_placeholder(&self) -> Statement {
         let (network, _) = placeholder_network(self.wanted.indexes.interface);
-        let prefix = Expr::Bits4(IP4_DADDR, u32::MAX << VIP_BITS);
+        let prefix = Expr::Masked32(IP4_DADDR, u32::MAX << VIP_BITS);
         is(prefix, Value::Raw(network.octets().to_vec()))
     }
 

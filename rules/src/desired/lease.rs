@@ -216,7 +216,7 @@ impl Plan<'_> {
     /// leave the host.
     pub(super) fn renewal(&self) -> Rule {
         let token = RawField { len: 8, ..RENEWAL };
-        let first_bit = Expr::Bits4(RawField { len: 4, ..token }, 0x8000_0000);
+        let first_bit = Expr::Masked32(RawField { len: 4, ..token }, 0x8000_0000);
 
         rule(
             "A lease renewal from the agent, identified by its token. Store its time and drop the \

@@ -21,7 +21,7 @@ const FIRST: u16 = 0x02bf;
 const IPV4_MULTICAST_PREFIX: [u8; 3] = [0x01, 0x00, 0x5e];
 
 /// The first four bits of an IPv4 multicast address.
-const MULTICAST: Expr = Expr::Bits(
+const MULTICAST: Expr = Expr::Masked16(
     RawField {
         base: Base::Network,
         offset: 16,

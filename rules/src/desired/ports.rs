@@ -28,9 +28,9 @@ const BOTH_PORTS: RawField = RawField {
     len: 4,
 };
 /// The destination port, masked out of the pair.
-const DESTINATION: Expr = Expr::Bits4(BOTH_PORTS, 0xffff);
+const DESTINATION: Expr = Expr::Masked32(BOTH_PORTS, 0xffff);
 /// The IPv4 identification and fragment fields, masked to the More Fragments flag and the offset.
-const IP4_FRAGMENT: Expr = Expr::Bits4(
+const IP4_FRAGMENT: Expr = Expr::Masked32(
     RawField {
         base: Base::Network,
         offset: 4,
@@ -44,7 +44,7 @@ const QUOTED_FIRST: RawField = RawField {
     offset: 8,
     len: 1,
 };
-const QUOTED_OFFSET: Expr = Expr::Bits(
+const QUOTED_OFFSET: Expr = Expr::Masked16(
     RawField {
         base: Base::Transport,
         offset: 14,

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::model::*;
 
-const IP_VERSION: Expr = Expr::Bits4(word(Base::Network, 0), 0xf000_0000);
-const IP4_FRAGMENT_OFFSET: Expr = Expr::Bits4(word(Base::Network, 4), 0x1fff);
+const IP_VERSION: Expr = Expr::Masked32(word(Base::Network, 0), 0xf000_0000);
+const IP4_FRAGMENT_OFFSET: Expr = Expr::Masked32(word(Base::Network, 4), 0x1fff);
 
 /// The word of the TCP header that holds the flags, and their bits in it.
 const TCP_FLAGS: RawField = word(Base::Transport, 12);
@@ -70,7 +70,7 @@ impl Plan<'_> {
         let bits = match common {
             0 => return None,
             u32::MAX if op == Op::Eq => Expr::Raw(field),
-            _ => Expr::Bits4(field, common),
+            _ => Expr::Masked32(field, common),
         };
         Some(Statement::Compare(bits, op, value(first & common)))
     }
@@ -100,14 +100,14 @@ impl IpVersion {
         vec![
             self.match_header(),
             has(IP4_PROTOCOL, &[Protocol::Tcp.number()]),
-            is_not(Expr::Bits4(TCP_FLAGS, FIN | SYN | RST | ACK), value(SYN)),
+            is_not(Expr::Masked32(TCP_FLAGS, FIN | SYN | RST | ACK), value(SYN)),
         ]
     }
 }
 
 /// Matches the segments that close a connection. The packet must be known to be TCP.
 pub(super) fn has_fin_or_rst() -> Statement {
-    is_not(Expr::Bits4(TCP_FLAGS, FIN | RST), Value::Zero4)
+    is_not(Expr::Masked32(TCP_FLAGS, FIN | RST), Value::Zero4)
 }
 
 /// Returns a pre-filter for the frames from a MAC address.

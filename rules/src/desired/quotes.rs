@@ -60,7 +60,7 @@ fn first_fragment6() -> Quote {
     Quote {
         matching: vec![
             has(QUOTED_PORT6.protocol, &[FRAGMENT]),
-            is(Expr::Bits(OFFSET, OFFSET_BITS), Value::Zero),
+            is(Expr::Masked16(OFFSET, OFFSET_BITS), Value::Zero),
         ],
         port: QuotedPort {
             protocol: NEXT_HEADER,

@@ -37,7 +37,7 @@ struct Subnet {
 impl Subnet {
     fn compare(self, field: RawField, op: Op) -> Statement {
         Statement::Compare(
-            Expr::Bits4(field, self.mask),
+            Expr::Masked32(field, self.mask),
             op,
             Value::Raw(self.network.to_be_bytes().into()),
         )

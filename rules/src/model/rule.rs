@@ -178,10 +178,10 @@ pub enum Expr {
     /// Bytes that nft has no name for.
     Raw(RawField),
     /// `@base,offset,length & mask`: a masked two-byte raw field.
-    Bits(RawField, u16),
+    Masked16(RawField, u16),
     /// `@base,offset,length & mask`: a masked four-byte raw field, which the kernel evaluates
     /// faster than a two-byte one.
-    Bits4(RawField, u32),
+    Masked32(RawField, u32),
     /// A concatenation of two raw fields.
     RawPair(RawField, RawField),
     /// `meta l4proto . th dport`: the protocol and destination port.

@@ -50,7 +50,7 @@ impl<T> Owned<T> {
 
     /// Adds room for a value of `len` bytes to `max_bytes`. Call this for every name, key and other
     /// value of variable length when it is set.
-    fn reserve_value(&mut self, len: usize) {
+    fn add_to_max_bytes(&mut self, len: usize) {
         self.max_bytes += len + ATTRIBUTE_OVERHEAD_BYTES;
     }
 
@@ -173,8 +173,8 @@ pub(crate) fn table(
 ) -> Result<Owned<sys::nftnl_table>, Error> {
     let name = c_string(table_id.table)?;
     let mut object = empty_table();
-    object.reserve_value(name.count_bytes());
-    object.reserve_value(userdata.len());
+    object.add_to_max_bytes(name.count_bytes());
+    object.add_to_max_bytes(userdata.len());
 
     // SAFETY: the object is valid; libnftnl copies name and user data.
     unsafe {
@@ -205,8 +205,8 @@ pub(crate) fn chain_named(
     let name = c_string(name)?;
 
     let mut object = empty_chain();
-    object.reserve_value(table.count_bytes());
-    object.reserve_value(name.count_bytes());
+    object.add_to_max_bytes(table.count_bytes());
+    object.add_to_max_bytes(name.count_bytes());
 
     let raw = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings.
@@ -236,8 +236,8 @@ pub(crate) fn chain(
     let userdata = chain.userdata();
 
     let mut object = chain_named(table_id, &chain.name)?;
-    object.reserve_value(device.as_deref().map_or(0, CStr::count_bytes));
-    object.reserve_value(userdata.len());
+    object.add_to_max_bytes(device.as_deref().map_or(0, CStr::count_bytes));
+    object.add_to_max_bytes(userdata.len());
 
     let raw = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings and user data.
@@ -278,8 +278,8 @@ pub(crate) fn rule_selector(
     let chain = chain.map(c_string).transpose()?;
 
     let mut object = empty_rule();
-    object.reserve_value(table.count_bytes());
-    object.reserve_value(chain.as_deref().map_or(0, CStr::count_bytes));
+    object.add_to_max_bytes(table.count_bytes());
+    object.add_to_max_bytes(chain.as_deref().map_or(0, CStr::count_bytes));
 
     let raw = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings.
@@ -306,13 +306,13 @@ pub(crate) fn rule(
     let mut object = rule_selector(table_id, Some(chain))?;
     for code in rule.bytecode(table_id.family) {
         let expression = expression(&code)?;
-        object.reserve_value(expression.max_bytes);
+        object.add_to_max_bytes(expression.max_bytes);
         // SAFETY: both pointers are valid, and the rule takes ownership of the expression.
         unsafe { sys::nftnl_rule_add_expr(object.as_ptr(), expression.release()) };
     }
 
     let userdata = rule.userdata();
-    object.reserve_value(userdata.len());
+    object.add_to_max_bytes(userdata.len());
     if !userdata.is_empty() {
         // SAFETY: the object is valid; libnftnl copies the data.
         unsafe {
@@ -334,7 +334,7 @@ pub(crate) fn expression(code: &Bytecode) -> Result<Owned<sys::nftnl_expr>, Erro
     let mut object = Owned::new(pointer, sys::nftnl_expr_free, None);
 
     for (number, value) in &code.attributes {
-        object.reserve_value(match value {
+        object.add_to_max_bytes(match value {
             Attribute::U8(_) | Attribute::U32(_) | Attribute::U64(_) => size_of::<u64>(),
             Attribute::Bytes(bytes) => bytes.len(),
             Attribute::Text(text) => text.len(),
@@ -403,7 +403,7 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
 pub(crate) fn set_named(table_id: TableId<'_>, name: &str) -> Result<Owned<sys::nftnl_set>, Error> {
     let mut object = set_selector(table_id)?;
     let name = c_string(name)?;
-    object.reserve_value(name.count_bytes());
+    object.add_to_max_bytes(name.count_bytes());
 
     // SAFETY: the object is valid; libnftnl copies the string.
     unsafe { sys::nftnl_set_set_str(object.as_ptr(), sys::NFTNL_SET_NAME as u16, name.as_ptr()) };
@@ -414,7 +414,7 @@ pub(crate) fn set_named(table_id: TableId<'_>, name: &str) -> Result<Owned<sys::
 pub(crate) fn set_selector(table_id: TableId<'_>) -> Result<Owned<sys::nftnl_set>, Error> {
     let table = c_string(table_id.table)?;
     let mut object = empty_set();
-    object.reserve_value(table.count_bytes());
+    object.add_to_max_bytes(table.count_bytes());
 
     // SAFETY: the object is valid; libnftnl copies the string.
     unsafe {
@@ -436,7 +436,7 @@ pub(crate) fn set(
 ) -> Result<Owned<sys::nftnl_set>, Error> {
     let mut object = set_named(table_id, &set.name)?;
     let userdata = set.userdata();
-    object.reserve_value(userdata.len());
+    object.add_to_max_bytes(userdata.len());
 
     let raw = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies the data.
@@ -509,9 +509,9 @@ fn add_element(object: &mut Owned<sys::nftnl_set>, element: &RawElement) -> Resu
     };
 
     object.max_bytes += FIXED_ATTRIBUTES_BYTES;
-    object.reserve_value(element.key.len());
-    object.reserve_value(data.len());
-    object.reserve_value(chain.as_deref().map_or(0, CStr::count_bytes));
+    object.add_to_max_bytes(element.key.len());
+    object.add_to_max_bytes(data.len());
+    object.add_to_max_bytes(chain.as_deref().map_or(0, CStr::count_bytes));
 
     // SAFETY: the element is valid after the null check, and the set takes ownership of it. All
     // other data is copied.

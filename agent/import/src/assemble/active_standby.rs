@@ -11,7 +11,7 @@ use onemac_config::{
 
 use super::allocate::Taken;
 use super::text::Host;
-use super::{Built, VipGroup};
+use super::{BuiltService, VipGroup};
 use crate::notes::Note;
 
 /// Restricts the VIP groups to the addresses in `vips`, removes duplicate addresses, and merges the
@@ -66,7 +66,7 @@ pub(super) fn note_first_host(vip_group: &VipGroup, hosts: &[Host]) -> Option<No
 pub(super) fn serve_on_master(
     vip_group: &mut VipGroup,
     hosts: &[Host],
-    Built { line, service }: &mut Built,
+    BuiltService { line, service }: &mut BuiltService,
     lost: &mut Vec<Note>,
 ) {
     let template = single_mode_service(vip_group, hosts);
@@ -133,10 +133,10 @@ fn needs_forwarding(backends: &Backends) -> bool {
 pub(super) fn add_checks_to_directors(
     vip_group: &VipGroup,
     vips: &[IpAddr],
-    built: &mut [Built],
+    built: &mut [BuiltService],
     lost: &mut Vec<Note>,
 ) {
-    for Built { service, .. } in built {
+    for BuiltService { service, .. } in built {
         if !vip_group.covers(service, vips) {
             continue;
         }
@@ -222,7 +222,7 @@ pub(super) fn services(
     taken: &mut Taken,
     is_router: bool,
     lost: &mut Vec<Note>,
-) -> Vec<Built> {
+) -> Vec<BuiltService> {
     let Some(first) = vip_groups.first() else {
         return Vec::new();
     };
@@ -286,7 +286,7 @@ pub(super) fn services(
     if is_router {
         default.track = Track::Sessions;
     }
-    built.push(Built {
+    built.push(BuiltService {
         line: first.line,
         service: default,
     });
@@ -347,7 +347,7 @@ fn all_ports_service(
     vips: Vec<IpAddr>,
     hosts: &[Host],
     taken: &mut Taken,
-) -> Built {
+) -> BuiltService {
     let service = Service {
         name: taken.reserve_name(&vip_group.name),
         ports: vec![PortRange {
@@ -362,7 +362,7 @@ fn all_ports_service(
         cut_connections: vip_group.has_checks_or_links() && vip_group.leader.is_none(),
         ..single_mode_service(vip_group, hosts)
     };
-    Built {
+    BuiltService {
         line: vip_group.line,
         service,
     }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use onemac_config::{Gateway, Method, ServerAddress};
 
-use super::{Built, ServerGateway};
+use super::{BuiltService, ServerGateway};
 use crate::notes::Note;
 use crate::subnet::common_bits;
 
@@ -39,13 +39,13 @@ pub(super) fn nearest(gateways: &[ServerGateway], server: IpAddr) -> Option<Gate
 /// Keeps the gateways on one interface, as a config requires, and reports those that are missing or
 /// unused.
 pub(super) fn finalize(
-    built: &mut [Built],
+    built: &mut [BuiltService],
     gateways: &[ServerGateway],
     unknown: &mut Vec<Note>,
     lost: &mut Vec<Note>,
 ) {
     let mut used: Vec<Gateway> = Vec::new();
-    for Built { line, service } in built {
+    for BuiltService { line, service } in built {
         let Some(backends) = &mut service.backends else {
             continue;
         };

@@ -9,7 +9,7 @@ use onemac_config::{
     services_to_yaml,
 };
 
-use super::{Built, Director};
+use super::{BuiltService, Director};
 use crate::global_settings::GlobalSettings;
 use crate::lvs::VirtualService;
 use crate::notes::Note;
@@ -153,8 +153,8 @@ pub(super) struct ConfigText {
     pub(super) vips: Vec<(IpAddr, Option<u8>)>,
     pub(super) hosts: Vec<Host>,
     pub(super) port_offset: u16,
-    pub(super) general: GlobalSettings,
-    pub(super) built: Vec<Built>,
+    pub(super) globals: GlobalSettings,
+    pub(super) built: Vec<BuiltService>,
 }
 
 /// A removable part of the generated config.
@@ -222,7 +222,7 @@ impl ConfigText {
             );
         }
 
-        out += &self.general.to_yaml();
+        out += &self.globals.to_yaml();
 
         let services: Vec<Service> = self
             .built
@@ -277,11 +277,11 @@ impl ConfigText {
     pub(super) fn remove_part(&mut self, part: Part) -> Option<(Option<usize>, String)> {
         match part {
             Part::General => {
-                self.general.drop_ipvs_settings();
+                self.globals.drop_ipvs_settings();
                 Some((None, "connection synchronisation and IPVS timeouts".into()))
             }
             Part::Check(index) => {
-                let Built { line, service } = self.built.get_mut(index)?;
+                let BuiltService { line, service } = self.built.get_mut(index)?;
                 let server_check = service
                     .backends
                     .as_mut()
@@ -296,7 +296,7 @@ impl ConfigText {
                 ))
             }
             Part::Hooks(index) => {
-                let Built { line, service } = self.built.get_mut(index)?;
+                let BuiltService { line, service } = self.built.get_mut(index)?;
                 service.role_hooks.clear();
                 Some((
                     Some(*line),
@@ -304,7 +304,7 @@ impl ConfigText {
                 ))
             }
             Part::Addresses(index) => {
-                let Built { line, service } = self.built.get_mut(index)?;
+                let BuiltService { line, service } = self.built.get_mut(index)?;
                 service.addresses.clear();
                 Some((
                     Some(*line),
@@ -315,7 +315,7 @@ impl ConfigText {
                 ))
             }
             Part::Routes(index) => {
-                let Built { line, service } = self.built.get_mut(index)?;
+                let BuiltService { line, service } = self.built.get_mut(index)?;
                 service.routes.clear();
                 Some((
                     Some(*line),
@@ -327,7 +327,7 @@ impl ConfigText {
                     return None;
                 }
 
-                let Built { line, service } = self.built.remove(index);
+                let BuiltService { line, service } = self.built.remove(index);
                 Some((Some(line), format!("the service {}", service.name)))
             }
         }

@@ -82,7 +82,7 @@ pub(super) fn vip_group(
 
     let master_down = master_down(&ranked, node_count);
     source
-        .general
+        .globals
         .tolerate_pause(master_down, first.line, &mut source.lost);
 
     let is_director = !source.services.is_empty();

@@ -22,7 +22,7 @@ const NO_FAILBACK: &str = "`preempt` is off, because a script stops keepalived o
 
 impl Reader<'_> {
     /// Whether the `notify_down` script of a real server stops keepalived.
-    pub(super) fn stops_with_real_server(&self, file: &Statement) -> bool {
+    pub(super) fn notify_down_stops_keepalived(&self, file: &Statement) -> bool {
         let scripts: BTreeSet<&str> = file
             .all("virtual_server")
             .filter_map(|service| service.get("real_server")?.value_of("notify_down"))
@@ -41,7 +41,7 @@ pub(super) fn is_manual(preferred: &Instance, trackers: &[Tracker], source: &mut
     let by_hook = preferred.scripts.iter().any(|script| {
         matches!(script.role, Role::Standby | Role::Fault) && script.analysis.controls_keepalived
     });
-    let by_real_server = source.stops_with_real_server
+    let by_real_server = source.notify_down_stops_keepalived
         && source.services.iter().any(|service| service.is_master_only);
 
     let is_manual = by_tracker || by_hook || by_real_server;

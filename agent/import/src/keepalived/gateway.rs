@@ -23,8 +23,8 @@ pub(super) fn decide(
     answer: Option<bool>,
     source: &mut Source,
 ) {
-    source.general.router = answer == Some(true);
-    if source.general.router {
+    source.globals.router = answer == Some(true);
+    if source.globals.router {
         source.to_review.push(Note::general(format_args!(
             "`router`: the clients are taken to be on {}; if they are not, swap `vips` and \
              `addresses` with their interfaces. Every host needs IP forwarding and its NAT rules; \

@@ -15,9 +15,9 @@ use crate::subnet::common_bits;
 
 /// Sets the link mode in `source`. `requested` is the operator's choice from `--link`.
 pub(super) fn decide(instances: &[&Instance], requested: Option<Link>, source: &mut Source) {
-    source.general.link = requested;
+    source.globals.link = requested;
     require_relay_for_provider(instances, source);
-    if source.general.link.is_none() {
+    if source.globals.link.is_none() {
         choose_default(instances, source);
     }
 }
@@ -29,7 +29,7 @@ fn require_relay_for_provider(instances: &[&Instance], source: &mut Source) {
         return;
     };
 
-    let link = *source.general.link.get_or_insert(Link::Relay);
+    let link = *source.globals.link.get_or_insert(Link::Relay);
     let meets_requirements = link == Link::Relay
         && source.services.is_empty()
         && source.vip_groups.len() == 1
@@ -77,7 +77,7 @@ fn choose_default(instances: &[&Instance], source: &mut Source) {
         return;
     }
 
-    source.general.link = Some(Link::Relay);
+    source.globals.link = Some(Link::Relay);
     if host_addresses.is_empty()
         && let Some((vip, length)) = subnets.first()
     {
@@ -106,7 +106,7 @@ fn reason_to_flood(
                 .into(),
         );
     }
-    if source.general.router {
+    if source.globals.router {
         return Some("the VIPs are a gateway".into());
     }
 

@@ -178,7 +178,7 @@ impl Reader<'_> {
         let id = block.value_of("virtual_router_id");
         let result = self
             .source
-            .general
+            .globals
             .enable_sync(statement.line, interface, id);
         if let Err(what) = result {
             self.report_unsupported(statement, what);

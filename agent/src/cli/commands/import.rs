@@ -66,11 +66,11 @@ pub fn import(source: &Import) -> Result<()> {
         } => {
             let paths: Vec<&PathBuf> = std::iter::once(file).chain(peers).collect();
             let texts = read_node_files(&mut input, &paths)?;
-            let copies: Vec<Option<PathBuf>> = paths
+            let config_directories: Vec<Option<PathBuf>> = paths
                 .iter()
                 .map(|path| copied_directory(&std::path::absolute(path).ok()?))
                 .collect();
-            let files = config_files(&paths, &texts, &copies);
+            let files = config_files(&paths, &texts, &config_directories);
 
             let machine = Machine {
                 name: &super::init::hostname().unwrap_or_default(),
@@ -113,16 +113,16 @@ fn read_node_files(input: &mut Input, paths: &[&PathBuf]) -> Result<Vec<String>>
 fn config_files<'a>(
     paths: &[&'a PathBuf],
     texts: &'a [String],
-    copies: &'a [Option<PathBuf>],
+    config_directories: &'a [Option<PathBuf>],
 ) -> Vec<ConfigFile<'a>> {
     paths
         .iter()
         .zip(texts)
-        .zip(copies)
-        .map(|((path, text), copy)| ConfigFile {
+        .zip(config_directories)
+        .map(|((path, text), directory)| ConfigFile {
             name: host_name(path),
             text,
-            directory: copy.as_deref().and_then(Path::to_str),
+            directory: directory.as_deref().and_then(Path::to_str),
         })
         .collect()
 }

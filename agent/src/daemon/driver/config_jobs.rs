@@ -69,8 +69,9 @@ pub struct Files {
 pub enum DiskResult {
     Read(Result<Files>),
     Replaced(Files, Previous),
-    Restored,
-    /// The edit is complete, and there is nothing to load.
+    /// A requested rollback has restored the previous file.
+    RolledBack,
+    /// The edit has failed or is complete, and there is nothing to load.
     Finished(CommandResult),
 }
 
@@ -180,13 +181,14 @@ impl Driver {
                         Ok(message)
                     }
                     Err(why) => {
-                        // The job continues here once the file has been restored.
+                        // The job stays in the queue. Once the file has been restored, the error
+                        // comes back as `DiskResult::Finished`.
                         self.restore_rejected_file(undo, why);
                         return;
                     }
                 }
             }
-            (DiskResult::Restored, _) => Ok(self.load_previous_config()),
+            (DiskResult::RolledBack, _) => Ok(self.load_previous_config()),
             (DiskResult::Finished(result), _) => result.map_err(Failure::from),
             (DiskResult::Read(_) | DiskResult::Replaced(..), _) => {
                 Err(failed!("the request was lost"))
@@ -427,7 +429,7 @@ fn roll_back(
 ) -> DiskResult {
     match previous {
         Some(Ok(previous)) => match applied::restore(file, text, &previous) {
-            Ok(()) => DiskResult::Restored,
+            Ok(()) => DiskResult::RolledBack,
             Err(why) => DiskResult::Finished(Err(Refusal::Failed(why))),
         },
         Some(Err(why)) => DiskResult::Finished(Err(why)),

@@ -49,7 +49,7 @@ use crate::kernel::{Kernel, PathState};
 pub struct Probes {
     monitor: DeliveryMonitor,
     sockets: Sockets,
-    own: LocalAddresses,
+    own_addresses: LocalAddresses,
     send_socket: Option<PacketSocket>,
     /// MAC addresses of the hosts whose probes the rules accept.
     allowed_senders: BTreeSet<MacAddr>,
@@ -69,7 +69,7 @@ impl Probes {
         Probes {
             monitor: DeliveryMonitor::new(now, probe_config(&context.config)),
             sockets: Sockets::default(),
-            own: LocalAddresses::default(),
+            own_addresses: LocalAddresses::default(),
             send_socket: None,
             allowed_senders: BTreeSet::new(),
             counters: Counters::default(),
@@ -134,7 +134,7 @@ impl Probes {
         path: &PathState,
         kernel: &Kernel,
     ) -> Vec<Input> {
-        self.own.refresh(now, &path.name);
+        self.own_addresses.refresh(now, &path.name);
 
         // Run this first, so that when a host's probes resume after a stall, its replies have
         // already been processed.
@@ -143,7 +143,7 @@ impl Probes {
             context,
             agent,
             path,
-            own: &self.own,
+            own: &self.own_addresses,
             seen: self.monitor.history(),
         });
 
@@ -168,7 +168,8 @@ impl Probes {
         if self.monitor.reconfigure(now, probe_config(config)) {
             self.sockets = Sockets::default();
         }
-        self.monitor.relay.shares_gossip_interface = self.own.contains(context.host.gossip.ip());
+        self.monitor.relay.shares_gossip_interface =
+            self.own_addresses.contains(context.host.gossip.ip());
         self.monitor.begin_tick(now, agent, path.up);
 
         self.sockets.open(
@@ -192,7 +193,9 @@ impl Probes {
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
         let evidence = Evidence {
             counters: self.counters.poll(now, wanted, &kernel.netfilter),
-            client_frames: self.tap.poll(wanted.client_frames, path, config, &self.own),
+            client_frames: self
+                .tap
+                .poll(wanted.client_frames, path, config, &self.own_addresses),
             cannot_serve: PerVersion { v4, v6 },
         };
         self.monitor.assess(now, agent, &evidence)
@@ -288,7 +291,7 @@ impl Probes {
         let port = self.monitor.config().port;
         let keys = context.secrets.keys();
         let padded_size = if round.is_large {
-            self.own.frame_size()
+            self.own_addresses.frame_size()
         } else {
             0
         };
@@ -299,7 +302,7 @@ impl Probes {
                 continue;
             };
             let version = version_of(&vip);
-            let Some(source) = self.own.address(version, &config.vips) else {
+            let Some(source) = self.own_addresses.address(version, &config.vips) else {
                 continue;
             };
             let sender = FrameSender {

@@ -50,7 +50,7 @@ impl Probes {
                 context,
                 agent,
                 path,
-                own: &self.own,
+                own: &self.own_addresses,
                 seen: self.monitor.history(),
             });
         }
@@ -59,7 +59,7 @@ impl Probes {
         }
 
         for frame in self.prober.clients.iter().flat_map(tap::frames) {
-            if let Some(frame) = client_frame(&frame, path.mac, config, &self.own)
+            if let Some(frame) = client_frame(&frame, path.mac, config, &self.own_addresses)
                 && !targets::is_host(config, agent, frame.mac)
             {
                 agent.reachability.handle_client_frame(frame);
@@ -80,7 +80,10 @@ impl Probes {
         path: &PathState,
     ) {
         for probe in agent.probe(now) {
-            if let Some(source) = self.own.address(version_of(&probe.target), &config.vips) {
+            if let Some(source) = self
+                .own_addresses
+                .address(version_of(&probe.target), &config.vips)
+            {
                 let from = (MacAddr(path.mac), source);
                 let frame = request(from, probe.target, probe.mac.map(MacAddr));
                 self.resolution.send(frame);
@@ -114,13 +117,13 @@ impl Probes {
         let mut routers = targets::routers(config, kernel.return_path.next_hops());
         // Routers may ignore a probe from outside their subnet, which would look like an outage.
         routers.retain(|router| {
-            self.own.is_on_link(*router) || !targets::is_in_vip_subnet(config, *router)
+            self.own_addresses.is_on_link(*router) || !targets::is_in_vip_subnet(config, *router)
         });
 
         let [v4, v6] = IpVersion::BOTH.map(|version| {
             path.carrier
                 && versions(&config.vips).contains(&version)
-                && self.own.address(version, &config.vips).is_some()
+                && self.own_addresses.address(version, &config.vips).is_some()
         });
         agent
             .reachability

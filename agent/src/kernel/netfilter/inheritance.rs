@@ -74,7 +74,8 @@ pub(super) fn inherited(
         return BTreeMap::new();
     }
 
-    // Keep the existing connections of every slice that may have some.
+    // Keep the existing connections of every slice that may have some. `Moving` accepts no new
+    // ones, which a host that still has the old configuration may be accepting.
     let predecessors = sources.into_iter().chain(former);
     predecessors
         .flat_map(|predecessor| &predecessor.slices)

@@ -122,7 +122,8 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
              has been stable for a while"
                 .into(),
             if context.partitioned {
-                host_down_advice(true, false)
+                let is_serving = false;
+                host_down_advice(context.partitioned, is_serving)
             } else {
                 "check the cable, and the switch port for errors or congestion; this host rejoins \
                  automatically, after a delay that grows with each failure"

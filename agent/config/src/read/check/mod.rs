@@ -62,12 +62,14 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
         return None;
     }
 
+    // A key with an error yields `None`. All keys are read before that is acted on, so that every
+    // error is reported.
     let check = Fields::open(slot, &schema::CHECK, sink)?;
     let kind = check.required("type", |slot| slot.keyword::<Type>(sink));
 
     let port = check.optional("port", |slot| slot.port(sink));
-    let has_port = check.get("port").is_some();
-    if owner == CheckOwner::DefaultService && !has_port && kind.is_none_or(Type::has_port) {
+    let is_port_given = check.get("port").is_some();
+    if owner == CheckOwner::DefaultService && !is_port_given && kind.is_none_or(Type::has_port) {
         sink.report(check.at, "the key `port` is missing under `check`")
             .expected("the port to check, because the service `default` has no `ports`");
     }

@@ -19,18 +19,18 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans the drains that make `host` the active host of a service. Fails if it could not take
+    /// Plans the drains that make `target` the active host of a service. Fails if it could not take
     /// over. Nothing is changed yet.
     pub fn new(
         config: &ClusterConfig,
         status: &Status,
-        host: &str,
+        target: &str,
         service: Option<&str>,
     ) -> Result<Self> {
         let service = choose_service(config, service)?;
         let name = &service.name;
-        let unknown = || usage!("{}", unknown_host_message(config, &format!("`{host}`")));
-        let target = &find_host(config, host).ok_or_else(unknown)?.name;
+        let unknown = || usage!("{}", unknown_host_message(config, &format!("`{target}`")));
+        let target = &find_host(config, target).ok_or_else(unknown)?.name;
         let preferred = hosts_preferred_to(config, name, target)?;
 
         let target_status = status
