@@ -66,7 +66,7 @@ pub(crate) async fn send_request<S>(
     path: &str,
     host: &str,
     wanted: Expected<'_>,
-    clock: Deadline,
+    deadline: Deadline,
 ) -> Result<Option<u8>, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -85,7 +85,7 @@ where
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
 
-    let response = clock
+    let response = deadline
         .step("no response", sender.send_request(request))
         .await?
         .map_err(|error| explain_no_response(&error, wanted))?;
@@ -98,7 +98,7 @@ where
             None => validate_body(response, wanted.body).await,
         }
     };
-    clock
+    deadline
         .step("the response body did not finish", body_check)
         .await?
 }
@@ -316,9 +316,9 @@ mod tests {
             digest: None,
             has_host: true,
         };
-        let clock = Deadline::start(Duration::from_secs(60));
+        let deadline = Deadline::start(Duration::from_secs(60));
         assert_eq!(
-            send_request(client, "/", "www.example", wanted, clock).await,
+            send_request(client, "/", "www.example", wanted, deadline).await,
             Ok(None)
         );
     }
@@ -336,8 +336,8 @@ mod tests {
                 has_host,
             };
 
-            let clock = Deadline::start(Duration::from_secs(60));
-            let why = send_request(client, "/", "a", wanted, clock)
+            let deadline = Deadline::start(Duration::from_secs(60));
+            let why = send_request(client, "/", "a", wanted, deadline)
                 .await
                 .unwrap_err();
             assert_eq!(why.contains(HOST_HINT), !has_host, "{why}");

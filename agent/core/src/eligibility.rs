@@ -79,6 +79,7 @@ impl Service {
         cluster: &Cluster,
         members: &BTreeMap<String, Member>,
     ) -> BTreeMap<String, Ineligible> {
+        // The leader is the service that this one follows, or else this service itself.
         let leader = self.leader(cluster);
         let mut hosts = self.shortlist(leader, cluster, members);
 
@@ -100,8 +101,8 @@ impl Service {
             hosts.exclude(Ineligible::Unhealthy, is_unhealthy);
         }
 
-        // This adds the hosts that still serve the clients of one IP version. It comes after the
-        // health check, because such a host is better than an unhealthy one.
+        // Now also avoid the hosts whose delivery fails for only one IP version. This comes after
+        // the health check, because such a host is better than an unhealthy one.
         hosts.avoid(Ineligible::NoDelivery, |_, member| member.no_delivery);
         hosts.avoid(Ineligible::Drained, |_, member| {
             member.drained.contains(&self.name)

@@ -125,18 +125,21 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
         .split('\n')
         .flat_map(simple_commands)
         .filter(|words| !is_message(words));
-    let names = names_of_keepalived(commands.clone().flatten());
+    let keepalived_names = names_of_keepalived(commands.clone().flatten());
+
+    // What the sandbox of the systemd unit prevents has to be allowed in a drop-in file.
     let needs_drop_in = commands
         .clone()
         .find_map(|words| restricted_program(&words))
         .or_else(|| code.lines().find_map(restricted_file));
+
     let controls_keepalived = commands
         .clone()
-        .any(|words| controls_keepalived(&words, &names));
+        .any(|words| controls_keepalived(&words, &keepalived_names));
     let tests_keepalived = !is_adapted
         && commands
             .clone()
-            .any(|words| tests_keepalived(&words, &names));
+            .any(|words| tests_keepalived(&words, &keepalived_names));
 
     Analysis {
         cannot_run,

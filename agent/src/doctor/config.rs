@@ -110,8 +110,8 @@ impl Site<'_> {
             }
         };
         self.check_gossip(report, &links).await;
-        if let Some(service) = self.find_service_interface(report, &links).await {
-            self.check_packet_path(report, &links, &service).await;
+        if let Some(interface) = self.find_service_interface(report, &links).await {
+            self.check_packet_path(report, &links, &interface).await;
         }
 
         self.check_local_servers(report);

@@ -81,18 +81,18 @@ pub async fn check(
     let replies = reply_packets(site, &interface, &firewall, &requests);
 
     let why = "docs/reference/firewalls.md lists the ports that must be open";
-    let admits_gossip = report_drops(report, &firewall, &gossip);
+    let admits_gossip = check_admitted(report, &firewall, &gossip);
     if admits_gossip {
         report.good(
             "no firewall rule on this host drops gossip from the other hosts",
             why,
         );
     }
-    let admits_requests = report_drops(report, &firewall, &requests);
+    let admits_requests = check_admitted(report, &firewall, &requests);
     if admits_requests && !requests.is_empty() {
         report.good("no firewall rule on this host blocks a service", why);
     }
-    report_drops(report, &firewall, &replies);
+    check_admitted(report, &firewall, &replies);
 
     check_packet_priority(report, &firewall, &requests);
     check_published(report, site, &interface, &firewall);
@@ -149,7 +149,7 @@ fn check_packet_priority(report: &mut Report, firewall: &Firewall, requests: &[T
 }
 
 /// Reports the packets that the firewall is certain to drop. Returns `true` if there are none.
-fn report_drops(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) -> bool {
+fn check_admitted(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) -> bool {
     let mut is_open = true;
     for group in tests.chunk_by(differ_only_in_port) {
         let outcomes: Vec<(u16, Outcome)> = group

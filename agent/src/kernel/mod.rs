@@ -141,7 +141,10 @@ impl Kernel {
     /// yet.
     ///
     /// `hosts` lists the hosts' own addresses. The returned channel reports the results of later
-    /// changes. On error, everything that was created is removed.
+    /// changes.
+    ///
+    /// If the rules cannot be installed, a new macvlan is removed, but one from a previous run is
+    /// only taken down. If a later step fails, everything is removed.
     pub async fn bring_up(
         mut wanted: DesiredState,
         xdp: xdp::Mode,
@@ -156,6 +159,7 @@ impl Kernel {
         wanted.interface = service.name.clone();
         wanted.interface_mac = service.mac;
 
+        // A machine that responds for a VIP with the cluster MAC is not a conflict.
         let held_by = ensure_no_conflicts(&links, &wanted, &service, take_over).await?;
         let sysctls = sysctl::SavedSysctls::load(run_dir, &warnings)?;
         let service_routes = ServiceRoutes::load(run_dir)?;
@@ -172,8 +176,9 @@ impl Kernel {
         // The rules refer to the agent's interfaces, so create those first and leave them down.
         let interfaces = StartupInterfaces::create(&links, &mut wanted, &service).await?;
         links.block_legacy_routes(&wanted.vips).await?;
-        let gate = interfaces.gate();
 
+        // The gate lets the netfilter thread take the interfaces down if it loses the rules.
+        let gate = interfaces.gate();
         let shared = Shared {
             gate: gate.clone(),
             warnings: warnings.clone(),

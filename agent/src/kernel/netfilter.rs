@@ -39,7 +39,7 @@ pub struct Netfilter {
     lease: LeaseHandle,
     state_changed: Arc<Notify>,
     renewed: Arc<AtomicU64>,
-    foreign: Arc<AtomicBool>,
+    has_foreign_commit: Arc<AtomicBool>,
     pub(super) fenced: tokio::sync::watch::Receiver<Fenced>,
 }
 
@@ -101,7 +101,7 @@ pub struct Shared {
     /// Whether a check is queued because another process committed a change.
     pub check_queued: Arc<AtomicBool>,
     /// Whether another process has committed a change since this flag was last read.
-    pub foreign: Arc<AtomicBool>,
+    pub has_foreign_commit: Arc<AtomicBool>,
     /// Time until which the renewed kernel lease is guaranteed to be valid. Reset to 0 when read.
     pub renewed: Arc<AtomicU64>,
     /// The services' addresses on other interfaces, as of the last change to the rules.
@@ -178,12 +178,12 @@ impl Netfilter {
         let state_changed = Arc::clone(&shared.state_changed);
         let check_queued = Arc::clone(&shared.check_queued);
         let renewed = Arc::clone(&shared.renewed);
-        let foreign = Arc::clone(&shared.foreign);
+        let has_foreign_commit = Arc::clone(&shared.has_foreign_commit);
         let fenced = shared.fenced.subscribe();
 
-        let (committed, commits) = async_mpsc::unbounded_channel();
+        let (commit_sender, commits) = async_mpsc::unbounded_channel();
         let (requests, inbox) = mpsc::channel();
-        let (done, installed) = oneshot::channel();
+        let (outcome_sender, installed) = oneshot::channel();
         let own_requests = requests.clone();
 
         crate::util::runtime::thread("netfilter", move || {
@@ -191,14 +191,17 @@ impl Netfilter {
             let (mut state, leftover) = match opened {
                 Ok(opened) => opened,
                 Err(error) => {
-                    let _ = done.send(Err(error));
+                    let _ = outcome_sender.send(Err(error));
                     return;
                 }
             };
 
             state.watch = Watch::start(own_requests, check_queued);
-            if done.send(Ok((leftover, state.lease.clone()))).is_ok() {
-                state.serve(&inbox, &committed);
+            if outcome_sender
+                .send(Ok((leftover, state.lease.clone())))
+                .is_ok()
+            {
+                state.serve(&inbox, &commit_sender);
             }
         })?;
 
@@ -209,7 +212,7 @@ impl Netfilter {
             lease,
             state_changed,
             renewed,
-            foreign,
+            has_foreign_commit,
             fenced,
         };
         Ok((netfilter, leftover, commits))
@@ -316,7 +319,7 @@ impl Netfilter {
 
     /// Returns whether another process has changed any rules on this host since the last call.
     pub fn take_external_change(&self) -> bool {
-        self.foreign.swap(false, Ordering::AcqRel)
+        self.has_foreign_commit.swap(false, Ordering::AcqRel)
     }
 
     /// Waits until the kernel has applied all earlier requests.

@@ -309,7 +309,7 @@ impl Plan<'_> {
     }
 
     /// Builds the chains that a service's map of protocols jumps to while this host is serving.
-    /// Tracked connections that begin here get a conntrack label, which keeps them here later.
+    /// Tracked TCP connections that begin here get a conntrack label, which keeps them here later.
     fn local_delivery_chains(&self) -> Vec<Chain> {
         let stay = vec![rule("The local route delivers it.", "", vec![back()])];
         let mut chains = vec![chain(
@@ -320,17 +320,20 @@ impl Plan<'_> {
         )];
 
         if self.tracked {
-            let begun = vec![rule(
+            let label_connection = vec![rule(
                 "Conntrack remembers it.",
                 "",
                 vec![Statement::SetLabel(Label::ServedHere)],
             )];
+
+            // `local_request_rules` has already accepted the labelled connections, so any other
+            // established connection is with another host.
             let elsewhere = vec![
                 Statement::CtEstablished,
                 Statement::SetPriority(REMOTE),
                 back(),
             ];
-            let new = vec![
+            let keep_only_new = vec![
                 rule("Connections with other hosts stay there.", "", elsewhere),
                 rule("All others begin here.", "", vec![goto(OPENED_LOCALLY)]),
             ];
@@ -339,13 +342,13 @@ impl Plan<'_> {
                 OPENED_LOCALLY,
                 "connections that stay here",
                 "This host owns all slices.",
-                begun,
+                label_connection,
             ));
             chains.push(chain(
                 NEW_HERE,
                 "new connections stay here",
                 "Other hosts serve too.",
-                new,
+                keep_only_new,
             ));
         }
         chains

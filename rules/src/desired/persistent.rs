@@ -1,6 +1,6 @@
-//! Client persistence, which keeps a client on its server for some time after its last new
-//! connection, even if the slots change. A map from clients to servers is consulted before the
-//! slots. See docs/reference/director.md for usage.
+//! Client persistence, which keeps a client on its server for some time after its last packet
+//! (with NAT, its last new connection), even if the slots change. A map from clients to servers is
+//! consulted before the slots. See docs/reference/director.md for usage.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -124,7 +124,8 @@ impl Forward {
 }
 
 impl Plan<'_> {
-    /// Builds the maps of a service with client persistence.
+    /// Builds the maps of a service with client persistence: one per IP version from clients to
+    /// server IDs, and one with the IDs of the servers that still keep their clients.
     pub(super) fn persistent_sets(&self, forward: &Forward) -> Vec<Set> {
         let Some(persistence) = &forward.persistence else {
             return Vec::new();
@@ -137,6 +138,7 @@ impl Plan<'_> {
                 name: forward.clients(&version),
                 key,
                 size: Some(MAX_CLIENTS),
+                // `remember_client` overrides this with the configured time.
                 timeout: Timeout::All(DEFAULT_TIMEOUT),
                 data: Some(DataType::Mark),
                 filled: ElementSource::ByPackets,

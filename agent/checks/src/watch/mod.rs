@@ -97,8 +97,9 @@ impl Watch {
             self.silent_timeouts = 0;
         }
 
-        // Replies without a backlog fit both a busy server and one that has lost its upstream. A
-        // patient retry tells them apart. It runs in the background, and a later attempt reports it.
+        // A server that replies to clients and has no backlog may be busy, or may have lost its
+        // upstream. A patient retry tells which. It runs in the background, and a later attempt
+        // reports it.
         if let Err(failure) = &result
             && attempt.activity.replies > 0
             && !attempt.activity.has_backlog

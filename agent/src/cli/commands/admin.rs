@@ -266,6 +266,7 @@ fn describe_remaining(
     let text = if host.name == status.host && !local_slices.is_empty() {
         describe_local_connections(&local_slices)
     } else if service.is_some() || host.connections == 0 {
+        // The host's count covers all services, so it is not shown for a single one.
         format!("waiting for the connections on {name} to close")
     } else {
         describe_wait(host.connections, host.oldest_s.into(), &[], None)

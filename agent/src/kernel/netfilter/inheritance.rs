@@ -57,6 +57,7 @@ pub(super) fn inherited(
         .collect();
 
     // A new service with a single source takes its states, but not its lists of connections.
+    // `Successor` needs those to tell which connections to reset, whereas `Shared` resets none.
     if former.is_none()
         && let [source] = sources[..]
     {

@@ -228,9 +228,10 @@ impl LeaseThread {
         };
 
         match self.rules.extend(request) {
-            Ok(renewed) => {
-                let valid_until = until - renewal.early_expiry(lease, renewed);
-                self.report_renewal(renewal, renewed, valid_until);
+            Ok(method) => {
+                // The rules measure the lease in whole quanta, so it may end before `until`.
+                let valid_until = until - renewal.early_expiry(lease, method);
+                self.report_renewal(renewal, method, valid_until);
                 Ok(())
             }
             // No repair is needed. The rules are unchanged, and no packets arrive while the

@@ -65,11 +65,12 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
     // A key with an error yields `None`. All keys are read before that is acted on, so that every
     // error is reported.
     let check = Fields::open(slot, &schema::CHECK, sink)?;
-    let kind = check.required("type", |slot| slot.keyword::<Type>(sink));
+    let check_type = check.required("type", |slot| slot.keyword::<Type>(sink));
 
     let port = check.optional("port", |slot| slot.port(sink));
+    let needs_port = check_type.is_none_or(Type::has_port);
     let is_port_given = check.get("port").is_some();
-    if owner == CheckOwner::DefaultService && !is_port_given && kind.is_none_or(Type::has_port) {
+    if owner == CheckOwner::DefaultService && !is_port_given && needs_port {
         sink.report(check.at, "the key `port` is missing under `check`")
             .expected("the port to check, because the service `default` has no `ports`");
     }
@@ -94,7 +95,7 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
         slot.duration(sink)
     });
 
-    let kind = kind::read(&check, kind, sink);
+    let kind = kind::read(&check, check_type, sink);
     Some(Check {
         kind: kind?,
         port: port?,

@@ -25,7 +25,9 @@ impl State {
             return;
         }
 
-        self.shared.foreign.store(true, Ordering::Release);
+        self.shared
+            .has_foreign_commit
+            .store(true, Ordering::Release);
         if self.rules.rules_missing().unwrap_or(false) {
             self.restore_missing_rules();
         } else {
