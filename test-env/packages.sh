@@ -235,14 +235,12 @@ BUILD_PACKAGES=(build-essential pkg-config libnftnl-dev libmnl-dev libssl-dev)
 # coreutils: stdbuf, timeout; util-linux: setpriv, chrt; mount: mount, umount; iproute2: ip, bridge, ss.
 LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 # What any test may run. The default tier gets no others.
-TEST_PACKAGES=(conntrack curl ethtool hostname iptables iputils-ping nginx openssl procps psmisc python3 python3-minimal)
+TEST_PACKAGES=(conntrack curl dnsmasq-base ethtool hostname iptables iputils-ping nginx openssl procps psmisc python3 python3-minimal)
 # The start of a test's name, and the further packages that it needs.
 FURTHER_PACKAGES='
 anycast::                   bird2
 applications::              vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn
 apply::storage::            xfsprogs
-coexistence::addresses::    dnsmasq-base
-deploys::                   dnsmasq-base nginx
 coexistence::containers::   podman crun containernetworking-plugins
 coexistence::mixed_host::   podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
 coexistence::routing::      wireguard-tools wireguard-go
@@ -255,7 +253,7 @@ health::dashboard::         prometheus
 link_modes::                openvswitch-switch openvswitch-common
 migration::                 keepalived ipvsadm
 monitoring::                prometheus
-nameservers::               nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound dnsmasq-base dnsperf
+nameservers::               nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound dnsperf
 progress::                  tmux
 relay::bgp::                bird2
 screenshots::               tmux chromium-headless-shell
