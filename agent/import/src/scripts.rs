@@ -117,10 +117,11 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
     if let Some(find) = find {
         text += &further_scripts(&text, find);
     }
+    let code = code_only(&text);
 
     // A script that asks the agent may keep its old test, so that it also works under keepalived.
-    let is_adapted = text.contains("onemac status") || text.contains("ONEMAC_ROLE");
-    let code = code_only(&text);
+    let is_adapted = code.contains("onemac status") || code.contains("ONEMAC_ROLE");
+
     let commands = code
         .split('\n')
         .flat_map(simple_commands)
@@ -490,6 +491,7 @@ mod tests {
                 false,
             ),
             ("own=$(ip a | awk '{print $4}')\n[ $own = $VIP ]", true),
+            ("# use onemac status\nip a | grep -q $VIP", true),
             ("ip addr add 192.0.2.9/24 dev eth1", false),
             ("ifconfig eth1 192.0.2.9 up", false),
             ("own=$(ip a | grep -v 127.0.0.1 | awk '{print $2}')", false),
