@@ -13,10 +13,14 @@ use super::disturbances::ipv4_plan;
 use super::vm::Pair;
 use super::{LEASE, PATIENCE, SCALED_TIMING, open_sessions, owned, wait_for_takeover, with_logs};
 
+const SINGLE_SERVICE: &str = "services: [{ name: default, mode: single, hosts: [h1, h2] }]\n";
+/// An agent reports a wait after 3 s, and checks for that once per second.
+const WARNING_DELAY: Duration = Duration::from_secs(4);
+
 /// Starts an active/standby pair without `preempt`, in which h1 is active.
 fn active_standby(timing: &str) -> Result<Pair> {
     let mut plan = ipv4_plan("unicast", timing);
-    plan.config.more += "services: [{ name: default, mode: single, hosts: [h1, h2] }]\n";
+    plan.config.more += SINGLE_SERVICE;
     let pair = Pair::build(&plan)?;
 
     pair.lab.host(1).start_agent()?;
@@ -38,17 +42,22 @@ fn has_ever_acquired(host: &Host) -> Result<bool> {
 #[test]
 #[ignore = "needs root"]
 fn peer_is_not_called_another_machine_after_a_switch_reboot() -> Result<()> {
-    let pair = active_standby("lease: 3s")?;
-    let lab = &pair.lab;
+    let mut plan = ipv4_plan("unicast", "lease: 3s");
+    plan.config.more += SINGLE_SERVICE;
+    let lab = Lab::start(&plan)?;
     sleep(LEASE);
 
-    for is_plugged in [false, true] {
-        for host in lab.hosts() {
-            host.set_cable(is_plugged)?;
+    // Whether a host remembers its peer's last ARP reply depends on the moment of the reboot.
+    for _ in 0..3 {
+        for is_plugged in [false, true] {
+            for host in lab.hosts() {
+                host.set_cable(is_plugged)?;
+            }
+            sleep(LEASE);
         }
-        sleep(LEASE);
+        lab.wait_settled()?;
+        sleep(WARNING_DELAY);
     }
-    lab.wait_settled()?;
 
     for host in lab.hosts() {
         let log = host.agent_log(100);
