@@ -52,6 +52,8 @@ pub(crate) struct Peers {
     pub are_steady: bool,
     /// Whether it is out of the view, and their acknowledgements are still missing.
     pub is_unacknowledged: bool,
+    /// Whether it is held down, and so leaves its clients to them.
+    pub is_held_down: bool,
 }
 
 /// The probes of one host and their results.

@@ -65,6 +65,7 @@ impl Agent {
             miss_frames: self.exchange.peers_miss_frames(),
             miss_probes: self.peer_misses_our_probes(),
             are_steady: self.reaches_all_peers(now),
+            is_held_down: self.own_grade().is_held_down,
             is_unacknowledged: self.is_isolated() && !self.is_acknowledged(now),
         }
     }

@@ -301,7 +301,15 @@ impl Prober {
         self.history.record(is_answered, peers.is_unacknowledged);
         let is_failing = self.history.is_failing;
         if !is_answered {
-            self.hurried = if is_failing { 0 } else { CONFIRMATIONS };
+            // Following up every loss can keep a router's rate limit exhausted. A host that waits
+            // for the loss to end would then wait for ever.
+            let awaits_end_of_loss =
+                peers.is_held_down && peers.unresponsive == 0 && !self.targets[0].is_reliable();
+            self.hurried = if is_failing || awaits_end_of_loss {
+                0
+            } else {
+                CONFIRMATIONS
+            };
             return;
         }
 

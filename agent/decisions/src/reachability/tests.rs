@@ -12,6 +12,7 @@ const HEALTHY: Peers = Peers {
     miss_probes: false,
     are_steady: true,
     is_unacknowledged: false,
+    is_held_down: false,
 };
 const SILENT: Peers = Peers {
     unresponsive: 1,
