@@ -503,7 +503,7 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     interfaces.extend(hops.iter().map(|hop| hop.interface_index));
 
     for hop in hops {
-        if let Some(gateway) = gateway(&hop.attributes) {
+        if let Some(gateway) = rtnl::gateway(&hop.attributes) {
             snapshot.gateways.insert(NextHop {
                 route: RouteKind::of(&route.header),
                 interface: hop.interface_index,
@@ -512,7 +512,7 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
         }
     }
     if let Some(&interface) = interfaces.first()
-        && let Some(gateway) = gateway(&route.attributes)
+        && let Some(gateway) = rtnl::gateway(&route.attributes)
     {
         snapshot.gateways.insert(NextHop {
             route: RouteKind::of(&route.header),
@@ -545,11 +545,6 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
             snapshot.on_link.push((index, network));
         }
     }
-}
-
-/// Unlike [`rtnl::has_gateway`], ignores a gateway of the other IP version (`RTA_VIA`).
-fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
-    rtnl::ip(attribute!(attributes, RouteAttribute::Gateway)?)
 }
 
 fn is_usable_default_route(header: &RouteHeader) -> bool {

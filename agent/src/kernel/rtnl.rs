@@ -77,6 +77,11 @@ pub fn has_gateway(attributes: &[RouteAttribute]) -> bool {
         .any(|a| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
 }
 
+/// Unlike [`has_gateway`], ignores a gateway of the other IP version (`RTA_VIA`).
+pub fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+    ip(attribute!(attributes, RouteAttribute::Gateway)?)
+}
+
 pub fn mac(neighbour: &NeighbourMessage) -> Option<MacAddr> {
     let bytes = attribute!(neighbour.attributes, NeighbourAttribute::LinkLayerAddress)?;
     bytes[..].try_into().ok().map(MacAddr)

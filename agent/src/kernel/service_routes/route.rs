@@ -84,7 +84,7 @@ impl Route {
 
         let metric = attribute!(other.attributes, RouteAttribute::Priority).unwrap_or(&0);
         let table = attribute!(other.attributes, RouteAttribute::Table);
-        let via = attribute!(other.attributes, RouteAttribute::Gateway).and_then(rtnl::ip);
+        let via = rtnl::gateway(&other.attributes);
 
         header.protocol != PROTOCOL
             && has_same_destination
