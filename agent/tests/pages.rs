@@ -177,7 +177,7 @@ fn documented_commands_parse() {
 /// External tools depend on these keys, so each one must be documented.
 #[test]
 fn status_keys_are_documented() {
-    let source = fs::read_to_string(root().join("agent/src/observe/status.rs")).unwrap();
+    let source = fs::read_to_string(root().join("agent/src/observe/status/mod.rs")).unwrap();
     let page = fs::read_to_string(root().join("docs/reference/status.md")).unwrap();
     let (_, shown) = source.split_once("\npub struct Status {").unwrap();
     let (shown, _) = shown.split_once("\n#[cfg(test)]").unwrap();

@@ -1,5 +1,5 @@
 /*
- * A model of the rule in docs/internals/serving.md and agent/core/src/node/yielding.rs. Run it with test-env/model-check.
+ * A model of the rule in docs/internals/serving.md and agent/core/src/node/yielding/mod.rs. Run it with test-env/model-check.
  * README.md explains the checks and lists what the model leaves out.
  *
  * All hosts move in lockstep. In each tick, faults may change, and then every running host sends one report, receives those that

@@ -137,7 +137,7 @@ fn decisions_and_director_use_no_io() {
         }
         for (file, text) in sources(&root)
             .iter()
-            .filter(|(file, _)| !file.ends_with("tests.rs"))
+            .filter(|(file, _)| !file.ends_with("tests.rs") && !file.ends_with("tests/mod.rs"))
         {
             let found = impure.iter().find(|word| text.contains(*word));
             assert_eq!(found, None, "{file} may use I/O, a clock or randomness");
