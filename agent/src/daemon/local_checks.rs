@@ -13,7 +13,8 @@ use onemac_core::time::Time;
 use super::context::Context;
 use super::restart::ensure_local_address;
 use crate::doctor::{self, Site};
-use crate::kernel::{Kernel, interface_modes};
+use crate::kernel::Kernel;
+use crate::kernel::interfaces::modes;
 use crate::observe::conditions::codes::host::INTERFACE_MODE;
 use crate::observe::conditions::codes::network::{
     CONNECTIONS_UNTRACKED, FIREWALL_DROPS_TRAFFIC, GOSSIP_ADDRESS_MISSING, VIP_CONFLICT,
@@ -79,7 +80,7 @@ impl LocalChecks {
             }
 
             let service = kernel.service_interface().await;
-            let mode_fault = interface_modes::check(&service.name).into_iter().next();
+            let mode_fault = modes::check(&service.name).into_iter().next();
             warnings.set(&INTERFACE_MODE, mode_fault);
 
             let site = Site {

@@ -18,7 +18,7 @@ use crate::gossip::beacon::Beacon;
 use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::socket::GossipSocket;
 use crate::kernel::PathState;
-use crate::kernel::frame_watch::FrameWatch;
+use crate::kernel::monitors::frame_watch::FrameWatch;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::network::BACKUP_HEARTBEAT_FAILED;
 use crate::observe::warnings::Warnings;

@@ -18,7 +18,8 @@ use parking_lot::Mutex;
 use super::synchronisation::Synchronisation;
 use super::timeouts::ManagedTimeouts;
 use super::virtual_services::VirtualService;
-use crate::kernel::{route_lookup, sysctl};
+use crate::kernel::routing::lookup;
+use crate::kernel::sysctl;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::service as codes;
 use crate::observe::status::Traffic;
@@ -258,7 +259,7 @@ impl DesiredState {
             .filter(|server| server.method == Method::Masquerade)
             .map(|server| server.address)
             .collect();
-        let devices = route_lookup::egress_interfaces(nat_servers).await?;
+        let devices = lookup::egress_interfaces(nat_servers).await?;
 
         Ok(DesiredState {
             services,

@@ -17,7 +17,7 @@ use rtnetlink::Handle;
 
 use super::forwards::Neighbours;
 use super::pool;
-use crate::kernel::route_lookup::{Route, lookup_route};
+use crate::kernel::routing::lookup::{Route, lookup_route};
 use crate::kernel::rtnl::{self, attribute};
 use crate::util::addresses;
 use crate::util::error::Result;

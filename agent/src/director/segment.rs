@@ -11,7 +11,7 @@ use pnet::packet::ipv6::{Ipv6Packet, MutableIpv6Packet};
 use pnet::packet::tcp::{self, MutableTcpPacket, TcpFlags, TcpPacket};
 use socket2::SockFilter;
 
-use crate::kernel::packet_filter::{capture, jump_if_equal};
+use crate::kernel::frames::filter::{capture, jump_if_equal};
 
 /// Length of an Ethernet header.
 pub const ETHERNET: usize = 14;

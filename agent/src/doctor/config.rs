@@ -17,9 +17,11 @@ use crate::config::setup;
 use crate::control::messages::Status;
 use crate::director::engine;
 use crate::director::initial_state;
-use crate::kernel::internal_interfaces;
-use crate::kernel::link::{Links, ServiceInterface};
-use crate::kernel::{conflict, describe_vip_conflict, ethtool, interface_modes, sysctl, trial};
+use crate::kernel::frames::conflict;
+use crate::kernel::interfaces::internal;
+use crate::kernel::interfaces::link::{Links, ServiceInterface};
+use crate::kernel::interfaces::{ethtool, modes};
+use crate::kernel::{describe_vip_conflict, sysctl, trial};
 use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
 use crate::util::addresses::{self, IPV6_MTU};
@@ -301,7 +303,7 @@ impl Site<'_> {
     }
 
     async fn check_default_routes(&self, report: &mut Report) {
-        let has_route = match internal_interfaces::default_routes().await {
+        let has_route = match internal::default_routes().await {
             Ok(has_route) => has_route,
             Err(error) => {
                 report.note(
@@ -496,7 +498,7 @@ impl Site<'_> {
     async fn check_reverse_path_filter(&self, report: &mut Report, service: &ServiceInterface) {
         let warnings = Warnings::default();
         let network = self.external_network(service);
-        if let Err(error) = internal_interfaces::check_routes(&network, &warnings).await {
+        if let Err(error) = internal::check_routes(&network, &warnings).await {
             report.note(
                 "the routes were not checked",
                 error.to_string(),
@@ -570,7 +572,7 @@ async fn check_attached_guests(report: &mut Report, links: &Links, service: &Ser
 }
 
 fn check_interface_modes(report: &mut Report, name: &str) {
-    for fault in interface_modes::check(name).iter().map(KernelFault::text) {
+    for fault in modes::check(name).iter().map(KernelFault::text) {
         report.bad(
             fault.what,
             "clients of this host, or of all hosts, get no reply",

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use super::Report;
 use super::site::Site;
-use crate::kernel::internal_interfaces;
-use crate::kernel::link::{Links, ServiceInterface};
+use crate::kernel::interfaces::internal;
+use crate::kernel::interfaces::link::{Links, ServiceInterface};
 use crate::kernel::sysctl;
 use crate::observe::conditions::codes::host::TC_FILTERS_UNAVAILABLE;
 
@@ -23,7 +23,7 @@ pub async fn check(
 ) {
     let network = site.external_network(service);
     let found = tokio::try_join!(
-        internal_interfaces::detect(&network),
+        internal::detect(&network),
         links.all(),
         links.all_addresses()
     );

@@ -37,7 +37,7 @@ use crate::config::instance::{Names, names};
 use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{Status, Warning};
-use crate::kernel::link::{Links, ServiceInterface};
+use crate::kernel::interfaces::link::{Links, ServiceInterface};
 use crate::observe::conditions::{Condition, FirewallFault, KernelFault, Text};
 use crate::util::error::{Failure, Result};
 

@@ -8,9 +8,9 @@ use onemac_rules::{DesiredState, ServiceAddress};
 
 use super::{Report, Site, keepalived};
 use crate::config::instance::names;
-use crate::kernel::link::Links;
+use crate::kernel::interfaces::link::Links;
+use crate::kernel::routing::service_routes::{Route, find_competing};
 use crate::kernel::service_addresses::conflicts;
-use crate::kernel::service_routes::{Route, find_competing};
 use crate::kernel::sysctl;
 use crate::observe::conditions::{AddressFault, Text};
 use crate::util::error::Result;

@@ -6,8 +6,8 @@ use std::path::Path;
 use onemac_config::{ClusterConfig, Host};
 
 use crate::control::messages::Status;
-use crate::kernel::internal_interfaces::ExternalNetwork;
-use crate::kernel::link::ServiceInterface;
+use crate::kernel::interfaces::internal::ExternalNetwork;
+use crate::kernel::interfaces::link::ServiceInterface;
 
 /// The configured host that this machine is meant to run as.
 pub struct Site<'a> {

@@ -15,7 +15,7 @@ use onemac_decisions::frames::ETHERTYPE;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::kernel::packet::PacketSocket;
+use crate::kernel::frames::socket::PacketSocket;
 
 /// Maximum size of a received frame in bytes, which is the Ethernet limit. The frames we send are
 /// smaller.

@@ -12,7 +12,7 @@ pub mod beacon;
 mod compat_tests;
 pub mod peer_message;
 pub mod probe;
-pub mod relay_test;
+pub mod relay_probe;
 pub mod sealed;
 pub mod socket;
 

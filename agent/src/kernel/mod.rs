@@ -3,42 +3,20 @@
 //!
 //! The switch must never learn the cluster MAC, so the rules are installed before the interface
 //! comes up and removed only after it is deleted. [`netfilter`] manages the rules on a dedicated
-//! thread, [`link`] creates the interface, and [`sysctl`] applies the settings. [`conflict`] probes
+//! thread, [`interfaces::link`] creates the interface, and [`sysctl`] applies the settings. [`frames::conflict`] probes
 //! the network for other machines that use the VIPs. A single function in `packet_path` both
 //! creates and repairs all of this.
 
-pub mod arp_budget;
-pub mod conflict;
 pub mod connection_reset;
-pub mod conntrack;
-pub mod discovery;
-pub mod ethtool;
-mod fence;
-pub mod frame_watch;
-mod gate;
-mod guest_forwarding;
-mod guests;
-mod host_addresses;
-pub mod interface_modes;
-mod interference;
-pub mod internal_interfaces;
-mod legacy_routing;
-pub mod link;
+pub mod frames;
+pub mod interfaces;
 pub mod lock;
-mod membership;
+pub mod monitors;
 pub mod netfilter;
-mod not_routed;
-pub mod packet;
-pub mod packet_filter;
 mod packet_path;
-pub mod responder;
-pub mod return_path;
-mod reverse_path;
-pub mod route_lookup;
-mod routes;
+pub mod routing;
 pub mod rtnl;
 pub mod service_addresses;
-pub mod service_routes;
 pub mod sysctl;
 mod sysctl_cache;
 pub mod trial;
@@ -55,17 +33,19 @@ use onemac_rules::{DesiredState, Gateway, macvlan_mac};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use self::fence::{Existing, Fence};
-use self::gate::Gate;
-use self::link::{Interface, Links, ServiceInterface};
+use self::frames::conflict;
+use self::interfaces::fence::{Existing, Fence};
+use self::interfaces::gate::Gate;
+use self::interfaces::internal;
+use self::interfaces::link::{Interface, Links, ServiceInterface};
+use self::monitors::return_path::ReturnPath;
+use self::monitors::reverse_path::ReversePath;
 pub use self::netfilter::Leftover;
 use self::netfilter::{Committed, Netfilter, Shared};
 pub use self::packet_path::PathState;
 use self::packet_path::{GatewayInterface, PacketPath};
-use self::return_path::ReturnPath;
-use self::reverse_path::ReversePath;
+use self::routing::service_routes::ServiceRoutes;
 pub use self::rtnl::host_prefix;
-use self::service_routes::ServiceRoutes;
 use crate::config::instance::{names, other_instances_exist};
 use crate::observe::conditions::LocalConflict;
 use crate::observe::warnings::Warnings;
@@ -83,7 +63,7 @@ pub struct Kernel {
     service_routes: tokio::sync::Mutex<ServiceRoutes>,
     has_service_routes: AtomicBool,
     /// The interfaces and addresses that an internal interface must not be connected to.
-    external: watch::Sender<internal_interfaces::ExternalNetwork>,
+    external: watch::Sender<internal::ExternalNetwork>,
     reverse_path: ReversePath,
     pub return_path: ReturnPath,
     /// Whether there is an IPv6 VIP but the service interface cannot use IPv6.
@@ -164,13 +144,13 @@ impl Kernel {
         let sysctls = sysctl::SavedSysctls::load(run_dir, &warnings)?;
         let service_routes = ServiceRoutes::load(run_dir)?;
 
-        let external = internal_interfaces::ExternalNetwork {
+        let external = internal::ExternalNetwork {
             service: service.index,
             name: wanted.interface.clone(),
             vips: wanted.vips.clone(),
             hosts: hosts.to_vec(),
         };
-        let internal = internal_interfaces::detect(&external).await?;
+        let internal = internal::detect(&external).await?;
         wanted.internal_interfaces = internal.clone();
 
         // The rules refer to the agent's interfaces, so create those first and leave them down.
@@ -233,7 +213,7 @@ impl Kernel {
 
     fn monitor_internal_interfaces(&self, known: BTreeSet<u32>) {
         let _runtime = self.links.runtime.enter();
-        if let Err(error) = internal_interfaces::spawn_monitor(self, known) {
+        if let Err(error) = internal::spawn_monitor(self, known) {
             tracing::warn!("{error}; containers that start later cannot use the VIPs");
         }
     }

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use onemac_rules::sysctl::Sysctl;
 use serde::{Deserialize, Serialize};
 
+use super::interfaces::{ethtool, modes};
 use super::lock::{Lock, common_file};
-use super::{ethtool, interface_modes};
 use crate::config::instance;
 use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
@@ -95,7 +95,7 @@ impl SavedSysctls {
 
         // Turning it off on a bond also changes its members, so they come first here, and last when
         // it is restored.
-        for device in interface_modes::stack(interface).into_iter().rev() {
+        for device in modes::stack(interface).into_iter().rev() {
             if !ethtool::lro(&device).unwrap_or(false) {
                 continue;
             }

@@ -15,7 +15,7 @@ use onemac_rules::DesiredState;
 use onemac_xdp::{Program, is_ours};
 use parking_lot::Mutex;
 
-use super::link::{Interface, Links};
+use super::interfaces::link::{Interface, Links};
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::XDP_UNAVAILABLE;
 use crate::observe::warnings::Warnings;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::plan::{LOOPBACK, Plan, Step};
 use super::record::Record;
-use crate::kernel::link::Links;
+use crate::kernel::interfaces::link::Links;
 use crate::kernel::sysctl;
 use crate::observe::warnings::Warnings;
 use crate::storage::kernel_objects::create_directory;

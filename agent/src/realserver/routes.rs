@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 
 use super::plan::{Kind, Step, TABLE, Transport};
-use crate::kernel::link::Links;
+use crate::kernel::interfaces::link::Links;
 use crate::kernel::rtnl::{self, ROUTE_PROTOCOL, errno, family, host_prefix, netlink_failure};
 use crate::util::error::{Failure, Result};
 

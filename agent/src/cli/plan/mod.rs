@@ -16,7 +16,7 @@ use crate::config::setup;
 use crate::director::virtual_services::{self, VirtualService};
 use crate::director::{engine, synchronisation, timeouts};
 use crate::kernel::host_prefix;
-use crate::kernel::service_routes::Route;
+use crate::kernel::routing::service_routes::Route;
 use crate::observe::status::ServiceAddress;
 
 /// Plan for one host, given a set of live hosts.

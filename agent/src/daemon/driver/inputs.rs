@@ -9,7 +9,7 @@ use crate::control::server::ControlRequest;
 use crate::daemon::signals::Signals;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::PathState;
-use crate::kernel::frame_watch::Sender;
+use crate::kernel::monitors::frame_watch::Sender;
 use crate::kernel::netfilter::Committed;
 use crate::util::clock::Alarm;
 use crate::util::error::Failure;

@@ -46,7 +46,7 @@ use super::signals::{TerminationSignal, TerminationTracker};
 use super::transports::Transports;
 use crate::director::updates::Update;
 use crate::gossip::socket::{Datagram, Incoming};
-use crate::kernel::frame_watch::Sender;
+use crate::kernel::monitors::frame_watch::Sender;
 use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, PathState};
 use crate::util::clock;

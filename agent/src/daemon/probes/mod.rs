@@ -41,8 +41,8 @@ use self::tap::Tap;
 use super::context::Context;
 use crate::config::secret::Key;
 use crate::config::setup;
-use crate::gossip::{probe, relay_test};
-use crate::kernel::packet::PacketSocket;
+use crate::gossip::{probe, relay_probe};
+use crate::kernel::frames::socket::PacketSocket;
 use crate::kernel::{Kernel, PathState};
 
 /// Sends this host's probes and receives those of the other hosts.
@@ -374,7 +374,7 @@ impl FrameSender<'_> {
 
     fn send_test_packet(&self, mac: [u8; 6], request: Request, packet: Packet) {
         let macs = (self.own_mac, mac);
-        if let Some(frame) = relay_test::frame(macs, self.vip, self.port, request, packet) {
+        if let Some(frame) = relay_probe::frame(macs, self.vip, self.port, request, packet) {
             let _ = self.socket.send(&frame);
         }
     }

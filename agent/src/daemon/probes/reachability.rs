@@ -15,8 +15,8 @@ use super::resolution::ProbeContext;
 use super::sockets::LocalAddresses;
 use super::{Probes, tap, targets, version_of};
 use crate::daemon::context::Context;
-use crate::kernel::discovery::{parse_request, request};
-use crate::kernel::packet::PacketSocket;
+use crate::kernel::frames::arp_ndp::{parse_request, request};
+use crate::kernel::frames::socket::PacketSocket;
 use crate::kernel::{Kernel, PathState};
 
 /// Interval at which the list of routers is updated.

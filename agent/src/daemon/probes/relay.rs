@@ -11,10 +11,10 @@ use onemac_core::time::Time;
 use parking_lot::Mutex;
 
 use crate::config::instance::names;
-use crate::gossip::relay_test::{self, Received};
+use crate::gossip::relay_probe::{self, Received};
 use crate::kernel::connection_reset;
-use crate::kernel::packet::PacketSocket;
-use crate::kernel::packet_filter::{capture, jump_if_equal, load};
+use crate::kernel::frames::filter::{capture, jump_if_equal, load};
+use crate::kernel::frames::socket::PacketSocket;
 
 /// Interval at which the listening ports are read.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -69,12 +69,12 @@ impl RelayTestIo {
 
         if let Some(socket) = &self.socket {
             let mut received = Vec::new();
-            let mut buffer = [0; relay_test::LENGTH];
+            let mut buffer = [0; relay_probe::LENGTH];
             for _ in 0..READ_MAX {
                 let Ok(Some(length)) = socket.try_receive(&mut buffer) else {
                     break;
                 };
-                received.extend(relay_test::parse(&buffer[..length]));
+                received.extend(relay_probe::parse(&buffer[..length]));
             }
             if socket.is_bound_to(index) {
                 return Some(received);
@@ -94,7 +94,7 @@ fn open(index: u32) -> std::io::Result<PacketSocket> {
         jump_if_equal(onemac_rules::TEST_CLIENT4.into(), 2, 0),
         load(4, 14 + 8),
         jump_if_equal((onemac_rules::TEST_CLIENT6.to_bits() >> 96) as u32, 0, 1),
-        capture(relay_test::LENGTH as u32),
+        capture(relay_probe::LENGTH as u32),
         capture(0),
     ];
     PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)

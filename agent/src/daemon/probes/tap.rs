@@ -13,10 +13,10 @@ pub(super) use super::resolution::sockets::frames;
 use super::sockets::LocalAddresses;
 use crate::gossip::probe;
 use crate::kernel::PathState;
-use crate::kernel::packet::PacketSocket;
-use crate::kernel::packet_filter::{
+use crate::kernel::frames::filter::{
     REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load,
 };
+use crate::kernel::frames::socket::PacketSocket;
 
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];

@@ -19,9 +19,10 @@ use self::misdirected::Misdirected;
 use super::conntrack_scan::ConntrackScanner;
 use super::context::Context;
 use super::probes::Probes;
+use crate::kernel::frames::arp_budget;
+use crate::kernel::frames::responder::{Answers, Responder};
 use crate::kernel::netfilter::{Netfilter, Routes};
-use crate::kernel::responder::{Answers, Responder};
-use crate::kernel::{Kernel, PathState, arp_budget};
+use crate::kernel::{Kernel, PathState};
 use crate::observe::conditions::codes::network::{RELAYED_PACKETS_DROPPED, TRAFFIC_NOT_MOVED};
 use crate::observe::conditions::{ClientFault, KernelFault, Slot};
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use onemac_config::{Role, RoleHook, Service};
 use serde::{Deserialize, Serialize};
 
-use crate::kernel::service_routes::manual::{ManualRoute, ManualRoutes};
+use crate::kernel::routing::service_routes::manual::{ManualRoute, ManualRoutes};
 use crate::util::files;
 use crate::util::runtime::runtime;
 

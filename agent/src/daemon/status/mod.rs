@@ -34,7 +34,8 @@ use crate::control::messages::{
 };
 use crate::director::engine;
 use crate::gossip::auth::PeerSecrets;
-use crate::kernel::{PathState, conntrack, xdp};
+use crate::kernel::monitors::conntrack;
+use crate::kernel::{PathState, xdp};
 use crate::observe::conditions::{Condition, Severity, Text, Unhealthy, event};
 use crate::observe::overview;
 use crate::observe::status::ServiceAddress;

@@ -20,7 +20,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::pool::Key;
 use super::segment::{self, ETHERNET, Segment, is_ipv4};
-use crate::kernel::packet::PacketSocket;
+use crate::kernel::frames::socket::PacketSocket;
 use crate::util::addresses::socket_for;
 use crate::util::random;
 

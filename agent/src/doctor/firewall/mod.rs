@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use super::site::Site;
 use super::{Report, listeners};
 use crate::config::setup;
-use crate::kernel::link::{Links, ServiceInterface};
+use crate::kernel::interfaces::link::{Links, ServiceInterface};
 use crate::observe::conditions::{DropDetails, FirewallFault, Traffic};
 use crate::util::error::{Failure, Result};
 

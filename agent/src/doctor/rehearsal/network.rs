@@ -10,7 +10,7 @@ use onemac_import::subnet::common_bits;
 
 use crate::doctor::platform::{self, Network, Platform};
 use crate::doctor::{Report, Site};
-use crate::kernel::link::Links;
+use crate::kernel::interfaces::link::Links;
 use crate::kernel::sysctl;
 
 /// `local` has this host's addresses. What is only likely to fail counts as a problem if

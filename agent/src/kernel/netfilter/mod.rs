@@ -26,7 +26,7 @@ use tokio::sync::{Notify, mpsc as async_mpsc, oneshot};
 use self::lease::LeaseHandle;
 use self::thread_state::State;
 use self::watch::Watch;
-use super::gate::Gate;
+use super::interfaces::gate::Gate;
 use super::service_addresses::Fenced;
 use super::xdp::XdpFilter;
 use crate::config::instance;

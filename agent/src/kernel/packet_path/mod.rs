@@ -21,14 +21,15 @@ use onemac_rules::{
     DesiredState, Gateway, Indexes, MacAddr, ServerLocation, joined_group, macvlan_mac,
 };
 
-use super::guest_forwarding::GuestForwarding;
-use super::host_addresses::{self, HostAddress};
-use super::interference::Interference;
-use super::link::{Interface, Links, ServiceInterface};
-use super::membership::Membership;
-use super::routes::{self, Route};
+use super::frames::igmp_mld::Membership;
+use super::interfaces::host_addresses::{self, HostAddress};
+use super::interfaces::link::{Interface, Links, ServiceInterface};
+use super::monitors::interference::Interference;
+use super::monitors::not_routed;
+use super::routing::guest_forwarding::GuestForwarding;
+use super::routing::routes::{self, Route};
 use super::sysctl_cache::SysctlCache;
-use super::{Kernel, not_routed, sysctl};
+use super::{Kernel, sysctl};
 use crate::config::instance::names;
 use crate::observe::conditions::codes::host::{INTERFACE_MISSING, IPV6_UNAVAILABLE};
 use crate::observe::conditions::codes::network::LRO_ENABLED;
@@ -679,7 +680,7 @@ async fn forwarding_sysctls(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
 
     let has_v4 = servers.iter().any(IpAddr::is_ipv4);
     let has_v6 = servers.iter().any(IpAddr::is_ipv6);
-    let mut devices = super::route_lookup::egress_interfaces(servers).await?;
+    let mut devices = super::routing::lookup::egress_interfaces(servers).await?;
     devices.insert(wanted.interface.clone());
 
     Ok(onemac_rules::sysctl::forwarding(

@@ -8,8 +8,9 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::{PacketPath, PathState};
 use crate::config::instance::names;
-use crate::kernel::link::Events;
-use crate::kernel::{Kernel, conntrack};
+use crate::kernel::Kernel;
+use crate::kernel::interfaces::link::Events;
+use crate::kernel::monitors::conntrack;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::network::DATA_PATH_DOWN;
 use crate::observe::events::{Kind, NewEvent};

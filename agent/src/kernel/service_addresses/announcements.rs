@@ -12,10 +12,11 @@ use onemac_decisions::arp_budget::{ArpBudget, BACKGROUND, ROUTER_PROBES, SERIES}
 use onemac_decisions::relay::Announcer;
 use onemac_rules::MacAddr;
 
-use crate::kernel::discovery::{announcement, with_router_flag};
-use crate::kernel::link::Interface;
-use crate::kernel::packet::PacketSocket;
-use crate::kernel::{arp_budget, sysctl};
+use crate::kernel::frames::arp_budget;
+use crate::kernel::frames::arp_ndp::{announcement, with_router_flag};
+use crate::kernel::frames::socket::PacketSocket;
+use crate::kernel::interfaces::link::Interface;
+use crate::kernel::sysctl;
 
 /// An Ethernet interface that has a carrier.
 #[derive(Clone, Debug, PartialEq, Eq)]

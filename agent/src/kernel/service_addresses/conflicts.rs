@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use onemac_rules::{DesiredState, ServiceAddress};
 
 use super::inventory::Inventory;
-use crate::kernel::conflict;
+use crate::kernel::frames::conflict;
 use crate::observe::conditions::AddressFault;
 use crate::util::error::{Failure, Result};
 

@@ -14,7 +14,9 @@ use onemac_rules::{MacAddr, ServiceAddress};
 use rtnetlink::Handle;
 
 use crate::config::instance::names;
-use crate::kernel::link::{Interface, address_of, deprecated_lifetime, list_interfaces};
+use crate::kernel::interfaces::link::{
+    Interface, address_of, deprecated_lifetime, list_interfaces,
+};
 use crate::kernel::rtnl::{self, attribute, errno, netlink_failure};
 use crate::kernel::sysctl;
 use crate::observe::conditions::AddressFault;

@@ -18,8 +18,8 @@ use onemac_rules::{DesiredState, ServiceAddress};
 
 use self::inventory::Inventory;
 pub use self::keeper::AddressKeeper;
-use super::link::Links;
-use super::service_routes::ServiceRoutes;
+use super::interfaces::link::Links;
+use super::routing::service_routes::ServiceRoutes;
 use crate::util::error::Result;
 
 /// The addresses that the rules cover.

@@ -27,8 +27,8 @@ use super::sockets::LocalAddresses;
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
-use crate::kernel::arp_budget::BUDGET;
-use crate::kernel::discovery::{parse_reply, request, test_reply};
+use crate::kernel::frames::arp_budget::BUDGET;
+use crate::kernel::frames::arp_ndp::{parse_reply, request, test_reply};
 
 /// Local state that the probes depend on.
 pub(super) struct ProbeContext<'a> {

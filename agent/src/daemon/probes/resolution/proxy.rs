@@ -10,8 +10,8 @@ use onemac_config::ClusterConfig;
 use onemac_rules::MacAddr;
 
 use super::sockets::{ReplySockets, frames, open_request_socket};
-use crate::kernel::discovery::{parse_request, reply, with_router_flag};
-use crate::kernel::packet::PacketSocket;
+use crate::kernel::frames::arp_ndp::{parse_request, reply, with_router_flag};
+use crate::kernel::frames::socket::PacketSocket;
 
 #[derive(Default)]
 pub struct ReplyProxy {

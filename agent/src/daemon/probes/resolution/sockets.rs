@@ -4,11 +4,11 @@ use std::io;
 
 use nix::libc;
 
-use crate::kernel::packet::PacketSocket;
-use crate::kernel::packet_filter::{
+use crate::kernel::frames::filter::{
     ADVERTISEMENT, ICMPV6, REPLY, REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal,
     load,
 };
+use crate::kernel::frames::socket::PacketSocket;
 
 /// Maximum number of frames read per tick.
 const READ_MAX: usize = 256;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::Kernel;
+use crate::kernel::Kernel;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::RULES_OVERWRITTEN;
 
@@ -20,7 +20,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 
 impl Kernel {
     /// Records a check of the packet path, and raises or clears the warning.
-    pub(super) fn track_interference(
+    pub(crate) fn track_interference(
         &self,
         interference: &mut Interference,
         repairs: &[String],
@@ -42,7 +42,7 @@ impl Kernel {
 
 /// Tracks recent repairs to detect another process that keeps undoing the agent's changes.
 #[derive(Debug, Default)]
-pub(super) struct Interference {
+pub(crate) struct Interference {
     repairs: VecDeque<Instant>,
     rule_repairs: VecDeque<Instant>,
     total_rule_repairs: u64,

@@ -32,13 +32,13 @@ use onemac_decisions::delivery::return_path::{Baseline, Connectivity};
 use onemac_rules::MAX_INTERNAL_INTERFACES;
 
 use self::next_hops::{NextHop, RouteKind};
-use super::Kernel;
 use super::link::{self, Interface};
-use super::return_path::ReturnPath;
-use super::reverse_path::{self, ReturnRoute, ReversePath};
-use super::routes;
-use super::rtnl::{self, attribute};
 use crate::config::instance::names;
+use crate::kernel::Kernel;
+use crate::kernel::monitors::return_path::ReturnPath;
+use crate::kernel::monitors::reverse_path::{self, ReturnRoute, ReversePath};
+use crate::kernel::routing::routes;
+use crate::kernel::rtnl::{self, attribute};
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::CONTAINERS_NOT_ROUTED;
 use crate::observe::warnings::Warnings;
@@ -218,7 +218,7 @@ pub async fn default_routes() -> Result<PerVersion<bool>> {
 
 /// Spawns a task that keeps the ruleset's list of internal interfaces up to date. It also warns
 /// about routes that cause client requests to be dropped.
-pub(super) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<u32>) -> Result<()> {
+pub(crate) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<u32>) -> Result<()> {
     use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Link};
     let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule];
     let (connection, handle, notifications) =

@@ -12,7 +12,7 @@ use onemac_config::ServiceRoute;
 use rtnetlink::packet_core::NLM_F_CREATE;
 use serde::{Deserialize, Serialize};
 
-use crate::kernel::link::Links;
+use crate::kernel::interfaces::link::Links;
 use crate::kernel::rtnl::{self, attribute, family};
 use crate::kernel::service_addresses::interface_index;
 

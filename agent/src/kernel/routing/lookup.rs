@@ -7,7 +7,7 @@ use futures_util::TryStreamExt;
 use netlink_packet_route::route::RouteAttribute;
 use rtnetlink::Handle;
 
-use super::rtnl::{self, attribute};
+use crate::kernel::rtnl::{self, attribute};
 use crate::util::error::Result;
 
 /// The route that a packet for an address takes out of this host.

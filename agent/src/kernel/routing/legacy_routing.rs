@@ -19,11 +19,11 @@ use nix::errno::Errno;
 use rtnetlink::IpVersion;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 
-use super::link::Links;
-use super::lock::Lock;
 use super::routes::LOCAL_TABLE;
-use super::rtnl::{self, attribute, family, netlink_failure};
 use crate::config::instance::names;
+use crate::kernel::interfaces::link::Links;
+use crate::kernel::lock::Lock;
+use crate::kernel::rtnl::{self, attribute, family, netlink_failure};
 use crate::util::error::Result;
 
 /// The routing table that 0.2.0 used for packets to other hosts.
@@ -35,7 +35,7 @@ impl Links {
     /// Makes the VIPs unreachable for local clients until [`Self::remove_legacy_routing`] is
     /// called. Otherwise the old routes combined with the new nftables rules would send every
     /// packet to another host, which would reset this host's connections.
-    pub(super) async fn block_legacy_routes(&self, vips: &[IpAddr]) -> Result<()> {
+    pub(crate) async fn block_legacy_routes(&self, vips: &[IpAddr]) -> Result<()> {
         for vip in vips {
             let query = self.handle().route().get(rtnl::route_to(*vip)?).execute();
             let used: Vec<RouteMessage> = query.try_collect().await.unwrap_or_default();
@@ -62,7 +62,7 @@ impl Links {
     /// Removes the routes and rules of 0.2.0, except those that another instance still uses, and
     /// restores the order of the host's own rules. `follows_old_release` is set if a 0.2.0 agent
     /// removed its rules just before it executed this binary.
-    pub(super) async fn remove_legacy_routing(&self, follows_old_release: bool) -> Result<()> {
+    pub(crate) async fn remove_legacy_routing(&self, follows_old_release: bool) -> Result<()> {
         let addresses = self.all_addresses().await?;
         let vips_of_others: Vec<IpAddr> = addresses
             .into_iter()

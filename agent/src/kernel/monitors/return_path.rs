@@ -33,7 +33,7 @@ pub struct ReturnPath {
 impl ReturnPath {
     /// Compares the current routes and addresses with the baseline for each IP version that has a
     /// VIP, and warns if any were lost.
-    pub(super) fn check(
+    pub(crate) fn check(
         &self,
         baseline: &mut Baseline,
         current: PerVersion<Connectivity>,
@@ -76,13 +76,13 @@ impl ReturnPath {
 
     /// Sets whether the default route may disappear. A route that needs one of a service's
     /// `addresses` exists only on the active host, and a standby must remain able to take over.
-    pub(super) fn ignore_default_route(&self, is_ignored: bool) {
+    pub(crate) fn ignore_default_route(&self, is_ignored: bool) {
         self.ignores_default_route
             .store(is_ignored, Ordering::Relaxed);
     }
 
     /// Sets the next hops of this host's routes through the service interface.
-    pub(super) fn set_next_hops(&self, next_hops: Vec<IpAddr>) {
+    pub(crate) fn set_next_hops(&self, next_hops: Vec<IpAddr>) {
         *self.next_hops.lock() = next_hops;
     }
 

@@ -15,9 +15,9 @@ use nix::net::if_::if_nametoindex;
 use onemac_rules::{DesiredState, MacAddr};
 
 use super::arp_budget;
-use super::discovery::{address_probe, announcement, parse_reply, with_router_flag};
-use super::packet::PacketSocket;
-use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
+use super::arp_ndp::{address_probe, announcement, parse_reply, with_router_flag};
+use super::filter::{ADVERTISEMENT, arp_or_icmpv6};
+use super::socket::PacketSocket;
 use crate::util::addresses;
 use crate::util::error::{Failure, Result};
 
@@ -53,7 +53,7 @@ enum Occasion {
 #[derive(Debug, Default)]
 pub struct Holders {
     /// MAC addresses of machines outside the cluster, keyed by VIP.
-    pub(super) others: BTreeMap<IpAddr, MacAddr>,
+    pub(crate) others: BTreeMap<IpAddr, MacAddr>,
     /// Hardware address of a machine that responds with the cluster MAC.
     with_cluster_mac: Option<MacAddr>,
 }
@@ -259,8 +259,8 @@ mod tests {
     use onemac_testkit::command::run;
     use onemac_testkit::{Netns, frames};
 
-    use super::super::discovery::reply;
     use super::*;
+    use crate::kernel::frames::arp_ndp::reply;
 
     /// A slow reader only sees the frames that fit in the socket buffer.
     #[test]

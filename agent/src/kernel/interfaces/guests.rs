@@ -11,7 +11,7 @@ use onemac_config::is_agent_interface;
 use onemac_rules::MacAddr;
 
 use super::link::{Interface, Links};
-use super::rtnl;
+use crate::kernel::rtnl;
 use crate::util::error::Result;
 
 impl Links {

@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use super::host_addresses::HostAddress;
+use crate::kernel::interfaces::host_addresses::HostAddress;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::network::ROUTING_DISABLED;
 use crate::observe::warnings::Warnings;
 
 /// Raises or clears the warning. `destinations` lists the destination addresses of packets that the
 /// rules recently dropped.
-pub(super) fn update_warning(
+pub(crate) fn update_warning(
     destinations: &[IpAddr],
     own: &[HostAddress],
     service: u32,

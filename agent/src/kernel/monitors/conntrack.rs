@@ -25,8 +25,8 @@ const BOOT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.co
 /// Reads the current and maximum number of tracked connections. Returns `None` if the kernel has no
 /// conntrack.
 pub fn table() -> Option<Conntrack> {
-    let count = super::sysctl::read("net/netfilter/nf_conntrack_count").ok()?;
-    let max = super::sysctl::read("net/netfilter/nf_conntrack_max").ok()?;
+    let count = crate::kernel::sysctl::read("net/netfilter/nf_conntrack_count").ok()?;
+    let max = crate::kernel::sysctl::read("net/netfilter/nf_conntrack_max").ok()?;
     Some(Conntrack {
         count: count.into(),
         max: max.into(),
@@ -82,7 +82,7 @@ fn boot_text(path: &Path) -> io::Result<String> {
 }
 
 /// Raises or clears the warning about a full table.
-pub(super) fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
+pub(crate) fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
     let Some(Conntrack { count, max }) = table.filter(|table| table.max > 0) else {
         return;
     };

@@ -25,10 +25,10 @@ use nix::errno::Errno;
 use onemac_rules::{CHECKS_GROUP, LOCAL_PRIORITY, placeholder_network};
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 
-use super::Kernel;
-use super::link::{Links, ServiceInterface};
-use super::rtnl::{self, attribute, family, netlink_failure};
 use crate::config::instance::names;
+use crate::kernel::Kernel;
+use crate::kernel::interfaces::link::{Links, ServiceInterface};
+use crate::kernel::rtnl::{self, attribute, family, netlink_failure};
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::LOCAL_CLIENTS_NOT_ROUTED;
 use crate::util::error::Result;
@@ -42,13 +42,13 @@ const _: () = assert!(
 /// `ip route show table all proto 147`.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(147);
 /// The kernel's `local` routing table (linux/rtnetlink.h).
-pub(super) const LOCAL_TABLE: u8 = 255;
+pub(crate) const LOCAL_TABLE: u8 = 255;
 /// Metric of subnet routes. It is high, so that the host's own route to the same subnet wins.
 const SUBNET_METRIC: u32 = 7947;
 
 /// A route managed by the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Route {
+pub(crate) struct Route {
     kind: Kind,
     to: IpNet,
     interface: u32,
@@ -68,7 +68,7 @@ enum Kind {
 }
 
 /// Returns the routes for these VIPs. `own` lists the host's addresses on the service interface.
-pub(super) fn desired_routes(
+pub(crate) fn desired_routes(
     vips: &[IpAddr],
     prefixes: &BTreeMap<IpAddr, u8>,
     own: &[IpAddr],
@@ -120,7 +120,7 @@ pub(super) fn desired_routes(
 }
 
 /// Returns the route that takes the packets of guests to the service interface.
-pub(super) fn for_guests(interface: u32) -> Route {
+pub(crate) fn for_guests(interface: u32) -> Route {
     Route {
         kind: Kind::Subnet,
         to: placeholders(interface),
@@ -132,14 +132,14 @@ pub(super) fn for_guests(interface: u32) -> Route {
 }
 
 /// Returns the destination of that route.
-pub(super) fn placeholders(interface: u32) -> IpNet {
+pub(crate) fn placeholders(interface: u32) -> IpNet {
     let (address, length) = placeholder_network(interface);
     IpNet::new_assert(address.into(), length)
 }
 
 /// Returns a request that deletes the preferred local route of a VIP. For IPv4, a second such
 /// request deletes the fallback.
-pub(super) fn deletion(vip: IpAddr) -> RouteMessage {
+pub(crate) fn deletion(vip: IpAddr) -> RouteMessage {
     let metric = u32::from(vip.is_ipv6());
     Route {
         kind: Kind::Preferred,
@@ -155,7 +155,7 @@ pub(super) fn deletion(vip: IpAddr) -> RouteMessage {
 impl Kernel {
     /// Installs the routes unless the kernel still has them. `installed` records the last
     /// successful installation.
-    pub(super) async fn ensure_routes(
+    pub(crate) async fn ensure_routes(
         &self,
         installed: &mut Option<BTreeSet<Route>>,
         wanted: BTreeSet<Route>,
@@ -177,7 +177,7 @@ impl Kernel {
 impl Links {
     /// Whether the kernel still has these routes. This is much cheaper than listing all routes, of
     /// which a router has a million.
-    pub(super) async fn has_routes(&self, routes: &BTreeSet<Route>) -> bool {
+    pub(crate) async fn has_routes(&self, routes: &BTreeSet<Route>) -> bool {
         for route in routes {
             if !self.is_in_effect(route).await {
                 return false;
@@ -203,7 +203,7 @@ impl Links {
 
     /// Replaces this instance's routes with `wanted`, and deletes the kernel's own local routes to
     /// the IPv6 VIPs, which would take precedence.
-    pub(super) async fn set_routes(&self, wanted: &BTreeSet<Route>) -> Result<()> {
+    pub(crate) async fn set_routes(&self, wanted: &BTreeSet<Route>) -> Result<()> {
         let found = self.routes_of_instance().await?;
 
         // A VIP must never be without a fallback, so one with an outdated source goes last.
@@ -285,7 +285,7 @@ impl Links {
     }
 
     /// Lists all routes of one IP version that `keep` accepts.
-    pub(super) async fn list_routes(
+    pub(crate) async fn list_routes(
         &self,
         is_ipv4: bool,
         keep: impl Fn(&RouteMessage) -> bool,

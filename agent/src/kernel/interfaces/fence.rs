@@ -23,10 +23,10 @@ use nix::libc;
 use onemac_rules::MacAddr;
 use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 
-use super::Kernel;
 use super::link::Links;
-use super::packet_filter::{ADVERTISEMENT, ICMPV6, SOLICITATION};
 use crate::config::instance::names;
+use crate::kernel::Kernel;
+use crate::kernel::frames::filter::{ADVERTISEMENT, ICMPV6, SOLICITATION};
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::TC_FILTERS_UNAVAILABLE;
 
@@ -48,14 +48,14 @@ const MDNS_GROUPS: [MacAddr; 2] = [
 
 /// State in which [`Links::ensure_fence`] found the filters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fence {
+pub(crate) enum Fence {
     Present,
     Missing,
 }
 
 /// What [`Links::ensure_fence`] does with filters that are already attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Existing {
+pub(crate) enum Existing {
     Keep,
     /// Overwrite the filters of a previous agent, since it may have been a different version.
     Replace,
@@ -64,7 +64,7 @@ pub(super) enum Existing {
 impl Kernel {
     /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a
     /// failure only raises a warning. Returns a description of each repair.
-    pub(super) async fn ensure_fences(
+    pub(crate) async fn ensure_fences(
         &self,
         fenced: &mut Vec<u32>,
         interfaces: Vec<(u32, MacAddr)>,
@@ -103,7 +103,7 @@ impl Kernel {
 
 impl Links {
     /// Attaches the filters to a macvlan interface with this MAC address.
-    pub(super) async fn ensure_fence(
+    pub(crate) async fn ensure_fence(
         &self,
         index: u32,
         mac: MacAddr,

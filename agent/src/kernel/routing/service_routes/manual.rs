@@ -8,7 +8,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use netlink_sys::AsyncSocket;
 use serde::{Deserialize, Serialize};
 
-use crate::kernel::link::{Interface, list_interfaces};
+use crate::kernel::interfaces::link::{Interface, list_interfaces};
 use crate::kernel::rtnl::{self, attribute, family};
 use crate::util::error::Result;
 

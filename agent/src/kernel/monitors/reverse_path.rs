@@ -12,8 +12,8 @@ use onemac_decisions::delivery::return_path::FilterDrops;
 use parking_lot::Mutex;
 use rtnetlink::Handle;
 
-use super::rtnl::{self, attribute};
-use super::sysctl;
+use crate::kernel::rtnl::{self, attribute};
+use crate::kernel::sysctl;
 use crate::observe::conditions::ClientFault;
 use crate::observe::conditions::codes::network::REVERSE_PATH_FILTER;
 use crate::observe::warnings::Warnings;
@@ -24,7 +24,7 @@ const DISTANT_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 254);
 
 /// A route to remote clients that does not use the service interface.
 #[derive(Clone, Debug)]
-pub(super) struct ReturnRoute {
+pub(crate) struct ReturnRoute {
     pub interface: String,
     /// Whether other routes use a router on the service interface, in which case all actual clients
     /// may be behind it.
@@ -34,7 +34,7 @@ pub(super) struct ReturnRoute {
 /// Returns the interfaces through which the kernel would reply to a remote client, using the first
 /// of these source addresses that it accepts. The filter performs the same lookup, so this respects
 /// policy routing.
-pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>) -> Vec<u32> {
+pub(crate) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>) -> Vec<u32> {
     for source in sources {
         let Ok(mut query) = rtnl::route_to(DISTANT_CLIENT.into()) else {
             break;
@@ -67,7 +67,7 @@ pub struct ReversePath {
 
 impl ReversePath {
     /// Records the current route and checks the sysctls.
-    pub(super) fn update_route(
+    pub(crate) fn update_route(
         &self,
         service: &str,
         route: Option<ReturnRoute>,
@@ -79,7 +79,7 @@ impl ReversePath {
 
     /// Reads the sysctls and updates the warning. They must be polled because the kernel sends no
     /// notification when they change.
-    pub(super) fn check(&self, warnings: &Warnings) {
+    pub(crate) fn check(&self, warnings: &Warnings) {
         let (service, route) = self.routes.lock().clone();
         let filtered_route = match route {
             Some(route) if is_strict(&service) => Some(route),

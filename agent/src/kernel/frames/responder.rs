@@ -14,9 +14,9 @@ use onemac_core::time::Time;
 use onemac_rules::MacAddr;
 use parking_lot::Mutex;
 
-use super::discovery::{announcement, parse_request, reply, with_router_flag};
-use super::packet::PacketSocket;
-use super::packet_filter::{REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load};
+use super::arp_ndp::{announcement, parse_request, reply, with_router_flag};
+use super::filter::{REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load};
+use super::socket::PacketSocket;
 use crate::util::error::Result;
 use crate::util::{clock, runtime};
 
@@ -154,8 +154,8 @@ fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::discovery::{parse_reply, request};
     use super::*;
+    use crate::kernel::frames::arp_ndp::{parse_reply, request};
 
     #[test]
     fn answers_only_its_vips_and_only_during_the_lease() {

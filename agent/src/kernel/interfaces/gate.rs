@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rtnetlink::LinkUnspec;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 
-use super::routes;
+use crate::kernel::routing::routes;
 
 /// Tracks the interface indices and whether the agent has taken the interfaces down. Clones share
 /// the same state.

@@ -8,7 +8,7 @@ use onemac_rules::sysctl::{Sysctl, no_arp_for_vips, no_vip_as_source};
 
 /// A global address of this host that is not a VIP.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HostAddress {
+pub(crate) struct HostAddress {
     pub interface: u32,
     /// The address, with the prefix length of its subnet.
     pub address: IpNet,
@@ -16,7 +16,7 @@ pub(super) struct HostAddress {
 }
 
 /// Returns the addresses of an interface that are suitable as the source of new connections.
-pub(super) fn sources(addresses: &[HostAddress], interface: u32) -> Vec<IpAddr> {
+pub(crate) fn sources(addresses: &[HostAddress], interface: u32) -> Vec<IpAddr> {
     addresses
         .iter()
         .filter(|own| own.interface == interface && !own.is_deprecated)
@@ -26,7 +26,7 @@ pub(super) fn sources(addresses: &[HostAddress], interface: u32) -> Vec<IpAddr> 
 
 /// Returns the settings that keep a second NIC on the VIPs' subnet from answering ARP requests for
 /// them.
-pub(super) fn arp_settings(
+pub(crate) fn arp_settings(
     addresses: &[HostAddress],
     vips: &[IpAddr],
     service: u32,
@@ -49,7 +49,7 @@ pub(super) fn arp_settings(
 /// VIPs are deprecated, so any other global address wins. Without one, a VIP wins over link-local
 /// addresses. The settings then limit the choice to the addresses of the outgoing interface, which
 /// excludes nothing but the VIPs.
-pub(super) fn source_settings(addresses: &[HostAddress], vips: &[IpAddr]) -> Vec<Sysctl> {
+pub(crate) fn source_settings(addresses: &[HostAddress], vips: &[IpAddr]) -> Vec<Sysctl> {
     let has_ipv6_vip = vips.iter().any(IpAddr::is_ipv6);
     let has_own_ipv6 = addresses.iter().any(|own| own.address.addr().is_ipv6());
     if !has_ipv6_vip || has_own_ipv6 {

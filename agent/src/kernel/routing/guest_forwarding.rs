@@ -16,14 +16,14 @@ use onemac_rules::DesiredState;
 use onemac_rules::sysctl::{Sysctl, macvlan_forwarding};
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 
-use super::link::Links;
-use super::sysctl;
 use crate::config::instance::names;
+use crate::kernel::interfaces::link::Links;
+use crate::kernel::sysctl;
 use crate::util::addresses;
 use crate::util::error::Result;
 
 /// The part of the packet path that exists only on a host with guests.
-pub(super) struct GuestForwarding {
+pub(crate) struct GuestForwarding {
     pub has_guests: bool,
     /// Whether the macvlan interface was last set to forward.
     forwards_replies: bool,
@@ -67,7 +67,7 @@ impl GuestForwarding {
 
 impl Links {
     /// Maps the IPv4 VIPs to the cluster MAC on the service interface.
-    pub(super) async fn refresh_vip_neighbours(&self, wanted: &DesiredState) {
+    pub(crate) async fn refresh_vip_neighbours(&self, wanted: &DesiredState) {
         for vip in &wanted.vips {
             let Some(mut entry) = neighbour(wanted.indexes.interface, *vip) else {
                 continue;
@@ -85,7 +85,7 @@ impl Links {
     }
 
     /// Removes those entries. Call this while the macvlan interface still has the VIPs.
-    pub(super) async fn remove_vip_neighbours(&self) {
+    pub(crate) async fn remove_vip_neighbours(&self) {
         let macvlan = &names().vip_interface;
         let Ok(Some(service)) = self.macvlan_parent(macvlan).await else {
             return;

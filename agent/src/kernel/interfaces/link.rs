@@ -25,8 +25,8 @@ use parking_lot::Mutex;
 use tokio::runtime;
 
 use super::host_addresses::HostAddress;
-use super::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
 use crate::config::instance::{describe_owner, names};
+use crate::kernel::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
 use crate::observe::conditions::LocalConflict;
 use crate::util::error::{Failure, Result};
 
@@ -518,7 +518,7 @@ impl Links {
 
     /// Lists the global addresses of this host that have passed duplicate address detection, except
     /// those on these interfaces.
-    pub(super) async fn host_addresses(&self, except: &[u32]) -> Result<Vec<HostAddress>> {
+    pub(crate) async fn host_addresses(&self, except: &[u32]) -> Result<Vec<HostAddress>> {
         let messages = self.addresses(None).await?;
         let addresses = messages
             .iter()
@@ -542,7 +542,7 @@ impl Links {
 
     /// Sends a request with custom flags, which the `rtnetlink` builders do not support, and waits
     /// for the result.
-    pub(super) async fn request(
+    pub(crate) async fn request(
         &self,
         request: RouteNetlinkMessage,
         flags: u16,
@@ -662,7 +662,7 @@ impl Links {
 
     /// Waits until no dump is running on this connection. The caller may start one while it holds
     /// the returned guard.
-    pub(super) async fn lock_for_dump(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(crate) async fn lock_for_dump(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.dump_lock.lock().await
     }
 
@@ -684,7 +684,7 @@ impl Links {
 }
 
 /// Lists all interfaces.
-pub(super) async fn list_interfaces(handle: &Handle) -> Result<Vec<Interface>> {
+pub(crate) async fn list_interfaces(handle: &Handle) -> Result<Vec<Interface>> {
     let links = handle
         .link()
         .get()
@@ -717,7 +717,7 @@ fn adjust_address_request(message: &mut AddressMessage, address: IpAddr) {
 }
 
 /// Returns the lifetime of an address that never expires, but is not preferred as a source.
-pub(super) fn deprecated_lifetime() -> AddressAttribute {
+pub(crate) fn deprecated_lifetime() -> AddressAttribute {
     let mut lifetime = CacheInfo::default();
     lifetime.ifa_preferred = 0;
     lifetime.ifa_valid = FOREVER;
@@ -739,7 +739,7 @@ fn parse_host_address(message: &AddressMessage) -> Option<HostAddress> {
     })
 }
 
-pub(super) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
+pub(crate) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
     let family = message.header.family;
     if !matches!(family, AddressFamily::Inet | AddressFamily::Inet6) {
         return None;

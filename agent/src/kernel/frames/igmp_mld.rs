@@ -15,8 +15,8 @@ use onemac_rules::{DesiredState, joined_group};
 use pnet::packet::ip::IpNextHeaderProtocols::Icmpv6;
 use pnet::util::{checksum, ipv6_checksum};
 
-use super::link::ServiceInterface;
-use super::packet::PacketSocket;
+use super::socket::PacketSocket;
+use crate::kernel::interfaces::link::ServiceInterface;
 
 /// Interval between reports. Switches expire a member after about four minutes. When another member
 /// leaves, switches that query all ports also drop any member that does not respond within two
@@ -78,7 +78,7 @@ fn igmp_source(vips: &[IpAddr]) -> Ipv4Addr {
 fn solicited_node_groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
     vips.iter()
         .filter_map(|vip| match vip {
-            IpAddr::V6(vip) => Some(super::discovery::solicited_node(*vip)),
+            IpAddr::V6(vip) => Some(super::arp_ndp::solicited_node(*vip)),
             IpAddr::V4(_) => None,
         })
         .collect()

@@ -19,9 +19,9 @@ use onemac_core::time::Time;
 use socket2::SockFilter;
 use tokio::sync::{mpsc, watch};
 
-use super::PathState;
-use super::packet::PacketSocket;
-use super::packet_filter::{capture, jump_if_equal, load};
+use crate::kernel::PathState;
+use crate::kernel::frames::filter::{capture, jump_if_equal, load};
+use crate::kernel::frames::socket::PacketSocket;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::LINK_MONITOR_FAILED;
 use crate::observe::warnings::Warnings;

@@ -18,8 +18,8 @@ use nix::errno::Errno;
 use onemac_config::ClusterConfig;
 
 pub use self::route::Route;
-use super::link::Links;
-use super::rtnl;
+use crate::kernel::interfaces::link::Links;
+use crate::kernel::rtnl;
 use crate::observe::conditions::ClientFault;
 use crate::observe::conditions::codes::service::SERVICE_ROUTE_FAILED;
 use crate::observe::events::{Kind, NewEvent};
@@ -34,14 +34,14 @@ const WARNING_DELAY: Duration = Duration::from_secs(2);
 
 /// The `routes` of all services.
 #[derive(Clone, Debug)]
-pub(super) struct ConfiguredRoutes {
+pub(crate) struct ConfiguredRoutes {
     /// Services without routes are left out.
-    pub(super) by_service: BTreeMap<String, Vec<Route>>,
-    pub(super) has_default_route: bool,
+    pub(crate) by_service: BTreeMap<String, Vec<Route>>,
+    pub(crate) has_default_route: bool,
 }
 
 impl ConfiguredRoutes {
-    pub(super) fn new(config: &ClusterConfig) -> Self {
+    pub(crate) fn new(config: &ClusterConfig) -> Self {
         let mut by_service: BTreeMap<String, Vec<Route>> = BTreeMap::new();
         let mut has_default_route = false;
         for service in &config.services {
@@ -59,7 +59,7 @@ impl ConfiguredRoutes {
         }
     }
 
-    pub(super) fn of_services(&self, services: &BTreeSet<String>) -> BTreeSet<Route> {
+    pub(crate) fn of_services(&self, services: &BTreeSet<String>) -> BTreeSet<Route> {
         let lists = services.iter().filter_map(|name| self.by_service.get(name));
         lists.flatten().cloned().collect()
     }
@@ -82,7 +82,7 @@ pub async fn find_competing(routes: &[Route]) -> Result<BTreeSet<&Route>> {
 }
 
 /// The routes that this instance is responsible for.
-pub(super) struct ServiceRoutes {
+pub(crate) struct ServiceRoutes {
     /// Every route that the kernel may have.
     recorded: Persisted<BTreeSet<Route>>,
     /// The routes that the kernel had after the last update.
@@ -91,7 +91,7 @@ pub(super) struct ServiceRoutes {
 }
 
 impl ServiceRoutes {
-    pub(super) fn load(run_dir: &Path) -> Result<Self> {
+    pub(crate) fn load(run_dir: &Path) -> Result<Self> {
         Ok(ServiceRoutes {
             recorded: Persisted::load(run_dir, FILE)?,
             installed: BTreeSet::new(),
@@ -99,12 +99,12 @@ impl ServiceRoutes {
         })
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.recorded.value.is_empty()
     }
 
     /// Adds those of the routes that are missing, and updates the warning.
-    pub(super) async fn add(
+    pub(crate) async fn add(
         &mut self,
         links: &Links,
         wanted: &BTreeSet<Route>,
@@ -168,7 +168,7 @@ impl ServiceRoutes {
 
     /// Removes the routes whose source address has been missing, so that they are added afresh. The
     /// kernel keeps such an IPv6 route, but forgets its source.
-    pub(super) async fn remove_with_source(&self, links: &Links, source: IpAddr) {
+    pub(crate) async fn remove_with_source(&self, links: &Links, source: IpAddr) {
         for route in &self.recorded.value {
             if route.source == Some(source) {
                 let _ = route.delete(links).await;
@@ -177,7 +177,7 @@ impl ServiceRoutes {
     }
 
     /// Removes the routes other than these, and returns their descriptions.
-    pub(super) async fn remove_except(
+    pub(crate) async fn remove_except(
         &mut self,
         links: &Links,
         kept: &BTreeSet<Route>,

@@ -22,7 +22,7 @@ struct Mode {
 
 /// Returns an interface and all interfaces below it, each before its own lower interfaces. Bridge
 /// ports are skipped because they also carry other machines' frames.
-pub(super) fn stack(service: &str) -> Vec<String> {
+pub(crate) fn stack(service: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut pending = vec![service.to_owned()];
 

@@ -1,0 +1,9 @@
+//! The Ethernet frames that the agent itself sends and receives.
+
+pub mod arp_budget;
+pub mod arp_ndp;
+pub mod conflict;
+pub mod filter;
+pub(super) mod igmp_mld;
+pub mod responder;
+pub mod socket;

@@ -1,0 +1,11 @@
+//! Network interfaces: the service interface, the macvlans on top of it, and those of other
+//! software.
+
+pub mod ethtool;
+pub(super) mod fence;
+pub(super) mod gate;
+pub(super) mod guests;
+pub(super) mod host_addresses;
+pub mod internal;
+pub mod link;
+pub mod modes;

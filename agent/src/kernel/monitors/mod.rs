@@ -1,0 +1,8 @@
+//! Watches the kernel for conditions that keep clients from being served.
+
+pub mod conntrack;
+pub mod frame_watch;
+pub(super) mod interference;
+pub(super) mod not_routed;
+pub mod return_path;
+pub(super) mod reverse_path;
