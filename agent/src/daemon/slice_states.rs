@@ -77,7 +77,7 @@ pub fn for_core(services: &BTreeMap<String, BTreeMap<u32, SliceState>>) -> Slice
 #[cfg(test)]
 mod tests {
     const CORE: &str = include_str!("../../core/src/slice_states.rs");
-    const RULES: &str = include_str!("../../../rules/src/desired/service.rs");
+    const RULES: &str = include_str!("../../../rules/src/desired/slices/service.rs");
     const PAGE: &str = include_str!("../../../docs/internals/ruleset.md");
 
     /// Returns the variant names of the `SliceState` enum in a source file.

@@ -1,10 +1,9 @@
 //! Rules for outgoing frames: lease renewals from the agent, source MAC masking, and guards for the
 //! VIPs.
 
-use super::{
-    EGRESS, ND_ANNOUNCING, Plan, VIPS4, VIPS6, drop, is, is_in, is_not, ports::has,
-    quick::prefilter_from_mac, rule,
-};
+use super::slices::ports::has;
+use super::terms::quick::prefilter_from_mac;
+use super::{EGRESS, ND_ANNOUNCING, Plan, VIPS4, VIPS6, drop, is, is_in, is_not, rule};
 use crate::model::*;
 
 /// Run after the chains of other software, so that their changes are masked too.

@@ -12,47 +12,21 @@
 //! - A chain that gets another hook or priority needs a new name.
 //! - Rules and comments may change.
 
-mod addresses;
-mod bridge;
-mod direct;
+mod director;
 mod egress;
-mod fields;
-mod forward;
-mod gateway;
-mod guest_replies;
-mod guests;
-mod hairpin;
 pub(crate) mod lease;
-pub(crate) mod local_clients;
-mod lookup;
-mod marks;
-mod misdirected;
+pub(crate) mod local;
 mod multicast;
-mod nat;
 mod other_interfaces;
 mod own_traffic;
-mod peer_directors;
-mod persistent;
-mod port_services;
-mod ports;
 mod probes;
-mod quick;
-mod quotes;
 mod relay;
-mod relay_test;
-mod remote_connections;
-mod resumption;
 mod routed;
-mod routes;
-mod server_replies;
-mod service;
 mod service_addresses;
-mod sets;
-mod single_writer;
-mod slice_state;
+mod slices;
 mod subnet_arp;
+mod terms;
 mod tracking;
-mod untranslated;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -60,38 +34,41 @@ use std::{
     time::Duration,
 };
 
-pub use self::direct::ForwardedConnection;
-pub(crate) use self::direct::{connection, connection_key};
-use self::fields::Client;
-pub(crate) use self::forward::{
-    CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
-};
-pub use self::forward::{
+pub use self::director::direct::ForwardedConnection;
+pub(crate) use self::director::direct::{connection, connection_key};
+pub use self::director::forward::{
     FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLocation, ServerTraffic,
 };
-pub use self::gateway::{Gateway, gateway_mac};
-pub use self::guests::placeholder_network;
+use self::director::gateway;
+pub use self::director::gateway::{Gateway, gateway_mac};
+pub use self::director::peer_directors::director_source_mac;
+pub use self::director::persistent::Persistence;
 pub use self::lease::{Lease, Token};
-pub use self::local_clients::{CHECKS_GROUP, LOCAL_PRIORITY};
-pub(crate) use self::misdirected::{MISDIRECTED, MISDIRECTED_RETENTION, RELAYING_HOSTS};
+pub use self::local::clients::{CHECKS_GROUP, LOCAL_PRIORITY};
+pub use self::local::guests::placeholder_network;
+pub use self::local::single_writer::ALIVE_PORT;
 pub use self::multicast::{joined_group, macvlan_mac};
 pub use self::other_interfaces::MAX_INTERNAL_INTERFACES;
-pub use self::peer_directors::director_source_mac;
-pub use self::persistent::Persistence;
 pub use self::probes::Probes;
 pub(crate) use self::probes::{HOSTS, PROBE_RETENTION, PROBE_SETS};
-pub(crate) use self::relay::FOREIGN;
-pub use self::relay_test::{TEST_CLIENT4, TEST_CLIENT6};
-pub use self::remote_connections::MAX_REMOTE_CONNECTIONS;
-pub(crate) use self::remote_connections::{REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6};
+pub(crate) use self::relay::chains::FOREIGN;
+pub(crate) use self::relay::maps::HOLDERS;
+pub use self::relay::maps::Route;
+pub(crate) use self::relay::misdirected::{MISDIRECTED, MISDIRECTED_RETENTION, RELAYING_HOSTS};
+pub use self::relay::probe::{TEST_CLIENT4, TEST_CLIENT6};
 pub(crate) use self::routed::TRANSIT;
-pub(crate) use self::routes::HOLDERS;
-pub use self::routes::Route;
-pub use self::service::{Affinity, Service, SliceState};
-pub(crate) use self::service::{RELAYS, SLICES, kind_and_service};
 pub use self::service_addresses::ServiceAddress;
-pub use self::sets::RELAYED_RETENTION;
-pub use self::single_writer::ALIVE_PORT;
+use self::slices::remote_connections;
+pub use self::slices::remote_connections::MAX_REMOTE_CONNECTIONS;
+pub(crate) use self::slices::remote_connections::{REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6};
+use self::slices::service;
+pub use self::slices::service::{Affinity, Service, SliceState};
+pub(crate) use self::slices::service::{RELAYS, SLICES, kind_and_service};
+use self::terms::fields::Client;
+pub(crate) use self::terms::ip::{
+    CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
+};
+pub use self::terms::sets::RELAYED_RETENTION;
 use crate::model::*;
 
 /// Set of the times at which packets are accepted.

@@ -7,10 +7,10 @@
 
 use std::net::Ipv4Addr;
 
-use super::{
-    ND_ANNOUNCING, Plan, accept, drop, egress::ND_LINK_ADDRESS, fields::IP4_DADDR, forward::V4, is,
-    is_in, rule,
-};
+use super::egress::ND_LINK_ADDRESS;
+use super::terms::fields::IP4_DADDR;
+use super::terms::ip::V4;
+use super::{ND_ANNOUNCING, Plan, accept, drop, is, is_in, rule};
 use crate::model::*;
 
 /// First two bytes of the macvlan interface's MAC address, which make it a locally administered

@@ -3,9 +3,12 @@
 
 use std::net::IpAddr;
 
+use super::local::hairpin::LOOPBACK;
+use super::terms::sets::fixed;
+use super::tracking::RAW;
 use super::{
-    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK, hooked, is,
-    is_in, is_not, join, rule, sets::fixed, tracking::RAW,
+    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hooked, is, is_in, is_not, join,
+    rule,
 };
 use crate::model::*;
 

@@ -1,11 +1,8 @@
 //! A shortcut for the host's own traffic, which skips the lookups of the ingress chain. A packet
 //! that misses it gets the same verdict from the later rules.
 
-use super::{
-    IPPROTO_ICMPV6, PACKET_HOST, Plan, accept,
-    forward::{IpVersion, V4, V6},
-    is, is_not, rule,
-};
+use super::terms::ip::{IpTerms, V4, V6};
+use super::{IPPROTO_ICMPV6, PACKET_HOST, Plan, accept, is, is_not, rule};
 use crate::model::*;
 
 impl Plan<'_> {
@@ -21,7 +18,7 @@ impl Plan<'_> {
             .collect()
     }
 
-    fn own_traffic_shortcut(&self, version: &IpVersion) -> Option<Rule> {
+    fn own_traffic_shortcut(&self, version: &IpTerms) -> Option<Rule> {
         let has_vips = self.wanted.vips.iter().any(|vip| version.includes(*vip));
         let mut statements = vec![version.match_header()];
         if has_vips {

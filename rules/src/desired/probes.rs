@@ -10,13 +10,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::director::direct::LOCAL;
+use super::terms::fields::{DESTINATION_OPTIONS, IP4_FIRST, IP6_NEXT};
+use super::terms::ip::IpTerms;
+use super::tracking::RAW;
 use super::{
-    DELIVERED, DesiredState, Forwarding, Plan, RELAYING_HOSTS, accept,
-    direct::LOCAL,
-    fields::{DESTINATION_OPTIONS, IP4_FIRST, IP6_NEXT},
-    forward::IpVersion,
-    goto, hooked, is, is_in, rule,
-    tracking::RAW,
+    DELIVERED, DesiredState, Forwarding, Plan, RELAYING_HOSTS, accept, goto, hooked, is, is_in,
+    rule,
 };
 use crate::model::*;
 
@@ -92,13 +92,13 @@ fn edit(set: &str, from: &BTreeSet<MacAddr>, to: &BTreeSet<MacAddr>) -> Edit {
 
 impl Plan<'_> {
     /// Returns the rules for probes at the start of the slow path.
-    pub(super) fn probe_rules(&self, version: &IpVersion) -> Vec<Rule> {
+    pub(super) fn probe_rules(&self, version: &IpTerms) -> Vec<Rule> {
         let mut rules = self.relay_test_rules(version);
         rules.extend(self.accept_probes_rule(version));
         rules
     }
 
-    fn accept_probes_rule(&self, version: &IpVersion) -> Option<Rule> {
+    fn accept_probes_rule(&self, version: &IpTerms) -> Option<Rule> {
         let port = self.wanted.probes.as_ref()?.port;
         // Probes must not be forwarded to the real servers of a service that covers their port.
         let delivery_chain = if self.uses(Forwarding::Direct) {
@@ -182,7 +182,7 @@ impl Plan<'_> {
 
     /// Builds a rule that matches probes for each IP version. The match that excludes nearly all
     /// other packets comes first: one word of IPv4 options, or an IPv6 destination options header.
-    fn for_probes(&self, port: u16, why: &str, action: fn(&IpVersion) -> Statement) -> Vec<Rule> {
+    fn for_probes(&self, port: u16, why: &str, action: fn(&IpTerms) -> Statement) -> Vec<Rule> {
         let mut rules = Vec::new();
         for version in self.versions() {
             let has_option = if version.is_v4 {
@@ -220,6 +220,6 @@ impl Plan<'_> {
     }
 }
 
-fn record_sender(version: &IpVersion) -> Statement {
+fn record_sender(version: &IpTerms) -> Statement {
     Statement::Update(version.pick(PROBE_SETS).into(), Expr::Field(version.saddr))
 }

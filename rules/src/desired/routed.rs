@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use super::{PACKET_HOST, Plan, chain, drop, fields::*, goto, is, is_not, rule};
+use super::terms::fields::*;
+use super::{PACKET_HOST, Plan, chain, drop, goto, is, is_not, rule};
 use crate::model::*;
 
 const ROUTED: &str = "routed";

@@ -8,15 +8,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
+use super::egress::EGRESS_PRIORITY;
+use super::other_interfaces::ND_ADVERT;
+use super::slices::lookup::INGRESS_PRIORITY;
+use super::slices::ports::verdicts;
+use super::terms::fields::{ARP, ND_TARGET};
 use super::{
-    DesiredState, FENCE, ND_SOLICIT, Plan, Service, accept, chain,
-    egress::EGRESS_PRIORITY,
-    fields::{ARP, ND_TARGET},
-    goto, hooked, is,
-    lookup::INGRESS_PRIORITY,
-    other_interfaces::ND_ADVERT,
-    ports::verdicts,
-    rule,
+    DesiredState, FENCE, ND_SOLICIT, Plan, Service, accept, chain, goto, hooked, is, rule,
 };
 use crate::model::*;
 

@@ -5,17 +5,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use super::{
-    Plan, Service, accept, chain, drop,
-    fields::IP4_PROTOCOL,
-    forward::{IpVersion, TCP, UDP, V4, V6},
-    goto,
-    hairpin::LOOPBACK,
-    hooked, is, is_in, is_not, join,
-    lookup::IPPROTO_ICMP,
-    rule,
-    sets::fixed,
-};
+use super::local::hairpin::LOOPBACK;
+use super::slices::lookup::IPPROTO_ICMP;
+use super::terms::fields::IP4_PROTOCOL;
+use super::terms::ip::{IpTerms, TCP, UDP, V4, V6};
+use super::terms::sets::fixed;
+use super::{Plan, Service, accept, chain, drop, goto, hooked, is, is_in, is_not, join, rule};
 use crate::{jhash::jhash, model::*};
 
 /// Mark that a packet carries from ingress to conntrack if it should be accepted only when its
@@ -34,8 +29,6 @@ const UNTRACKED: &str = "untracked";
 pub(super) const AFTER_CONNTRACK: i32 = -199;
 pub(super) const RAW: i32 = -300;
 
-pub(super) const ICMP: Value = Value::Named(1, "icmp");
-
 /// Whether packets are sent to this host's addresses or from them.
 #[derive(Clone, Copy)]
 enum Direction {
@@ -45,7 +38,7 @@ enum Direction {
 
 impl Direction {
     /// Returns the field that holds this host's address.
-    fn local_address(self, version: &IpVersion) -> Field {
+    fn local_address(self, version: &IpTerms) -> Field {
         match self {
             Self::Incoming => version.daddr,
             Self::Outgoing => version.saddr,
@@ -330,7 +323,7 @@ impl Plan<'_> {
         rules
     }
 
-    fn untracked_vip_traffic(&self, direction: Direction, version: &IpVersion) -> Vec<Rule> {
+    fn untracked_vip_traffic(&self, direction: Direction, version: &IpTerms) -> Vec<Rule> {
         let prefilter = match direction {
             Direction::Incoming => self.prefilter_to_vip(version),
             Direction::Outgoing => self.prefilter_from_vip(version),
@@ -364,7 +357,7 @@ impl Plan<'_> {
     }
 
     /// Matches if `field` holds a VIP. A single VIP needs no set lookup.
-    fn match_vip_in(&self, field: Field, version: &IpVersion) -> Statement {
+    fn match_vip_in(&self, field: Field, version: &IpTerms) -> Statement {
         let only_vip = if version.is_v4 {
             self.only_vip(&self.vips4).map(Value::Ipv4)
         } else {
@@ -401,7 +394,7 @@ fn untracked_gossip(direction: Direction, gossip: SocketAddr) -> Rule {
     )
 }
 
-fn neither_tcp_nor_icmp(version: &IpVersion) -> Vec<Statement> {
+fn neither_tcp_nor_icmp(version: &IpTerms) -> Vec<Statement> {
     if !version.is_v4 {
         return vec![
             is_not(Expr::L4Proto, TCP),

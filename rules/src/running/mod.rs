@@ -57,7 +57,7 @@ impl Netfilter {
         let edits =
             desired::edits(from, to).map_err(|service| Error::ServiceNotInstalled { service })?;
         let transactions = self.pack_into_transactions(edits);
-        let local_client_edits = desired::local_clients::edits(from, to);
+        let local_client_edits = desired::local::clients::edits(from, to);
         let chain_edits = desired::chain_edits(from, to);
 
         let netdev = self.table_id(Family::Netdev);

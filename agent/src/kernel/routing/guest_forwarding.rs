@@ -1,5 +1,5 @@
 //! The neighbour entries and the sysctl with which guests reach another host
-//! (`rules/src/desired/guests.rs`).
+//! (`rules/src/desired/local/guests.rs`).
 //!
 //! ARP cannot resolve a VIP, because this host may be the one that would have to reply. The entries
 //! are refreshed with every check instead of being permanent, so that they expire after a crash or

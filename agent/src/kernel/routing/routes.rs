@@ -3,7 +3,7 @@
 //!
 //! Each VIP gets a local route that takes precedence over the kernel's. It gives local clients the
 //! host's own address as their source, so that another host can serve them
-//! (`rules/src/desired/hairpin.rs`). It also names the service interface, so that servers bound to
+//! (`rules/src/desired/local/hairpin.rs`). It also names the service interface, so that servers bound to
 //! that interface accept local clients and health checks. A VIP with a prefix length also gets a
 //! route to its subnet.
 //!

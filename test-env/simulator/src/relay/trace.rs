@@ -1,5 +1,5 @@
 //! Follows a TCP SYN through the hosts' kernels. This models the chains in
-//! `rules/src/desired/relay.rs`, for a packet that takes no time to travel.
+//! `rules/src/desired/relay/chains.rs`, for a packet that takes no time to travel.
 
 use onemac_core::slice_states::SliceState;
 
