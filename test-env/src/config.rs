@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::topology::{addr, gossip_v4, host_v4};
+use crate::network::topology::{addr, gossip_v4, host_v4};
 
 /// The lease of a lab, unless its plan sets another. A busy test machine may not renew the default
 /// of 800 ms in time.

@@ -1,5 +1,5 @@
 //! Errors that decide whether a failed check may be repeated. Any other error is not retried by
-//! [`retry_on_disturbance`](crate::machine::retry_on_disturbance).
+//! [`retry_on_disturbance`](crate::measure::machine::retry_on_disturbance).
 
 use std::cell::RefCell;
 use std::fmt;

@@ -16,15 +16,17 @@ use nix::unistd::Pid;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::agent::{Agent, binary};
-use crate::bridge::Switch;
+use crate::clients::numbered::Responder;
+use crate::clients::tcp::EchoServer;
 use crate::config::ClusterConfig;
-use crate::netns::Netns;
-use crate::numbered::Responder;
-use crate::process::{Process, shell_code, tail};
-use crate::server::Server;
-use crate::tcp::EchoServer;
-use crate::{evidence, nameserver, topology};
+use crate::evidence;
+use crate::network::bridge::Switch;
+use crate::network::netns::Netns;
+use crate::network::topology;
+use crate::processes::agent::{Agent, binary};
+use crate::processes::process::{Process, shell_code, tail};
+use crate::servers::identity::Server;
+use crate::servers::nameserver;
 
 /// Timeout for a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -505,7 +507,7 @@ impl Host {
         nameserver::expire(&self.dir)
     }
 
-    /// Starts the [`crate::numbered`] server.
+    /// Starts the [`crate::clients::numbered`] server.
     ///
     /// # Errors
     /// Returns an error if a socket cannot be opened.
@@ -515,7 +517,7 @@ impl Host {
         Ok(())
     }
 
-    /// Starts the [`crate::tcp`] server.
+    /// Starts the [`crate::clients::tcp`] server.
     ///
     /// # Errors
     /// Returns an error if a socket cannot be opened.
@@ -525,7 +527,7 @@ impl Host {
         Ok(())
     }
 
-    /// Returns the number of open connections on the [`crate::tcp`] server, or 0 if it is not
+    /// Returns the number of open connections on the [`crate::clients::tcp`] server, or 0 if it is not
     /// running.
     #[must_use]
     pub fn echo_connections(&self) -> usize {
@@ -536,7 +538,7 @@ impl Host {
             .map_or(0, EchoServer::open)
     }
 
-    /// Closes all connections on the [`crate::tcp`] server. See [`EchoServer::close_all`].
+    /// Closes all connections on the [`crate::clients::tcp`] server. See [`EchoServer::close_all`].
     pub fn close_echo_connections(&self, reset: bool) {
         if let Some(echo) = &self.programs.lock().echo {
             echo.close_all(reset);

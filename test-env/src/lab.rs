@@ -11,12 +11,12 @@ use anyhow::{Context, Result, ensure};
 use onemac_testkit::{command, progress};
 use serde_json::Value;
 
-use crate::bridge::Switch;
 use crate::config::ClusterConfig;
 use crate::host::Host;
-use crate::janitor::{self, Janitor};
-use crate::netns::Netns;
-use crate::topology::{self, SupportNodes};
+use crate::network::bridge::Switch;
+use crate::network::netns::Netns;
+use crate::network::topology::{self, SupportNodes};
+use crate::processes::janitor::{self, Janitor};
 use crate::wait::{FatalError, poll_until};
 
 /// Timeout for a cluster to converge. It is generous because other work may be using both cores.
@@ -227,7 +227,7 @@ impl Lab {
         self.hosts.iter().try_for_each(Host::start_nameserver)
     }
 
-    /// Starts the [`crate::numbered`] server on every host.
+    /// Starts the [`crate::clients::numbered`] server on every host.
     ///
     /// # Errors
     /// Returns an error as soon as one fails to start.
@@ -235,7 +235,7 @@ impl Lab {
         self.hosts.iter().try_for_each(Host::start_responder)
     }
 
-    /// Starts the [`crate::tcp`] server on every host.
+    /// Starts the [`crate::clients::tcp`] server on every host.
     ///
     /// # Errors
     /// Returns an error as soon as one fails to start.

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use crate::host::Host;
 use crate::lab::Lab;
-use crate::netns::Netns;
+use crate::network::netns::Netns;
 
 impl Lab {
     /// Returns the ruleset, links, routes, status and log of every host, and the switch's

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use onemac_test_env::Lab;
-use onemac_test_env::dns::Log;
+use onemac_test_env::clients::dns::Log;
 use onemac_testkit::say;
 use serde::Serialize;
 

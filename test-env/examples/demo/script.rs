@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use onemac_test_env::dns::{Log, Prober};
+use onemac_test_env::clients::dns::{Log, Prober};
 use onemac_test_env::{Lab, Plan, addr, owned_slices};
 use serde::Serialize;
 

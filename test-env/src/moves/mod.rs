@@ -3,7 +3,7 @@
 //!
 //! [`Script::random`] generates a valid sequence of operations that always leaves at least one
 //! eligible host. [`Operator`] runs each operation through the command line, and waits until all
-//! hosts have applied it and converged. [`crate::tcp`] checks the effect on connections.
+//! hosts have applied it and converged. [`crate::clients::tcp`] checks the effect on connections.
 
 mod model;
 mod operator;

@@ -12,11 +12,11 @@ use onemac_testkit::Rng;
 use serde_json::Value;
 
 use super::{Change, Model, Operation};
-use crate::agent::binary;
+use crate::clients::tcp::ConnectionPool;
 use crate::config::ClusterConfig;
 use crate::host::Host;
 use crate::lab::{Lab, owned_slices};
-use crate::tcp::ConnectionPool;
+use crate::processes::agent::binary;
 
 /// Timeout for an operation. It is generous because other work may be using both CPUs.
 const TIMEOUT: Duration = Duration::from_secs(60);

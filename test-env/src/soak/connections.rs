@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::TIMEOUT;
+use crate::clients::tcp::{CloseReason, ConnectionPool, ConnectionStats, Load};
 use crate::lab::Lab;
-use crate::tcp::{CloseReason, ConnectionPool, ConnectionStats, Load};
 use crate::wait::poll_until;
 
 const CONNECTIONS: usize = 60;

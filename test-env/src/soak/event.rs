@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 
 use super::{Soak, TIMEOUT, shorten_conntrack_timeouts};
 use crate::Host;
-use crate::flood::Flood;
+use crate::faults::flood::Flood;
 use crate::moves::Operation;
 
 /// Number of the host whose agent runs for the whole test. The other hosts fail and come back.

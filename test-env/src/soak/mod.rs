@@ -16,13 +16,13 @@ use onemac_testkit::{Rng, progress, say};
 use self::connections::Connections;
 use self::event::Event;
 use self::pace::Throttle;
-use crate::flood::{Recording, Taps, junk_frames};
-use crate::inventory::{Inventory, RESOURCES, find_leaks, inventory};
+use crate::clients::numbered::{Clients, Load};
+use crate::faults::flood::{Recording, Taps, junk_frames};
 use crate::lab::{Lab, Plan};
+use crate::measure::inventory::{Inventory, RESOURCES, find_leaks, inventory};
+use crate::measure::watch::{ProblemCounts, log_length, logged_since};
 use crate::moves::{Change, Kind, Operation, Operator, Script};
-use crate::numbered::{Clients, Load};
 use crate::wait::poll_until;
-use crate::watch::{ProblemCounts, log_length, logged_since};
 use crate::{Host, owned_slices};
 
 const HOSTS: u8 = 4;

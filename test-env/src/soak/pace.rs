@@ -7,7 +7,7 @@ use anyhow::Result;
 use nix::sys::resource::{UsageWho, getrusage};
 
 use crate::lab::Lab;
-use crate::watch::CpuUsage;
+use crate::measure::watch::CpuUsage;
 
 const STEP: Duration = Duration::from_millis(500);
 

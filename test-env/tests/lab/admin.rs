@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::dns::{Prober, Watch};
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::tcp::{ConnectionPool, Load};
+use onemac_test_env::clients::dns::{Prober, Watch};
+use onemac_test_env::clients::tcp::{ConnectionPool, Load};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
     AgentOptions, ClusterConfig, Host, LAB_LEASE, Lab, Plan, ensure_on_time, owned_slices, run,
 };

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::applications::{CLIENTS, Deployment};
+use onemac_test_env::servers::applications::{CLIENTS, Deployment};
 
 /// Deploys an application and checks that it serves all clients.
 fn working(name: &str) -> Result<Deployment> {

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::frames::{Injector, mac};
+use onemac_test_env::network::frames::{Injector, mac};
 use onemac_test_env::{
     Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from, has_warning,
 };

@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Counts;
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::clients::dns::Counts;
+use onemac_test_env::clients::tcp::trial::{self, FailoverReport, Traffic};
+use onemac_test_env::clients::tcp::{ConnectionPool, Load};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::moves::{Kind, Operation, Script};
-use onemac_test_env::tcp::trial::{self, FailoverReport, Traffic};
-use onemac_test_env::tcp::{ConnectionPool, Load};
 use onemac_test_env::{Lab, Plan, addr, ensure_on_time};
 use parking_lot::Mutex;
 

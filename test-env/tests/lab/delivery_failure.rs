@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::frames::{self, mac};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::network::frames::{self, mac};
 use onemac_test_env::{
     Capture, Frame, Host, Lab, Netns, Plan, addr, delivery_failures, has_warning, owned_slices,
 };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::web::{HttpClients, Identity, WebServer};
+use onemac_test_env::servers::web::{HttpClients, Identity, WebServer};
 use onemac_test_env::{
     Lab, Plan, RealServer, Server, addr, client_v4, client_v6, fetch_tcp, query_udp,
 };

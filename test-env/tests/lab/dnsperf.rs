@@ -7,9 +7,10 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Dnsperf;
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::{Capture, Lab, Plan, addr, ensure_on_time, frames};
+use onemac_test_env::clients::dns::Dnsperf;
+use onemac_test_env::measure::machine::retry_on_disturbance;
+use onemac_test_env::network::frames;
+use onemac_test_env::{Capture, Lab, Plan, addr, ensure_on_time};
 
 #[test]
 #[ignore = "needs root"]

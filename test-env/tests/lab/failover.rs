@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::dns::{Log, Prober};
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::clients::dns::{Log, Prober};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{ArrivalCounters, LAB_LEASE, Lab, Plan, addr, ensure_on_time, owned_slices};
 
 const EVERY: Duration = Duration::from_millis(100);

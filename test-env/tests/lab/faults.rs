@@ -3,7 +3,7 @@
 //! the whole machine, so only `test-env/test --heavy` runs these tests.
 
 use anyhow::{Context, Result};
-use onemac_test_env::faults::FAULTS;
+use onemac_test_env::faults::under_load::FAULTS;
 use parking_lot::Mutex;
 
 /// Ensures that only one cluster runs at a time, because the client load uses all spare capacity of

@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::inventory::without_transient_chains;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::inventory::without_transient_chains;
 use onemac_test_env::{
     Host, Lab, Netns, Plan, PrivateDirs, Process, Server, addr, client_v4, client_v6, fetch_tcp,
     has_warning, neighbour_v4, neighbour_v6, poll_until, query_udp,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::web::HttpClients;
+use onemac_test_env::servers::web::HttpClients;
 use onemac_test_env::{
     GATEWAY4, GATEWAY6, Host, Lab, Plan, RealServer, Server, addr, client_v4, client_v6,
     connect_from, fetch_tcp, owned_slices, query_udp,

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
+use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Host, Lab, Netns, Plan, addr};
 
 const PATIENCE: Duration = Duration::from_secs(30);

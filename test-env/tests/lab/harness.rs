@@ -8,8 +8,8 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context, Result, bail, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::{RETRY_LOG, retry_on_disturbance};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::machine::{RETRY_LOG, retry_on_disturbance};
 use onemac_test_env::{
     Capture, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6, fetch_tcp,
     ping_all, run,
@@ -57,12 +57,12 @@ fn fdb_watch_detects_briefly_learned_mac() -> Result<()> {
     let mut watch = lab.switch().watch(lab.dir())?;
     let unknown_mac = "02:00:00:00:99:99";
     assert!(watch.changes_for_mac(unknown_mac)?.is_empty());
-    let frame = onemac_test_env::frames::arp_request(
-        onemac_test_env::frames::mac(unknown_mac),
+    let frame = onemac_test_env::network::frames::arp_request(
+        onemac_test_env::network::frames::mac(unknown_mac),
         "192.0.2.99".parse()?,
         addr::VIP4,
     );
-    onemac_test_env::frames::Injector::open(lab.neighbour(), "eth0")?.send(&frame)?;
+    onemac_test_env::network::frames::Injector::open(lab.neighbour(), "eth0")?.send(&frame)?;
     lab.wait_until("the switch learns the MAC address", PATIENCE, || {
         Ok(lab.switch().learned_port(unknown_mac)?.is_some())
     })?;

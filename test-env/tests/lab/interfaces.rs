@@ -10,7 +10,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::numbered::{Clients, Load};
+use onemac_test_env::clients::numbered::{Clients, Load};
 use onemac_test_env::{BackgroundSender, FdbWatch, Host, Lab, Plan, addr, owned_slices};
 use serde_json::Value;
 

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::machine::retry_on_disturbance;
+use onemac_test_env::network::frames;
 use onemac_test_env::{
     AgentOptions, Capture, Direction, Host, LAB_LEASE, Lab, Plan, TrafficClass, addr,
-    ensure_on_time, frames, has_warning, owned_slices,
+    ensure_on_time, has_warning, owned_slices,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -5,8 +5,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, Plan, dns::Prober, generation};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::generation;
+use onemac_test_env::measure::machine::retry_on_disturbance;
+use onemac_test_env::{Host, Lab, Plan};
 use parking_lot::Mutex;
 
 /// Runs these tests one at a time. While one test loads large rulesets, the kernel has no time to

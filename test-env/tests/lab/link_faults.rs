@@ -5,9 +5,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::pair::{drop_at_switch, repair_switch};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
     Delay, Direction, LAB_LEASE, Lab, Plan, SlowLink, TrafficClass, addr, ensure_on_time,
     has_warning, owned_slices,

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::frames::{self, Injector, mac};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::network::frames::{self, Injector, mac};
 use onemac_test_env::{
     Capture, Frame, Host, Lab, Netns, OpenVswitch, Plan, addr, has_warning, neighbour_v6,
 };

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Netns, Plan, addr, run};
 use serde_json::Value;
 

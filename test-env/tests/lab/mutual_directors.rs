@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Capture, Lab, Plan, addr, client_v4, fetch_tcp, frames};
+use onemac_test_env::network::frames;
+use onemac_test_env::{Capture, Lab, Plan, addr, client_v4, fetch_tcp};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 5300;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::frames::{self, Injector, Mac, mac};
+use onemac_test_env::network::frames::{self, Injector, Mac, mac};
 use onemac_test_env::{Capture, Lab, Plan, addr, neighbour_v4, neighbour_v6};
 
 const REQUESTERS: u8 = 50;

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::frames::{self, Injector, mac};
+use onemac_test_env::network::frames::{self, Injector, mac};
 use onemac_test_env::{Capture, Host, Lab, Pinger, Plan, addr, client_v4, client_v6};
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -173,7 +173,7 @@ fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
         }
     }
     // A reply to a later packet for the VIP proves that the earlier frames have been delivered.
-    let prober = onemac_test_env::dns::Prober::with_clients(
+    let prober = onemac_test_env::clients::dns::Prober::with_clients(
         lab.neighbour(),
         vec![addr::NEIGHBOUR4.into(), addr::NEIGHBOUR6.into()],
     );

@@ -6,9 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use onemac_test_env::network::frames;
 use onemac_test_env::{
-    Capture, Frame, Lab, Netns, Plan, Server, addr, client_v4, client_v6, fetch_tcp, frames,
-    neighbour_v4, neighbour_v6, ping_all, query_udp,
+    Capture, Frame, Lab, Netns, Plan, Server, addr, client_v4, client_v6, fetch_tcp, neighbour_v4,
+    neighbour_v6, ping_all, query_udp,
 };
 
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
+use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Lab, Plan, owned_slices};
 
 const EVERY: Duration = Duration::from_millis(100);

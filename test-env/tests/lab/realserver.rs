@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::frames::{self, Injector, mac};
+use onemac_test_env::network::frames::{self, Injector, mac};
 use onemac_test_env::{
     Capture, CommandOutput, Host, Lab, Plan, addr, client_v4, client_v6, fetch_tcp, query_udp,
 };

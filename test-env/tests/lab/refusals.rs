@@ -5,8 +5,8 @@ use std::os::unix::fs::chown;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::inventory::without_transient_chains;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::inventory::without_transient_chains;
 use onemac_test_env::{Host, Lab, Plan, Snapshot, addr, binary, owned_slices};
 use serde_json::Value;
 

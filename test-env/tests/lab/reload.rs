@@ -5,8 +5,8 @@ use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{CommandOutput, Host, Lab, PausedThread, Plan, ensure_on_time};
 use serde_json::Value;
 

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::frames::{self, Injector, mac};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::network::frames::{self, Injector, mac};
 use onemac_test_env::{
     ArrivalCounters, Capture, Host, Lab, Netns, Plan, addr, client_v4, client_v6, neighbour_v4,
     neighbour_v6,

@@ -7,9 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::tcp::ConnectionPool;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::clients::tcp::ConnectionPool;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Netns, Plan, addr, client_v4, client_v6, fetch_tcp, query_udp};
 use serde_json::Value;
 use socket2::{Domain, Protocol, Socket, Type};

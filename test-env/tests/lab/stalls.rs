@@ -13,9 +13,9 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use onemac_test_env::flood::{Flood, kinds};
-use onemac_test_env::frames::{Injector, mac, udp_datagram};
-use onemac_test_env::numbered::{Clients, Load};
+use onemac_test_env::clients::numbered::{Clients, Load};
+use onemac_test_env::faults::flood::{Flood, kinds};
+use onemac_test_env::network::frames::{Injector, mac, udp_datagram};
 use onemac_test_env::{AgentOptions, Host, Lab, Plan, addr, neighbour_v4};
 use serde_json::Value;
 

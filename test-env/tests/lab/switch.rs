@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::frames::{self, mac};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::network::frames::{self, mac};
 use onemac_test_env::{BackgroundSender, Capture, Host, Lab, Plan, addr};
 
 /// Makes a host's VIP interface send frames: its own requests, and the multicast listener reports

@@ -7,7 +7,9 @@ use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::tcp::{CloseReason, ConnectionGenerator, ConnectionPool, Load, PORT, Phase};
+use onemac_test_env::clients::tcp::{
+    CloseReason, ConnectionGenerator, ConnectionPool, Load, PORT, Phase,
+};
 use onemac_test_env::{Host, Lab, Plan, addr};
 
 /// The timeout is generous because other work may occupy both CPUs.

@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::tcp::{ConnectionPool, Load};
+use onemac_test_env::clients::tcp::{ConnectionPool, Load};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
     Host, Lab, Plan, Server, addr, client_v4, fetch_tcp, owned_slices, query_udp,
 };

@@ -7,8 +7,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::web::HttpClients;
-use onemac_test_env::{Capture, FatalError, Lab, Plan, RealServer, client_v4, frames};
+use onemac_test_env::network::frames;
+use onemac_test_env::servers::web::HttpClients;
+use onemac_test_env::{Capture, FatalError, Lab, Plan, RealServer, client_v4};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const GATEWAY: &str = include_str!("../../../examples/all-active-nat.yaml");

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::dns::Prober;
+use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Host, Lab, Plan};
 
 /// Returns the ID of the XDP program on the service interface, as reported by `ip`.

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::numbered::{Clients, Load};
+use onemac_test_env::clients::numbered::{Clients, Load};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
     BackgroundSender, Host, Lab, Plan, Server, Snapshot, addr, ensure_on_time, neighbour_v4,
     owned_slices,

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::frames::{self, Injector, mac};
+use onemac_test_env::network::frames::{self, Injector, mac};
 use onemac_test_env::{Capture, Lab, Netns, addr, query_udp};
 
 use super::containers::wait_served_by;

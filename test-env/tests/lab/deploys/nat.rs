@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::web::HttpClients;
+use onemac_test_env::servers::web::HttpClients;
 use onemac_test_env::{addr, client_v4};
 
 use super::site::{self, DNS, PATIENCE, Resolvers, SNAT, WEB, onemac, service};

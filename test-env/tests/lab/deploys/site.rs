@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::web::HttpClients;
+use onemac_test_env::servers::web::HttpClients;
 use onemac_test_env::{Lab, Plan, Process, RealServer, addr, client_v4};
 use serde_json::Value;
 

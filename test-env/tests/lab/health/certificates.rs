@@ -1,7 +1,7 @@
 //! A minimal certificate authority for the lab.
 
 use anyhow::Result;
-use onemac_test_env::web::Identity;
+use onemac_test_env::servers::web::Identity;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 
 pub struct Authority {

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::net::{Ipv6Addr, SocketAddr};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Netns, ensure_on_time};
 use socket2::{Domain, Socket, Type};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::web::WebServer;
+use onemac_test_env::servers::web::WebServer;
 use onemac_test_env::{Host, Lab, Plan};
 use serde_json::Value;
 

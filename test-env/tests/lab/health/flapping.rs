@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
+use onemac_test_env::clients::dns::Prober;
 
 use super::cluster::{DNS, PATIENCE, service_status, start, wait_owned};
 

@@ -15,9 +15,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::tcp::ConnectionPool;
-use onemac_test_env::web::HttpClients;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::clients::tcp::ConnectionPool;
+use onemac_test_env::servers::web::HttpClients;
 use onemac_test_env::{Host, Lab};
 
 use cluster::{

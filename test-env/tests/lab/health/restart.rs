@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, ensure_on_time};
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::dns::Prober;
-use onemac_test_env::web::{HttpClients, WebServer};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::servers::web::{HttpClients, WebServer};
 use onemac_test_env::{Host, Lab};
 
 use super::certificates::Authority;

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, ensure_on_time};
 
 use super::cluster::{ECHO, PATIENCE, build};

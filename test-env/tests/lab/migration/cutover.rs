@@ -9,7 +9,7 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::numbered::{Clients, Load};
+use onemac_test_env::clients::numbered::{Clients, Load};
 use onemac_test_env::{Host, Lab, Plan, Process, binary};
 
 use super::{PATIENCE, read_template, start_keepalived, write_config};

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::dns::Prober;
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Plan, addr, owned_slices};
 use serde_json::Value;
 
@@ -56,7 +56,7 @@ fn connect(lab: &Lab, client: Ipv4Addr) -> Result<TcpStream> {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
         socket.bind(&SocketAddr::from((client, 0)).into())?;
         socket.connect_timeout(
-            &SocketAddr::from((addr::VIP4, onemac_test_env::tcp::PORT)).into(),
+            &SocketAddr::from((addr::VIP4, onemac_test_env::clients::tcp::PORT)).into(),
             PATIENCE,
         )?;
         let stream = TcpStream::from(socket);

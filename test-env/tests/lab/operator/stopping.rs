@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpStream};
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::dns::Prober;
+use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Host, Lab, Plan, owned_slices};
 
 use super::{PATIENCE, connect, echo, ensure_output, owner, row, wait_for};

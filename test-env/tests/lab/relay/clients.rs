@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::network::frames;
 use onemac_test_env::{
-    Capture, Host, Lab, addr, client_v4, client_v6, frames, neighbour_v4, neighbour_v6, query_udp,
+    Capture, Host, Lab, addr, client_v4, client_v6, neighbour_v4, neighbour_v6, query_udp,
 };
 
 use super::{PATIENCE, VIPS, plan, receiver};

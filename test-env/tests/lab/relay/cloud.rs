@@ -8,8 +8,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::tcp::ConnectionPool;
-use onemac_test_env::{Capture, Host, Lab, client_v4, frames};
+use onemac_test_env::clients::tcp::ConnectionPool;
+use onemac_test_env::network::frames;
+use onemac_test_env::{Capture, Host, Lab, client_v4};
 
 use super::{VIPS, plan, wait_clean, wait_for_segment_check, wait_reset, wait_warning};
 

@@ -1,7 +1,7 @@
 //! Director mode: the owner of a slice forwards relayed packets to the real servers.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::web::HttpClients;
+use onemac_test_env::servers::web::HttpClients;
 use onemac_test_env::{GATEWAY4, Lab, Plan, RealServer, client_v4, client_v6};
 
 use super::{PATIENCE, plan};

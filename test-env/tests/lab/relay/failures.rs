@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::tcp::{ConnectionPool, Load};
-use onemac_test_env::{Capture, Frame, Host, Lab, addr, frames};
+use onemac_test_env::clients::tcp::{ConnectionPool, Load};
+use onemac_test_env::network::frames;
+use onemac_test_env::{Capture, Frame, Host, Lab, addr};
 
 use super::{EVERY, PATIENCE, VIPS, plan, prober, router_uses};
 

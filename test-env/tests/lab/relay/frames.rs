@@ -3,8 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::frames::{addresses, mac, mac_addresses, tcp};
-use onemac_test_env::tcp::ConnectionPool;
+use onemac_test_env::clients::tcp::ConnectionPool;
+use onemac_test_env::network::frames::{addresses, mac, mac_addresses, tcp};
 use onemac_test_env::{Capture, Frame, Lab, addr, neighbour_v4, neighbour_v6};
 use onemac_testkit::frames::{checksum, ethernet_ip, udp_packet};
 use onemac_testkit::inject::packet_socket;
@@ -15,8 +15,9 @@ const SYN: u8 = 2;
 
 /// Returns the TCP segment of a client's SYN, after its pseudo-header.
 fn syn_with_pseudo_header(frame: &[u8]) -> Option<Vec<u8>> {
-    tcp(frame)
-        .filter(|(_, port, flags, _)| *port == onemac_test_env::tcp::PORT && *flags == SYN)?;
+    tcp(frame).filter(|(_, port, flags, _)| {
+        *port == onemac_test_env::clients::tcp::PORT && *flags == SYN
+    })?;
     let (addresses, segment) = match frame[14] {
         0x45 => (&frame[26..34], &frame[34..]),
         _ if frame[20] == 6 => (&frame[22..54], &frame[54..]),

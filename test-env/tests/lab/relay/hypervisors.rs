@@ -1,7 +1,7 @@
 //! Models of the filters that Proxmox and OpenStack put between virtual machines.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::tcp::{self, ConnectionPool};
+use onemac_test_env::clients::tcp::{self, ConnectionPool};
 use onemac_test_env::{Host, Lab, Netns, Plan};
 
 use super::{

@@ -2,7 +2,7 @@
 //! address.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Lab, Plan};
 
 use super::{EVERY, PATIENCE, VIPS, prober};

@@ -18,8 +18,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::tcp::ConnectionPool;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::clients::tcp::ConnectionPool;
 use onemac_test_env::{Host, Lab, Plan, addr};
 
 const EVERY: Duration = Duration::from_millis(100);

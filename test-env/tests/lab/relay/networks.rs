@@ -1,7 +1,7 @@
 //! Routers that use ECMP, and switches that flood after all.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::tcp::{ConnectionPool, Load};
+use onemac_test_env::clients::tcp::{ConnectionPool, Load};
 use onemac_test_env::{Host, Lab};
 
 use super::{VIPS, plan, prober, wait_for_echoes};

@@ -2,11 +2,11 @@
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::machine::retry_on_disturbance;
+use onemac_test_env::clients::tcp::Load;
+use onemac_test_env::clients::tcp::trial::{self, Traffic};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::moves::Operation::{Drain, Join, Leave, Reload, Restart, Resume, Upgrade};
 use onemac_test_env::moves::{Change, Kind, Operator, Script};
-use onemac_test_env::tcp::Load;
-use onemac_test_env::tcp::trial::{self, Traffic};
 use onemac_test_env::{Lab, Plan, addr};
 
 use super::{EVERY, PATIENCE, plan, prober, receiver, wait_warning};

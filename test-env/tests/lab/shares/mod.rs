@@ -7,8 +7,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::{Capture, Lab, Plan, addr, frames, owned_slices};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::network::frames;
+use onemac_test_env::{Capture, Lab, Plan, addr, owned_slices};
 
 #[test]
 #[ignore = "needs root"]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::dns::Prober;
-use onemac_test_env::tcp::{self, ConnectionPool};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::clients::tcp::{self, ConnectionPool};
 use onemac_test_env::{AgentOptions, Host, Lab, Plan};
 use serde_json::{Value, json};
 

@@ -6,9 +6,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::pair::drop_at_switch;
-use onemac_test_env::{Capture, Frame, Host, Lab, addr, ensure_on_time, frames};
+use onemac_test_env::faults::pair::drop_at_switch;
+use onemac_test_env::measure::machine::retry_on_disturbance;
+use onemac_test_env::network::frames;
+use onemac_test_env::{Capture, Frame, Host, Lab, addr, ensure_on_time};
 
 use super::{PATIENCE, owned, plan};
 

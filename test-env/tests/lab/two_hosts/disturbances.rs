@@ -8,9 +8,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::pair::{drop_at_switch, repair_switch, with_exact_timing};
-use onemac_test_env::tcp::Session;
+use onemac_test_env::clients::tcp::Session;
+use onemac_test_env::faults::pair::{drop_at_switch, repair_switch, with_exact_timing};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Plan, Queue, addr, ensure_on_time};
 
 use super::vm::Pair;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::pair::{drop_at_switch, repair_switch};
+use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
 use onemac_test_env::{Lab, Plan};
 
 use super::{clients, wait_served_by};

@@ -19,8 +19,8 @@ mod witness;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::tcp::Session;
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::clients::tcp::Session;
 use onemac_test_env::{Host, Lab, Plan, client_v4, client_v6, owned_slices};
 
 const PATIENCE: Duration = Duration::from_secs(30);

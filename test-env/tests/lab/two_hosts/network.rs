@@ -4,8 +4,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
-use onemac_test_env::pair::{drop_at_switch, repair_switch};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
 use onemac_test_env::{Capture, Frame, Lab, Plan, addr, neighbour_v4};
 
 use super::{LEASE, PATIENCE, clients, owned, wait_served_by};

@@ -5,8 +5,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::pair::drop_at_switch;
+use onemac_test_env::faults::pair::drop_at_switch;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Lab, addr, ensure_on_time, owned_slices, ping_all};
 
 use super::{LEASE, PATIENCE, SCALED_TIMING, clients, owned, plan, wait_served_by, with_logs};

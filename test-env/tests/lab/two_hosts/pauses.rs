@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::frames::mac;
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::pair::with_exact_timing;
-use onemac_test_env::tcp::Session;
+use onemac_test_env::clients::tcp::Session;
+use onemac_test_env::faults::pair::with_exact_timing;
+use onemac_test_env::measure::machine::retry_on_disturbance;
+use onemac_test_env::network::frames::mac;
 use onemac_test_env::{Host, PausedThread, Plan, Queue, ensure_on_time};
 use onemac_testkit::frames::ethernet;
 use serde_json::Value;

@@ -4,8 +4,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::tcp::Session;
+use onemac_test_env::clients::tcp::Session;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Lab, Plan, ensure_on_time};
 
 use super::{PATIENCE, open_sessions, owned, plan, wait_for_takeover, with_logs};

@@ -4,9 +4,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::machine::retry_on_disturbance;
-use onemac_test_env::pair::{drop_at_switch, repair_switch, with_exact_timing};
-use onemac_test_env::tcp::Session;
+use onemac_test_env::clients::tcp::Session;
+use onemac_test_env::faults::pair::{drop_at_switch, repair_switch, with_exact_timing};
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Queue, ensure_on_time};
 
 use super::disturbances::ipv4_plan;

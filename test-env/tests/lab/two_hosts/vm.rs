@@ -5,8 +5,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::numbered::{self, Clients};
-use onemac_test_env::tcp::{ConnectionPool, Load};
+use onemac_test_env::clients::numbered::{self, Clients};
+use onemac_test_env::clients::tcp::{ConnectionPool, Load};
 use onemac_test_env::{Hypervisor, Lab, Plan, Queue, ensure_on_time};
 
 use super::{PATIENCE, owned, with_logs};

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::dns::Prober;
+use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Host, Lab};
 
 use self::models::{Model, PORT, Workers};

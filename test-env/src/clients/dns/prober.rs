@@ -1,0 +1,279 @@
+//! Probes the VIPs, either in rounds with one query per client or continuously.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
+use super::log::Log;
+use super::tcp;
+use super::udp::UdpClients;
+use crate::measure::drops::DropCounters;
+use crate::measure::machine::{Disturbance, log_retry};
+use crate::network::netns::Netns;
+use crate::network::topology::{addr, client_v4, client_v6};
+
+/// How long a client waits for a reply before it retries.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to listen for duplicate replies after the first replies have arrived.
+const LINGER: Duration = Duration::from_millis(400);
+/// Delay between the queries of two clients in a round. The switch floods each query to every port,
+/// and all copies must fit into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`).
+/// That limit is machine-wide, so the lab cannot set its own.
+const PAUSE: Duration = Duration::from_micros(100);
+/// Maximum number of times that a round is repeated because the machine dropped frames.
+const REPEATS: usize = 5;
+/// Maximum number of queries per client in one round.
+const TRIES: usize = 4;
+
+/// A set of clients that query the VIPs.
+#[derive(Clone, Debug)]
+pub struct Prober {
+    netns: Netns,
+    clients: Vec<IpAddr>,
+}
+
+impl Prober {
+    /// Creates clients in `netns` at the first `v4` IPv4 addresses and the first `v6` IPv6
+    /// addresses of the client ranges.
+    #[must_use]
+    pub fn new(netns: &Netns, v4: u16, v6: u16) -> Self {
+        let mut clients = client_v4(v4);
+        clients.extend(client_v6(v6));
+        Self::with_clients(netns, clients)
+    }
+
+    /// Creates clients at the given addresses, which must be assigned in `netns`.
+    #[must_use]
+    pub fn with_clients(netns: &Netns, clients: Vec<IpAddr>) -> Self {
+        Self {
+            netns: netns.clone(),
+            clients,
+        }
+    }
+
+    /// Returns the clients' addresses.
+    #[must_use]
+    pub fn clients(&self) -> &[IpAddr] {
+        &self.clients
+    }
+
+    /// Runs a round in which every client sends a UDP query, with up to four attempts each. The
+    /// round also waits for duplicate replies. If the test machine itself dropped frames or
+    /// stalled, lost queries prove nothing, so the round is repeated up to a few times.
+    ///
+    /// # Errors
+    /// Returns an error if the clients cannot be set up. Unanswered queries are only recorded in
+    /// the log.
+    pub fn udp(&self) -> Result<Log> {
+        self.retry_on_disturbance(|| self.udp_round())
+    }
+
+    /// Runs a round, and adds the packet drop counters to its log if queries were lost. Repeats the
+    /// round if there was no other error and the test machine itself dropped frames or stalled.
+    fn retry_on_disturbance(&self, round: impl Fn() -> Result<Log>) -> Result<Log> {
+        let mut repeats = 0;
+        loop {
+            let (disturbance, before) = (Disturbance::watch()?, DropCounters::count(&self.netns)?);
+            let mut log = round()?;
+            let disturbance = disturbance.finish()?;
+            if log.lost() == 0 {
+                return Ok(log);
+            }
+            log.drops = DropCounters::count(&self.netns)?.since(&before);
+            match disturbance {
+                Some(what)
+                    if repeats < REPEATS
+                        && log.duplicates().is_empty()
+                        && log.errors().is_empty() =>
+                {
+                    repeats += 1;
+                    log_retry(
+                        &what,
+                        &format!("{} queries were lost:{}", log.lost(), log.drops),
+                    )?;
+                }
+                _ => return Ok(log),
+            }
+        }
+    }
+
+    fn udp_round(&self) -> Result<Log> {
+        self.netns.within(|| {
+            let mut fleet = self.fleet()?;
+            self.warm_up_path()?;
+            for attempt in 0..TRIES {
+                for client in 0..self.clients.len() {
+                    let log = &fleet.log().clients[client];
+                    if log.server().is_none() && log.queries.len() <= attempt {
+                        fleet.send_query(client);
+                        fleet.listen_until(Instant::now() + PAUSE)?;
+                    }
+                }
+                fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT, |log| {
+                    log.unserved().is_empty()
+                })?;
+            }
+            fleet.listen_until(Instant::now() + LINGER)?;
+            Ok(fleet.into_log())
+        })
+    }
+
+    /// Sends queries from the first client of each address family until it is served, so that every
+    /// machine on the path has resolved its next hop. After an outage, a router may take a second
+    /// or more to retry neighbour resolution. It then sends all queued packets at once, which would
+    /// overflow a CPU's backlog.
+    fn warm_up_path(&self) -> Result<()> {
+        let first = |wanted: fn(&IpAddr) -> bool| self.clients.iter().copied().find(wanted);
+        let openers: Vec<IpAddr> = [first(IpAddr::is_ipv4), first(IpAddr::is_ipv6)]
+            .into_iter()
+            .flatten()
+            .collect();
+        let mut fleet = UdpClients::open(&openers, server_for)?;
+        let end = Instant::now() + REPLY_TIMEOUT * 4;
+        while Instant::now() < end && !fleet.log().unserved().is_empty() {
+            for opener in 0..openers.len() {
+                if fleet.log().clients[opener].server().is_none() {
+                    fleet.send_query(opener);
+                }
+            }
+            fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT / 10, |log| {
+                log.unserved().is_empty()
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Runs a round in which every client sends a query over its own TCP connection.
+    ///
+    /// # Errors
+    /// See [`Self::udp`].
+    pub fn tcp(&self) -> Result<Log> {
+        self.retry_on_disturbance(|| {
+            tcp::round(
+                &self.netns,
+                &self.clients,
+                server_for,
+                REPLY_TIMEOUT * 2,
+                TRIES,
+            )
+        })
+    }
+
+    /// Makes every client send UDP queries continuously until [`Watch::stop`] is called. The
+    /// clients' queries are spread evenly over each interval `every`, and a client does not wait
+    /// for a reply before sending its next query.
+    ///
+    /// # Errors
+    /// Returns an error if the clients cannot be set up.
+    pub fn watch(&self, every: Duration) -> Result<Watch> {
+        let mut fleet = self.netns.within(|| self.fleet())?;
+        let stop = Arc::new(AtomicBool::new(false));
+        let count = self.clients.len();
+        let thread = {
+            let stop = Arc::clone(&stop);
+            thread::spawn(move || -> Result<Log> {
+                let pause = every / u32::try_from(count)?;
+                let mut next = Instant::now();
+                let mut client = 0;
+                while !stop.load(Ordering::Relaxed) {
+                    // If this thread was delayed, it must not send all the missed queries in one
+                    // burst.
+                    let now = Instant::now();
+                    next = next.max(now.checked_sub(every / 4).unwrap_or(next));
+                    while next <= now {
+                        fleet.send_query(client);
+                        client = (client + 1) % count;
+                        next += pause;
+                    }
+                    fleet.listen_until(next)?;
+                }
+                // On a busy machine, the last replies may be slow to arrive.
+                let last = Instant::now().checked_sub(every).unwrap_or(next);
+                fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT * 2, |log| {
+                    log.answered_since(last)
+                })?;
+                fleet.listen_until(Instant::now() + LINGER)?;
+                Ok(fleet.into_log())
+            })
+        };
+        Ok(Watch {
+            stop,
+            thread: Some(thread),
+            started: Instant::now(),
+        })
+    }
+
+    fn fleet(&self) -> Result<UdpClients> {
+        raise_file_limit(self.clients.len() as u64 + 256)?;
+        UdpClients::open(&self.clients, server_for)
+    }
+}
+
+/// Handle for clients that are sending queries continuously.
+#[derive(Debug)]
+pub struct Watch {
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<Result<Log>>>,
+    started: Instant,
+}
+
+impl Watch {
+    /// Returns the time at which the clients started sending.
+    #[must_use]
+    pub fn started(&self) -> Instant {
+        self.started
+    }
+
+    /// Stops sending, waits for late replies and returns the log. The wait ensures that queries
+    /// from the final half second are not counted as lost merely because their replies were still
+    /// in flight.
+    ///
+    /// # Errors
+    /// Returns an error if the client thread failed.
+    pub fn stop(mut self) -> Result<Log> {
+        self.join()
+    }
+
+    fn join(&mut self) -> Result<Log> {
+        self.stop.store(true, Ordering::Relaxed);
+        let thread = self
+            .thread
+            .take()
+            .context("the clients were already stopped")?;
+        thread
+            .join()
+            .map_err(|_| anyhow!("the clients' thread panicked"))?
+    }
+}
+
+impl Drop for Watch {
+    /// A test that fails early never checks its watch. Checking here records any duplicate, which
+    /// prevents a retry.
+    fn drop(&mut self) {
+        if let Ok(log) = self.join() {
+            let _ = log.ensure_no_duplicates("before the test ended");
+        }
+    }
+}
+
+fn server_for(client: IpAddr) -> SocketAddr {
+    match client {
+        IpAddr::V4(_) => SocketAddr::new(addr::VIP4.into(), 53),
+        IpAddr::V6(_) => SocketAddr::new(addr::VIP6.into(), 53),
+    }
+}
+
+/// Raises the open file limit, if necessary, to make room for `needed` files.
+fn raise_file_limit(needed: u64) -> Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let wanted = needed.saturating_add(4096).max(soft);
+    if soft < wanted {
+        setrlimit(Resource::RLIMIT_NOFILE, wanted, hard.max(wanted))?;
+    }
+    Ok(())
+}

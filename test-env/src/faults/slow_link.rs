@@ -1,0 +1,113 @@
+//! A link between a host and the switch that delays frames without dropping any.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use nix::libc;
+use onemac_testkit::inject::packet_socket;
+use parking_lot::Mutex;
+use socket2::Socket;
+
+use crate::network::netns::Netns;
+
+/// The delay applied to frames in one direction.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Delay {
+    /// Fixed delay for every frame.
+    pub latency: Duration,
+    /// Interval at which queued frames are delivered in a burst. If it is zero, each frame is
+    /// delivered individually.
+    pub burst: Duration,
+}
+
+/// A link with a configurable delay. It stops forwarding frames when it is dropped.
+#[derive(Debug)]
+pub struct SlowLink([Arc<Mutex<Delay>>; 2]);
+
+impl SlowLink {
+    /// Inserts the link between a port and the switch's bridge, initially with no delay.
+    ///
+    /// # Errors
+    /// Returns an error if the port does not exist or the switch already has such a link.
+    pub fn insert(switch: &Netns, port: &str) -> Result<Self> {
+        switch.ip(&format!(
+            "link set {port} nomaster\nlink add slow type veth peer name slow-port\nlink set slow up\n\
+             link set slow-port master br0 up"
+        ))?;
+        let (host, bridge) = (
+            switch.within(|| open(port))?,
+            switch.within(|| open("slow"))?,
+        );
+        let ways = [(bridge.try_clone()?, host.try_clone()?), (host, bridge)];
+        Ok(SlowLink(ways.map(|(from, to)| {
+            let delay = Arc::default();
+            let watched = Arc::downgrade(&delay);
+            thread::spawn(move || pass(&from, &to, &watched));
+            delay
+        })))
+    }
+
+    /// Sets the delays for frames to and from the host.
+    pub fn set(&self, into: Delay, out: Delay) {
+        for (way, delay) in self.0.iter().zip([into, out]) {
+            *way.lock() = delay;
+        }
+    }
+}
+
+/// Opens a socket that receives the frames arriving on an interface. Each frame comes with a header
+/// that says whether its checksum still has to be computed.
+pub(crate) fn open(device: &str) -> Result<Socket> {
+    let socket = packet_socket(device, libc::ETH_P_ALL)?;
+    for option in [libc::PACKET_VNET_HDR, libc::PACKET_IGNORE_OUTGOING] {
+        let on: libc::c_int = 1;
+        // SAFETY: Both options take an `int`, and `on` lives until the call returns.
+        let failed = unsafe {
+            libc::setsockopt(
+                socket.as_raw_fd(),
+                libc::SOL_PACKET,
+                option,
+                (&raw const on).cast(),
+                4,
+            )
+        };
+        ensure!(
+            failed == 0,
+            "option {option} of a packet socket: {}",
+            std::io::Error::last_os_error()
+        );
+    }
+    socket.set_recv_buffer_size(8 << 20)?;
+    socket.set_read_timeout(Some(Duration::from_millis(5)))?;
+    Ok(socket)
+}
+
+fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
+    let (began, mut buffer) = (Instant::now(), vec![0; 1 << 17]);
+    let (mut waiting, mut next_burst) = (BTreeMap::new(), 0);
+    for number in 0u64.. {
+        let Some(delay) = delay.upgrade() else { return };
+        if let Ok(length) = from.read(&mut buffer) {
+            let Delay { latency, burst } = *delay.lock();
+            let due = (began.elapsed() + latency).as_millis();
+            if !burst.is_zero() {
+                next_burst = due.next_multiple_of(burst.as_millis());
+            }
+            // Bursts preserve the frame order. That includes the last burst, which frames sent
+            // after the delay was removed must not overtake.
+            waiting.insert((due.max(next_burst), number), buffer[..length].to_vec());
+        }
+        while let Some(frame) = waiting
+            .first_entry()
+            .filter(|frame| frame.key().0 <= began.elapsed().as_millis())
+        {
+            // If the port is down, the frame is dropped.
+            let _ = to.send(&frame.remove());
+        }
+    }
+}
