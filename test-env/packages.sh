@@ -238,27 +238,27 @@ LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 TEST_PACKAGES=(conntrack curl dnsmasq-base ethtool hostname iptables iputils-ping nginx openssl procps psmisc python3 python3-minimal)
 # The start of a test's name, and the further packages that it needs.
 FURTHER_PACKAGES='
-anycast::                   bird2
-applications::              vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn
-apply::storage::            xfsprogs
-coexistence::containers::   podman crun containernetworking-plugins
-coexistence::mixed_host::   podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
-coexistence::routing::      wireguard-tools wireguard-go
-connections::               dnsperf
-databases::                 postgresql
-dnsperf::                   dnsperf
-examples::                  postfix rsyslog wireguard-tools wireguard-go
-firewalls::works_behind     ufw firewalld dbus-daemon
-health::dashboard::         prometheus
-link_modes::                openvswitch-switch openvswitch-common
-migration::                 keepalived ipvsadm
-monitoring::                prometheus
-nameservers::               nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound dnsperf
-progress::                  tmux
-relay::bgp::                bird2
-screenshots::               tmux chromium-headless-shell
-unhealthy_servers::imported keepalived ipvsadm
-unit::                      systemd
+coexistence::containers::              podman crun containernetworking-plugins
+coexistence::firewalls::works_behind   ufw firewalld dbus-daemon
+coexistence::mixed_host::              podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
+coexistence::routing::                 wireguard-tools wireguard-go
+director::unhealthy_servers::imported  keepalived ipvsadm
+harness::dnsperf::                     dnsperf
+health::dashboard::                    prometheus
+migration::                            keepalived ipvsadm
+network::anycast::                     bird2
+network::link_modes::                  openvswitch-switch openvswitch-common
+operation::apply::storage::            xfsprogs
+operation::monitoring::                prometheus
+operation::progress::                  tmux
+operation::screenshots::               tmux chromium-headless-shell
+relay::bgp::                           bird2
+servers::applications::                vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn
+servers::databases::                   postgresql
+servers::examples::                    postfix rsyslog wireguard-tools wireguard-go
+servers::nameservers::                 nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound dnsperf
+traffic::connections::                 dnsperf
+unit::                                 systemd
 '
 
 # test_packages [TESTS]: lists the packages for the tests that `list_tests` has printed, or for all tests.

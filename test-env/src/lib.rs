@@ -8,8 +8,8 @@
 //! This crate is not a simulator: it uses neither fake time nor a fake network. The daemon itself
 //! uses nothing from it.
 //!
-//! Start with [`Lab`]. A [`Plan`] describes a lab, a [`Host`] is a cluster member, [`dns::Prober`]
-//! runs the clients, and [`Capture`] captures packets.
+//! Start with [`Lab`]. A [`Plan`] describes a lab, a [`Host`] is a cluster member,
+//! [`clients::dns::Prober`] runs the clients, and [`Capture`] captures packets.
 
 pub mod clients;
 mod config;

@@ -13,9 +13,8 @@ use clap::Args;
 use onemac_test_env::measure::forwarding::{
     Sink, TrafficKind, create_sinks, measure_rounds, time_requests,
 };
-use onemac_test_env::measure::median;
 use onemac_test_env::network::frames::mac;
-use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, connect_from};
+use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, connect_from, median};
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet, udp_packet};
 use onemac_testkit::{progress, say};
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use onemac_test_env::clients::dns::{Counts, Dnsperf, Prober};
-use onemac_test_env::measure::median;
-use onemac_test_env::{Lab, Plan, owned_slices};
+use onemac_test_env::{Lab, Plan, median, owned_slices};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 

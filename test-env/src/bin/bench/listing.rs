@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use onemac_test_env::measure::{generation, median};
-use onemac_test_env::{Host, Lab, Plan};
+use onemac_test_env::{Host, Lab, Plan, generation, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 

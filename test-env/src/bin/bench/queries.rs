@@ -10,8 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::{Result, ensure};
 use clap::Args;
 use onemac_test_env::clients::dns::Dnsperf;
-use onemac_test_env::measure::median;
-use onemac_test_env::{Lab, Plan, addr};
+use onemac_test_env::{Lab, Plan, addr, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 

@@ -12,9 +12,8 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::Result;
 use clap::Args;
 use onemac_test_env::measure::forwarding::{Sink, TrafficKind, create_sinks, measure_rounds};
-use onemac_test_env::measure::median;
 use onemac_test_env::network::frames::mac;
-use onemac_test_env::{Host, Lab, Netns, Plan, addr, client_v4, client_v6};
+use onemac_test_env::{Host, Lab, Netns, Plan, addr, client_v4, client_v6, median};
 use onemac_testkit::frames::{ethernet_ip, udp_packet};
 use onemac_testkit::{progress, say};
 

@@ -12,8 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use onemac_test_env::clients::dns::Dnsperf;
-use onemac_test_env::measure::median;
-use onemac_test_env::{Cgroup, Host, Lab, Plan, Vrrp};
+use onemac_test_env::{Cgroup, Host, Lab, Plan, Vrrp, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 

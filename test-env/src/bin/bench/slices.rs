@@ -8,9 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use onemac_test_env::measure::forwarding::{Sink, TrafficKind, create_sinks, measure_rounds};
-use onemac_test_env::measure::median;
 use onemac_test_env::network::frames::{Mac, mac};
-use onemac_test_env::{GATEWAY4, Host, Lab, Netns, Plan, RealServer, addr, client_v4};
+use onemac_test_env::{GATEWAY4, Host, Lab, Netns, Plan, RealServer, addr, client_v4, median};
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
 use onemac_testkit::{progress, say};
 

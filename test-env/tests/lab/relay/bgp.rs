@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Lab, Process, addr, binary};
 
 use super::{PATIENCE, plan};
-use crate::anycast::bird;
+use crate::network::anycast::bird;
 
 const PAGE: &str = include_str!("../../../../docs/how-to/relay-mode.md");
 

@@ -19,8 +19,7 @@ use clap::Args;
 use nix::sched::{sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use onemac_test_env::measure::forwarding::{Sink, create_sinks, pin_to_one_cpu, read_counter};
-use onemac_test_env::measure::median;
-use onemac_test_env::{Lab, Netns, Plan, addr};
+use onemac_test_env::{Lab, Netns, Plan, addr, median};
 use onemac_testkit::say;
 
 use self::exchange::{Exchange, Machine, PORT, Traffic, leaving_frames};

@@ -11,10 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use onemac_test_env::addr;
 use onemac_test_env::clients::numbered::{Clients, Load};
 use onemac_test_env::faults::under_load::BusyLoops;
-use onemac_test_env::measure::median;
+use onemac_test_env::{addr, median};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 

@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
-use onemac_test_env::measure::generation;
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, Plan};
+use onemac_test_env::{Host, Lab, Plan, generation};
 use parking_lot::Mutex;
 
 /// Runs these tests one at a time. While one test loads large rulesets, the kernel has no time to

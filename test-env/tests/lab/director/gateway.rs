@@ -15,7 +15,7 @@ use onemac_test_env::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Example configuration with an IPv4 service named `web`.
-const EXAMPLE: &str = include_str!("../../../examples/all-active-nat.yaml");
+const EXAMPLE: &str = include_str!("../../../../examples/all-active-nat.yaml");
 const SERVERS: u8 = 2;
 /// The first of four ports for servers that push data to their clients. One service uses two of the
 /// ports. The other two belong to two services that forward to the same port, each on a different

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result};
 
-const PAGE: &str = include_str!("../../../../docs/reference/dns-servers.md");
+const PAGE: &str = include_str!("../../../../../docs/reference/dns-servers.md");
 
 /// Returns the code block whose opening fence is labelled with `file`, such as
 /// `/etc/knot/knot.conf`.

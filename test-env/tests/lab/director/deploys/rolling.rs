@@ -9,7 +9,7 @@ use onemac_test_env::Lab;
 
 use super::site::{self, DIRECT, DNS, GATEWAY, Machine, PATIENCE, Resolvers, SNAT, WEB, service};
 
-const GUIDE: &str = include_str!("../../../../docs/how-to/director-mode.md");
+const GUIDE: &str = include_str!("../../../../../docs/how-to/director-mode.md");
 const CLIENTS: u16 = 30;
 const PAUSE: Duration = Duration::from_millis(200);
 

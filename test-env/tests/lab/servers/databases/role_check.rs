@@ -5,7 +5,7 @@ use onemac_test_env::{Lab, Plan};
 
 use super::{Database, PATIENCE, psql, write};
 
-const PAGE: &str = include_str!("../../../../docs/how-to/active-standby.md");
+const PAGE: &str = include_str!("../../../../../docs/how-to/active-standby.md");
 
 fn documented_services() -> Result<String> {
     let mut blocks = PAGE

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
-use onemac_test_env::measure::generation;
 use onemac_test_env::network::frames::{Injector, mac};
-use onemac_test_env::{AgentOptions, Host, Lab, PausedThread, Plan, addr, owned_slices};
+use onemac_test_env::{
+    AgentOptions, Host, Lab, PausedThread, Plan, addr, generation, owned_slices,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);

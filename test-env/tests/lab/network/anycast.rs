@@ -12,7 +12,7 @@ use onemac_test_env::{Host, Lab, Netns, Plan, Process, addr, binary};
 use onemac_testkit::command;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const PAGE: &str = include_str!("../../../docs/how-to/nameservers.md");
+const PAGE: &str = include_str!("../../../../docs/how-to/nameservers.md");
 /// The address that both clusters serve. It is outside both segments' subnets.
 const ANYCAST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 53);
 /// The file with which the operator withdraws the route.

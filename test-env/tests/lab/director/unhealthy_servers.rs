@@ -12,7 +12,7 @@ use onemac_test_env::servers::web::HttpClients;
 use onemac_test_env::{Capture, FatalError, Lab, Plan, RealServer, client_v4};
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const GATEWAY: &str = include_str!("../../../examples/all-active-nat.yaml");
+const GATEWAY: &str = include_str!("../../../../examples/all-active-nat.yaml");
 /// An address that is not assigned to any machine.
 const TEST_CLIENT: &str = "192.0.0.8";
 

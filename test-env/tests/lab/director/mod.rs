@@ -1,0 +1,10 @@
+//! Tests director mode, in which the hosts forward to real servers.
+
+mod changed_servers;
+mod deploys;
+mod forwarding;
+mod gateway;
+mod mutual_directors;
+mod persistence;
+mod realserver;
+mod unhealthy_servers;

@@ -1,0 +1,8 @@
+//! Tests the lab itself and its tools.
+
+mod dnsperf;
+mod lab;
+mod moves;
+mod programs;
+mod soak;
+mod tcp;

@@ -1,0 +1,12 @@
+//! Tests what an operator does with a running cluster, and what the operator sees.
+
+mod admin;
+mod apply;
+mod commands;
+mod doctor;
+mod monitoring;
+mod progress;
+mod refusals;
+mod reload;
+mod screenshots;
+mod secret;

@@ -1,0 +1,12 @@
+//! Tests which host accepts each kind of packet, and that connections survive planned moves.
+
+mod connections;
+mod guests;
+mod local_clients;
+mod packets;
+mod preference;
+mod services;
+mod shares;
+mod small_datagrams;
+mod track;
+mod xdp;
