@@ -6,8 +6,8 @@
 
 use serde_json::{Map, Value, json};
 
+use crate::check_type::{CheckType, TYPE_SPECIFIC_KEYS};
 use crate::keywords::Keyword;
-use crate::read::{CHECK_TYPE_KEYS, CheckType};
 use crate::schema::{self, Section, Type};
 
 /// Returns the JSON Schema (draft 7, which editors support best) of the config file, as indented
@@ -91,7 +91,7 @@ fn check() -> Value {
 
 /// Returns the rule that says which keys a type of check forbids and requires.
 fn check_type_rule(kind: &CheckType) -> Value {
-    let foreign = CHECK_TYPE_KEYS
+    let foreign = TYPE_SPECIFIC_KEYS
         .iter()
         .filter(|(_, types)| !types.contains(kind));
     let forbidden: Map<_, _> = foreign

@@ -27,6 +27,7 @@
 
 mod address;
 mod bytes;
+mod check_type;
 mod companions;
 mod contradictions;
 mod decode;

@@ -28,7 +28,6 @@ mod timing;
 mod vips;
 
 pub(crate) use backends::ipv4_netmask;
-pub(crate) use check::kind::{TYPE_SPECIFIC_KEYS as CHECK_TYPE_KEYS, Type as CheckType};
 pub use hosts::GOSSIP_PLACEHOLDER;
 pub(crate) use ports::print as print_range;
 

@@ -8,6 +8,7 @@ use self::Type::{
 };
 pub(crate) use self::value::Type;
 use self::value::words;
+use crate::check_type::CheckType;
 use crate::keywords::{
     Affinity, AllFailed, Balance, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless,
     Protocol, Rcode, RecordType, Role, Scheduler, Track, TunnelType, Xdp,
@@ -16,7 +17,6 @@ use crate::limits::{
     MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICE_ADDRESSES, MAX_SERVICE_ROUTES,
     MAX_SERVICES, MAX_SLICES, MAX_TRACKED_INTERFACES, MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
 };
-use crate::read::CheckType;
 
 const SECOND: u64 = 1000;
 const MINUTE: u64 = 60 * SECOND;

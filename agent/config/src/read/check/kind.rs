@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::one_or_more;
 use crate::bytes::BytePattern;
+use crate::check_type::{CheckType, TYPE_SPECIFIC_KEYS};
 use crate::fields::Fields;
 use crate::keywords::{Keyword, Rcode, RecordType};
 use crate::limits::RANDOM_LABEL_LENGTH;
@@ -16,80 +17,6 @@ use crate::schema::RCODE_NAMES;
 use crate::slot::Slot;
 use crate::tree::Value;
 
-/// The value of `type`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Type {
-    Tcp,
-    Tls,
-    Http,
-    Https,
-    Dns,
-    Udp,
-    Smtp,
-    Exec,
-}
-
-impl Keyword for Type {
-    const ALL: &'static [Self] = &[
-        Self::Tcp,
-        Self::Tls,
-        Self::Http,
-        Self::Https,
-        Self::Dns,
-        Self::Udp,
-        Self::Smtp,
-        Self::Exec,
-    ];
-
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Tls => "tls",
-            Self::Http => "http",
-            Self::Https => "https",
-            Self::Dns => "dns",
-            Self::Udp => "udp",
-            Self::Smtp => "smtp",
-            Self::Exec => "exec",
-        }
-    }
-}
-
-impl Type {
-    /// Whether this type of check has a `port`. A command makes its own connections.
-    pub(super) fn has_port(self) -> bool {
-        self != Self::Exec
-    }
-}
-
-/// The type-specific keys, each with the check types that accept it.
-pub(crate) const TYPE_SPECIFIC_KEYS: [(&str, &[Type]); 21] = {
-    use Type::{Dns, Exec, Http, Https, Smtp, Tcp, Tls, Udp};
-    [
-        ("port", &[Tcp, Tls, Http, Https, Dns, Udp, Smtp]),
-        ("path", &[Http, Https]),
-        ("host", &[Tls, Http, Https, Smtp]),
-        ("status", &[Http, Https]),
-        ("header", &[Http, Https]),
-        ("body", &[Http, Https]),
-        ("digest", &[Http, Https]),
-        ("send", &[Udp]),
-        ("reply", &[Udp]),
-        ("query", &[Dns]),
-        ("random_label", &[Dns]),
-        ("record", &[Dns]),
-        ("rcode", &[Dns]),
-        ("answer", &[Dns]),
-        ("ca", &[Tls, Https]),
-        ("verify", &[Tls, Https]),
-        ("client_cert", &[Tls, Https]),
-        ("client_key", &[Tls, Https]),
-        ("command", &[Exec]),
-        ("user", &[Exec]),
-        ("feedback", &[Http, Https, Exec]),
-    ]
-};
-
 /// Maximum length in bytes of an expected body, header or DNS answer.
 const TEXT_MAX: usize = 1024;
 /// Maximum length of a user name in bytes, as enforced by `useradd`.
@@ -97,7 +24,11 @@ const USER_MAX: usize = 32;
 
 /// Reads all type-specific keys. This is done even if the type is invalid, so that errors in those
 /// keys are reported too.
-pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckKind> {
+pub(super) fn read(
+    check: &Fields<'_>,
+    kind: Option<CheckType>,
+    sink: &mut Sink,
+) -> Option<CheckKind> {
     if let Some(kind) = kind {
         reject_keys_of_other_types(check, kind, sink);
     }
@@ -107,34 +38,40 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
     let tls = tls(check, sink);
     let host = check.optional("host", |slot| host(slot, kind, sink));
     let udp = udp(check, sink);
-    let command = required(check, "command", kind == Some(Type::Exec), argv::read, sink);
+    let command = required(
+        check,
+        "command",
+        kind == Some(CheckType::Exec),
+        argv::read,
+        sink,
+    );
     let user = check.optional("user", |slot| user(slot, sink));
 
     Some(match kind? {
-        Type::Tcp => CheckKind::Tcp,
-        Type::Tls => CheckKind::Tls {
+        CheckType::Tcp => CheckKind::Tcp,
+        CheckType::Tls => CheckKind::Tls {
             tls: TlsOptions {
                 name: host?,
                 ..tls?
             },
         },
-        Type::Http => http?.into_check(host?, None),
-        Type::Https => {
+        CheckType::Http => http?.into_check(host?, None),
+        CheckType::Https => {
             let host = host?;
             let name = host.as_deref().map(|host| without_port(host).to_owned());
             http?.into_check(host, Some(TlsOptions { name, ..tls? }))
         }
-        Type::Dns => dns?,
-        Type::Udp => udp?,
-        Type::Smtp => CheckKind::Smtp { host: host? },
-        Type::Exec => CheckKind::Exec {
+        CheckType::Dns => dns?,
+        CheckType::Udp => udp?,
+        CheckType::Smtp => CheckKind::Smtp { host: host? },
+        CheckType::Exec => CheckKind::Exec {
             command: command?,
             user: user?,
         },
     })
 }
 
-fn reject_keys_of_other_types(check: &Fields<'_>, kind: Type, sink: &mut Sink) {
+fn reject_keys_of_other_types(check: &Fields<'_>, kind: CheckType, sink: &mut Sink) {
     for (key, owners) in TYPE_SPECIFIC_KEYS {
         if !owners.contains(&kind)
             && let Some(slot) = check.get(key)
@@ -341,8 +278,14 @@ fn line_of_text(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
 }
 
 /// Reads the keys of a DNS check. A missing `query` is only reported if `kind` is `dns`.
-fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckKind> {
-    let query = required(check, "query", kind == Some(Type::Dns), name::domain, sink);
+fn dns(check: &Fields<'_>, kind: Option<CheckType>, sink: &mut Sink) -> Option<CheckKind> {
+    let query = required(
+        check,
+        "query",
+        kind == Some(CheckType::Dns),
+        name::domain,
+        sink,
+    );
     let record = check.keyword_or("record", RecordType::A, sink);
 
     // A reverse lookup needs the address's name in in-addr.arpa.
@@ -454,11 +397,11 @@ fn ca(slot: &Slot<'_>, verify: Option<bool>, sink: &mut Sink) -> Option<PathBuf>
 }
 
 /// Reads the server name for the `Host` header, TLS or EHLO.
-fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> {
+fn host(slot: &Slot<'_>, kind: Option<CheckType>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let is_valid = match kind {
-        Some(Type::Tls) => in_certificate(text),
-        Some(Type::Https) => is_valid_in_header(text) && in_certificate(without_port(text)),
+        Some(CheckType::Tls) => in_certificate(text),
+        Some(CheckType::Https) => is_valid_in_header(text) && in_certificate(without_port(text)),
         _ => is_valid_in_header(text),
     };
     if is_valid {
@@ -466,7 +409,7 @@ fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> 
     }
 
     let draft = slot.report_invalid_text(sink, text);
-    if kind == Some(Type::Tls) && in_certificate(without_port(text)) {
+    if kind == Some(CheckType::Tls) && in_certificate(without_port(text)) {
         draft.hint("remove the port here and set it with `port`");
     }
     None
@@ -536,7 +479,7 @@ mod tests {
             .skip(1)
             .step_by(2)
             .collect();
-        let words: Vec<&str> = Type::ALL.iter().map(|kind| kind.as_str()).collect();
+        let words: Vec<&str> = CheckType::ALL.iter().map(|kind| kind.as_str()).collect();
         assert_eq!(documented, words);
         for (name, owners) in TYPE_SPECIFIC_KEYS {
             assert!(!key(name).required && !owners.is_empty(), "{name}");
@@ -547,7 +490,7 @@ mod tests {
             .unwrap()
             .1;
         assert!(
-            Type::ALL
+            CheckType::ALL
                 .iter()
                 .all(|kind| with_port.contains(kind) == kind.has_port())
         );

@@ -1,7 +1,8 @@
-//! Parses the keys common to all health checks. Type-specific keys are parsed in `kind.rs`.
+//! Parses the keys common to all health checks. CheckType-specific keys are parsed in `kind.rs`.
 
 pub(super) mod kind;
 
+use crate::check_type::CheckType;
 use crate::fields::Fields;
 use crate::keywords::Keyword;
 use crate::model::{Check, CheckKind};
@@ -10,7 +11,6 @@ use crate::read::read_each;
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
-use kind::Type;
 
 /// What a check belongs to, which determines whether it must specify a port.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ fn one_or_more<T>(
 pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Check> {
     // A bare type name, as in `check: tcp`, is an error with its own suggestion.
     if let Value::Scalar { text, .. } = &slot.node.value
-        && Type::ALL.iter().any(|kind| kind.as_str() == text)
+        && CheckType::ALL.iter().any(|kind| kind.as_str() == text)
     {
         slot.report_invalid_text(sink, text)
             .did_you_mean(format_args!("{{ type: {text} }}"));
@@ -65,10 +65,10 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
     // A key with an error yields `None`. All keys are read before that is acted on, so that every
     // error is reported.
     let check = Fields::open(slot, &schema::CHECK, sink)?;
-    let check_type = check.required("type", |slot| slot.keyword::<Type>(sink));
+    let check_type = check.required("type", |slot| slot.keyword::<CheckType>(sink));
 
     let port = check.optional("port", |slot| slot.port(sink));
-    let needs_port = check_type.is_none_or(Type::has_port);
+    let needs_port = check_type.is_none_or(CheckType::has_port);
     let is_port_given = check.get("port").is_some();
     if owner == CheckOwner::DefaultService && !is_port_given && needs_port {
         sink.report(check.at, "the key `port` is missing under `check`")
