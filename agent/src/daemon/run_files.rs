@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use super::context::Context;
 use super::drain_file::DrainFile;
 use crate::config::setup;
-use crate::observe::conditions::{LocalFault, Slot};
+use crate::observe::conditions::{LocalFault, WarningSlot};
 use crate::storage::active_config;
 use crate::storage::checkpoint::{self, CheckpointFile};
 use crate::storage::generation_file::GenerationFile;
@@ -123,7 +123,7 @@ pub fn save_overrides(agent: &Agent, context: &Context) {
     let fault = failed.map(|error| LocalFault::OverridesNotSaved {
         error: error.to_string(),
     });
-    context.warnings.set(Slot::OVERRIDES, fault);
+    context.warnings.set(WarningSlot::OVERRIDES, fault);
 }
 
 /// Saves the shares of an agent that has left, so that a restart does not cause a slow start.

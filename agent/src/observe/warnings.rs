@@ -1,6 +1,6 @@
 //! Tracks this machine's active warnings for the log and `onemac status`.
 //!
-//! A subsystem that detects a fault raises a [`Condition`], and clears its [`Slot`] when the fault
+//! A subsystem that detects a fault raises a [`Condition`], and clears its [`WarningSlot`] when the fault
 //! is resolved. A line is logged when a warning is raised, changes or is cleared, and the status
 //! lists the active warnings.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use parking_lot::Mutex;
 
-use crate::observe::conditions::{ClientFault, Condition, LocalFault, Slot, Text};
+use crate::observe::conditions::{ClientFault, Condition, LocalFault, Text, WarningSlot};
 use crate::observe::events::{Events, Kind, Level, NewEvent};
 use crate::observe::status::Warning;
 use crate::util::clock;
@@ -19,9 +19,9 @@ use crate::util::clock;
 /// The set of active warnings. Clones share the same set.
 #[derive(Clone, Debug, Default)]
 pub struct Warnings {
-    active: Arc<Mutex<BTreeMap<Slot, Condition>>>,
+    active: Arc<Mutex<BTreeMap<WarningSlot, Condition>>>,
     /// Expiry times of the warnings about transient faults.
-    ends: Arc<Mutex<BTreeMap<Slot, Time>>>,
+    ends: Arc<Mutex<BTreeMap<WarningSlot, Time>>>,
     events: Events,
 }
 
@@ -70,7 +70,7 @@ impl Warnings {
     }
 
     /// Raises a condition that belongs to this slot, or clears the slot if there is none.
-    pub fn set(&self, slot: impl Into<Slot>, condition: Option<impl Into<Condition>>) {
+    pub fn set(&self, slot: impl Into<WarningSlot>, condition: Option<impl Into<Condition>>) {
         let Some(condition) = condition.map(Into::<Condition>::into) else {
             self.clear(slot);
             return;
@@ -84,7 +84,7 @@ impl Warnings {
         self.raise(condition);
     }
 
-    pub fn clear(&self, slot: impl Into<Slot>) {
+    pub fn clear(&self, slot: impl Into<WarningSlot>) {
         let Some(condition) = self.active.lock().remove(&slot.into()) else {
             return;
         };
@@ -110,7 +110,7 @@ impl Warnings {
     }
 
     /// Returns the active condition in this slot, if any.
-    pub fn get(&self, slot: impl Into<Slot>) -> Option<Condition> {
+    pub fn get(&self, slot: impl Into<WarningSlot>) -> Option<Condition> {
         self.active.lock().get(&slot.into()).cloned()
     }
 
@@ -195,7 +195,7 @@ mod tests {
         warnings.clear(&STATE_NOT_SAVED);
         assert_eq!(warnings.list()[0].kind, "decisions");
         assert_eq!(warnings.client_affecting(), []);
-        warnings.clear(Slot::OVERRIDES);
+        warnings.clear(WarningSlot::OVERRIDES);
         assert!(warnings.list().is_empty());
     }
 }

@@ -13,7 +13,7 @@ use onemac_decisions::delivery::return_path::{Baseline, Connectivity, Missing};
 use onemac_decisions::delivery::versions;
 use parking_lot::Mutex;
 
-use crate::observe::conditions::{ClientFault, Slot};
+use crate::observe::conditions::{ClientFault, WarningSlot};
 use crate::observe::warnings::Warnings;
 use crate::util::clock;
 
@@ -61,7 +61,7 @@ impl ReturnPath {
                 interface: device.into(),
                 missing,
             });
-            warnings.set(Slot::return_path(is_ipv6), fault);
+            warnings.set(WarningSlot::return_path(is_ipv6), fault);
         }
     }
 

@@ -29,9 +29,9 @@ mod probe;
 pub mod reference;
 mod rotation;
 mod server;
-mod slot;
 mod status;
 mod text;
+mod warning_slot;
 
 use onemac_core::node::HoldReason;
 
@@ -51,8 +51,8 @@ pub use self::probe::ProbeFault;
 pub use self::probe::relay::switch_to_relay_mode;
 pub use self::rotation::RotationStage;
 pub use self::server::ServerFault;
-pub use self::slot::Slot;
 pub use self::text::{Text, subject_state};
+pub use self::warning_slot::WarningSlot;
 use crate::config::secret::SecretId;
 
 /// A problem with the cluster or with this host.
@@ -316,14 +316,14 @@ impl Condition {
     }
 
     /// Returns the slot that this condition occupies as a warning.
-    pub fn slot(&self) -> Slot {
+    pub fn slot(&self) -> WarningSlot {
         match self {
-            Self::Held { .. } => Slot::HELD,
-            Self::Local(LocalFault::OverridesNotSaved { .. }) => Slot::OVERRIDES,
-            Self::Local(LocalFault::HeartbeatNotSent { .. }) => Slot::HEARTBEAT_SENDING,
-            Self::Kernel(KernelFault::ResponderFailed { .. }) => Slot::RESPONDER,
+            Self::Held { .. } => WarningSlot::HELD,
+            Self::Local(LocalFault::OverridesNotSaved { .. }) => WarningSlot::OVERRIDES,
+            Self::Local(LocalFault::HeartbeatNotSent { .. }) => WarningSlot::HEARTBEAT_SENDING,
+            Self::Kernel(KernelFault::ResponderFailed { .. }) => WarningSlot::RESPONDER,
             Self::Client(ClientFault::ReturnPathLost { is_ipv6, .. }) => {
-                Slot::return_path(*is_ipv6)
+                WarningSlot::return_path(*is_ipv6)
             }
             _ => self.code().into(),
         }

@@ -45,7 +45,7 @@ pub const SECTIONS: &[(&str, &[&Code])] = &[
 pub struct Code {
     /// The stable name, such as `gateway-unreachable`.
     pub id: &'static str,
-    /// The `kind` values under which conditions with this code are reported. See [`super::Slot`].
+    /// The `kind` values under which conditions with this code are reported. See [`super::WarningSlot`].
     pub kinds: &'static [&'static str],
     pub title: &'static str,
     /// What has happened, and what it means for clients.

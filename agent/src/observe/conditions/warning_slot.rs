@@ -7,16 +7,17 @@ use super::codes::{Code, host, network};
 /// Most codes have a single slot, and convert to it. A code whose conditions can be active at the
 /// same time has one slot for each of its kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Slot(&'static str);
+pub struct WarningSlot(&'static str);
 
-impl Slot {
-    pub const OVERRIDES: Slot = Slot(host::STATE_NOT_SAVED.kinds[1]);
-    pub const RESPONDER: Slot = Slot(network::DATA_PATH_DOWN.kinds[1]);
-    pub const HEARTBEAT_SENDING: Slot = Slot(network::BACKUP_HEARTBEAT_FAILED.kinds[1]);
-    pub(super) const HELD: Slot = Slot(super::codes::HELD_KIND);
+impl WarningSlot {
+    pub const OVERRIDES: WarningSlot = WarningSlot(host::STATE_NOT_SAVED.kinds[1]);
+    pub const RESPONDER: WarningSlot = WarningSlot(network::DATA_PATH_DOWN.kinds[1]);
+    pub const HEARTBEAT_SENDING: WarningSlot =
+        WarningSlot(network::BACKUP_HEARTBEAT_FAILED.kinds[1]);
+    pub(super) const HELD: WarningSlot = WarningSlot(super::codes::HELD_KIND);
 
     pub fn return_path(is_ipv6: bool) -> Self {
-        Slot(network::RETURN_PATH_LOST.kinds[usize::from(is_ipv6)])
+        WarningSlot(network::RETURN_PATH_LOST.kinds[usize::from(is_ipv6)])
     }
 
     /// Returns the legacy `kind` used in the status and metrics, which predates codes.
@@ -25,8 +26,8 @@ impl Slot {
     }
 }
 
-impl From<&Code> for Slot {
+impl From<&Code> for WarningSlot {
     fn from(code: &Code) -> Self {
-        Slot(code.kinds.first().copied().unwrap_or_default())
+        WarningSlot(code.kinds.first().copied().unwrap_or_default())
     }
 }
