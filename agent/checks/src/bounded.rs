@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use crate::failure::{REFUSED, io_text};
 
 /// Maximum amount of data read from a server in one attempt, in KiB. This is enough for a handshake
@@ -24,9 +24,11 @@ pub(crate) struct BoundedStream {
 }
 
 impl BoundedStream {
-    pub(crate) async fn connect(ends: Endpoints, clock: Deadline) -> Result<Self, String> {
+    pub(crate) async fn connect(ends: Endpoints, deadline: Deadline) -> Result<Self, String> {
         let socket = open_socket(ends).map_err(|error| io_text(&error))?;
-        let connected = clock.step("no connection", socket.connect(ends.to)).await?;
+        let connected = deadline
+            .step("no connection", socket.connect(ends.to))
+            .await?;
         let stream = connected.map_err(|error| io_text(&error))?;
 
         // A socket may connect to itself if the target port is in the ephemeral range and has no

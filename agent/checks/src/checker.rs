@@ -9,7 +9,7 @@ use onemac_config::{CheckKind, Protocol};
 use onemac_core::attempt::Ending;
 
 use crate::bounded::{BoundedStream, Endpoints};
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use crate::exec::{self, CommandInput, Running};
 use crate::failure::{Failure, REFUSED};
 use crate::feedback::percentage;
@@ -113,7 +113,7 @@ impl Checker {
     /// # Errors
     /// Returns the [`Failure`] of the first endpoint in [`Target::addresses`] that failed.
     pub async fn check_once(&mut self) -> Result<(), Failure> {
-        let clock = Deadline::start(self.target.timeout);
+        let deadline = Deadline::start(self.target.timeout);
         self.percentage = None;
 
         if let CheckKind::Exec { command, user } = &self.kind {
@@ -121,21 +121,27 @@ impl Checker {
                 Some(&address) => CommandInput::Server(SocketAddr::new(address, self.target.port)),
                 None => CommandInput::Nothing,
             };
-            let result =
-                exec::run(command, user.as_deref(), input, clock, &mut self.lingering).await;
+            let result = exec::run(
+                command,
+                user.as_deref(),
+                input,
+                deadline,
+                &mut self.lingering,
+            )
+            .await;
             let output = result.map_err(|failure| match failure.exit_code() {
-                None if clock.has_reached(1.0) => failure.with_ending(Ending::TimedOut),
+                None if deadline.has_reached(1.0) => failure.with_ending(Ending::TimedOut),
                 _ => failure,
             })?;
             self.percentage = percentage(&output);
         } else {
-            self.percentage = self.check_endpoints(clock).await?;
+            self.percentage = self.check_endpoints(deadline).await?;
         }
         Ok(())
     }
 
     /// Checks all endpoints concurrently, and returns the lowest percentage that any reported.
-    async fn check_endpoints(&mut self, clock: Deadline) -> Result<Option<u8>, Failure> {
+    async fn check_endpoints(&mut self, deadline: Deadline) -> Result<Option<u8>, Failure> {
         let endpoints = self.target.endpoints(&self.kind);
         if endpoints.is_empty() {
             return Err("there is no address to check".to_owned().into());
@@ -143,8 +149,8 @@ impl Checker {
 
         let checker = &*self;
         let attempts = endpoints.into_iter().map(|(address, protocol)| async move {
-            let result = checker.check_endpoint(address, protocol, clock).await;
-            let ending = classify(&result, clock);
+            let result = checker.check_endpoint(address, protocol, deadline).await;
+            let ending = classify(&result, deadline);
             (
                 result.map_err(|why| Failure::at(address, protocol, why)),
                 ending,
@@ -176,7 +182,7 @@ impl Checker {
         &self,
         to: SocketAddr,
         protocol: Protocol,
-        clock: Deadline,
+        deadline: Deadline,
     ) -> Result<Success, String> {
         let base = &self.target.base;
         let ends = if self.target.remote {
@@ -187,11 +193,11 @@ impl Checker {
 
         let mut success = Success::default();
         match &self.kind {
-            CheckKind::Tcp => drop(BoundedStream::connect(ends, clock).await?),
+            CheckKind::Tcp => drop(BoundedStream::connect(ends, deadline).await?),
             CheckKind::Tls { tls } => {
-                let stream = BoundedStream::connect(ends, clock).await?;
-                let stream = tls::handshake(stream, to.ip(), tls, base, None, clock).await?;
-                stream.close(clock).await?;
+                let stream = BoundedStream::connect(ends, deadline).await?;
+                let stream = tls::handshake(stream, to.ip(), tls, base, None, deadline).await?;
+                stream.close(deadline).await?;
             }
             CheckKind::Http {
                 tls,
@@ -211,13 +217,13 @@ impl Checker {
                 };
                 let host = http::host(host.as_deref(), to, tls.is_some());
 
-                let stream = BoundedStream::connect(ends, clock).await?;
+                let stream = BoundedStream::connect(ends, deadline).await?;
                 success.percentage = if let Some(tls) = tls {
                     let alpn = Some(tls::HTTP_1_1);
-                    let stream = tls::handshake(stream, to.ip(), tls, base, alpn, clock).await?;
-                    http::send_request(stream, path, &host, wanted, clock).await?
+                    let stream = tls::handshake(stream, to.ip(), tls, base, alpn, deadline).await?;
+                    http::send_request(stream, path, &host, wanted, deadline).await?
                 } else {
-                    http::send_request(stream, path, &host, wanted, clock).await?
+                    http::send_request(stream, path, &host, wanted, deadline).await?
                 };
             }
             CheckKind::Dns {
@@ -241,20 +247,20 @@ impl Checker {
                 match protocol {
                     Protocol::Udp => {
                         let retry_answered =
-                            dns::query_udp(ends, &dns_query, wanted, clock).await?;
+                            dns::query_udp(ends, &dns_query, wanted, deadline).await?;
                         // A random label makes a resolver wait for its upstream, after which it may
                         // answer either query first.
                         success.has_lost_query = retry_answered && !random_label;
                     }
-                    Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, clock).await?,
+                    Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, deadline).await?,
                 }
             }
             CheckKind::Udp { send, reply } => {
-                udp::probe(ends, send, reply.as_ref(), clock).await?;
+                udp::probe(ends, send, reply.as_ref(), deadline).await?;
             }
             CheckKind::Smtp { host } => {
-                let stream = BoundedStream::connect(ends, clock).await?;
-                smtp::greet(stream, host.as_deref(), clock).await?;
+                let stream = BoundedStream::connect(ends, deadline).await?;
+                smtp::greet(stream, host.as_deref(), deadline).await?;
             }
             // Not reached: a command has no endpoints, and `check_once` runs it.
             CheckKind::Exec { .. } => {}
@@ -273,12 +279,12 @@ struct Success {
 }
 
 /// Classifies the result that one endpoint has just returned.
-fn classify(result: &Result<Success, String>, clock: Deadline) -> Ending {
+fn classify(result: &Result<Success, String>, deadline: Deadline) -> Ending {
     match result {
         Ok(success) if success.has_lost_query => Ending::Retransmitted,
         Ok(_) => Ending::Passed,
         Err(why) if why == REFUSED => Ending::Refused,
-        Err(_) if clock.has_reached(1.0) => Ending::TimedOut,
+        Err(_) if deadline.has_reached(1.0) => Ending::TimedOut,
         Err(_) => Ending::Failed,
     }
 }

@@ -14,7 +14,7 @@ use tokio::net::UdpSocket;
 use tokio::time::sleep_until;
 
 use crate::bounded::{BoundedStream, Endpoints};
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use crate::failure::{excerpt, io_text};
 use crate::own_address::{keep_local, own_address};
 
@@ -186,11 +186,11 @@ pub(crate) async fn query_udp(
     ends: Endpoints,
     dns_query: &DnsQuery,
     wanted: Expected<'_>,
-    clock: Deadline,
+    deadline: Deadline,
 ) -> Result<bool, String> {
     let mut unrelated = 0;
-    let exchange = exchange_udp(ends, dns_query, clock, &mut unrelated);
-    let outcome = clock.step("no response", exchange).await;
+    let exchange = exchange_udp(ends, dns_query, deadline, &mut unrelated);
+    let outcome = deadline.step("no response", exchange).await;
 
     let response = finish(outcome, unrelated)?;
     dns_query.validate(&response, wanted)?;
@@ -203,7 +203,7 @@ pub(crate) async fn query_udp(
 async fn exchange_udp(
     ends: Endpoints,
     dns_query: &DnsQuery,
-    clock: Deadline,
+    deadline: Deadline,
     unrelated: &mut usize,
 ) -> io::Result<Option<Message>> {
     // The bind fails while the address is not on this host, which prevents another host from
@@ -223,7 +223,7 @@ async fn exchange_udp(
     prepare_socket(&socket, ends.to)?;
 
     socket.send_to(&dns_query.bytes, ends.to).await?;
-    let mut retransmit_timer = std::pin::pin!(sleep_until(clock.at_fraction(0.5)));
+    let mut retransmit_timer = std::pin::pin!(sleep_until(deadline.at_fraction(0.5)));
     let mut retransmission = None;
 
     let mut buffer = [0; 4096];
@@ -284,13 +284,13 @@ pub(crate) async fn query_tcp(
     ends: Endpoints,
     dns_query: &DnsQuery,
     wanted: Expected<'_>,
-    clock: Deadline,
+    deadline: Deadline,
 ) -> Result<(), String> {
-    let mut stream = BoundedStream::connect(ends, clock).await?;
+    let mut stream = BoundedStream::connect(ends, deadline).await?;
 
     let mut unrelated = 0;
     let exchange = exchange_tcp(&mut stream, dns_query, &mut unrelated);
-    let outcome = clock.step("no response", exchange).await;
+    let outcome = deadline.step("no response", exchange).await;
 
     let response = finish(outcome, unrelated)?;
     dns_query.validate(&response, wanted)

@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
 
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use crate::failure::{Failure, MAX_EXCERPT_LEN, excerpt, io_text};
 use crate::hook_log::HookLog;
 use crate::launch::{Launch, USER, command_environment, command_path, set_cloexec_on_all_files};
@@ -61,14 +61,14 @@ impl Hook {
     /// Returns a short message that explains why the command could not be run or how it failed.
     pub async fn run(&mut self, input: &[u8], limit: Duration) -> Result<(), String> {
         let user = geteuid().as_raw().to_string();
-        let clock = Deadline::start(limit);
+        let deadline = Deadline::start(limit);
         let input = CommandInput::Input(input);
 
         let result = run(
             &self.command,
             Some(&user),
             input,
-            clock,
+            deadline,
             &mut self.lingering,
         )
         .await;
@@ -87,9 +87,9 @@ pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result
         .clone()
         .unwrap_or_else(|| geteuid().as_raw().to_string());
     let input = CommandInput::Role(service, role);
-    let clock = Deadline::start(hook.timeout);
+    let deadline = Deadline::start(hook.timeout);
 
-    let result = run(&hook.command, Some(&user), input, clock, &mut None).await;
+    let result = run(&hook.command, Some(&user), input, deadline, &mut None).await;
     result.map(drop).map_err(|failure| failure.to_string())
 }
 
@@ -158,7 +158,7 @@ pub(crate) async fn run(
     command: &[String],
     user: Option<&str>,
     input: CommandInput<'_>,
-    clock: Deadline,
+    deadline: Deadline,
     lingering: &mut Option<Running>,
 ) -> Result<Vec<u8>, Failure> {
     if let Some(previous) = lingering
@@ -188,7 +188,7 @@ pub(crate) async fn run(
     let is_role_hook = matches!(input, CommandInput::Role(..));
     let exit = read_until_exit(&running, &mut output, &mut captured);
     let exited = tokio::select! {
-        result = clock.step("did not finish", exit) => result.flatten(),
+        result = deadline.step("did not finish", exit) => result.flatten(),
         never = stop_jobs::keep_unblocking(running.group), if is_role_hook => match never {},
     };
 

@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use crate::failure::{excerpt, io_text};
 use crate::feedback::percentage;
 use crate::request_first::RequestFirst;

@@ -24,7 +24,7 @@
 
 mod bounded;
 mod checker;
-mod clock;
+mod deadline;
 mod dns;
 mod exec;
 mod failure;

@@ -7,7 +7,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 use crate::bounded::BoundedStream;
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use crate::failure::{excerpt, io_text};
 
 /// Maximum length of a reply line, in bytes. RFC 5321, section 4.5.3.1.5, allows 512.
@@ -23,15 +23,15 @@ type Stream = BufReader<BoundedStream>;
 pub(crate) async fn greet(
     stream: BoundedStream,
     host: Option<&str>,
-    clock: Deadline,
+    deadline: Deadline,
 ) -> Result<(), String> {
     let mut stream = BufReader::new(stream);
-    expect(&mut stream, "220", "no greeting", clock).await?;
+    expect(&mut stream, "220", "no greeting", deadline).await?;
 
     let uname = rustix::system::uname();
     let name = host.map_or_else(|| uname.nodename().to_string_lossy(), Into::into);
-    send_line(&mut stream, &format!("EHLO {name}"), clock).await?;
-    expect(&mut stream, "250", "no reply to EHLO", clock).await?;
+    send_line(&mut stream, &format!("EHLO {name}"), deadline).await?;
+    expect(&mut stream, "250", "no reply to EHLO", deadline).await?;
 
     // The server would log a warning if we did not send QUIT and read its reply.
     tokio::spawn(timeout(QUIT_TIMEOUT, async move {
@@ -41,9 +41,9 @@ pub(crate) async fn greet(
     Ok(())
 }
 
-async fn send_line(stream: &mut Stream, line: &str, clock: Deadline) -> Result<(), String> {
+async fn send_line(stream: &mut Stream, line: &str, deadline: Deadline) -> Result<(), String> {
     let line = format!("{line}\r\n");
-    let written = clock
+    let written = deadline
         .step("could not send EHLO", stream.write_all(line.as_bytes()))
         .await?;
     written.map_err(|error| io_text(&error))
@@ -53,9 +53,9 @@ async fn expect(
     stream: &mut Stream,
     code: &str,
     missing: &str,
-    clock: Deadline,
+    deadline: Deadline,
 ) -> Result<(), String> {
-    let last = clock
+    let last = deadline
         .step(missing, reply(stream))
         .await?
         .map_err(|error| io_text(&error))?;

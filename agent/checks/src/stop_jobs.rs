@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, getpgid};
 
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use crate::exec::{self, CommandInput};
 use crate::failure::Failure;
 use crate::sandbox::is_systemd_unit;
@@ -120,14 +120,14 @@ async fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
         .chain(arguments)
         .map(|word| (*word).to_owned())
         .collect();
-    let clock = Deadline::start(SYSTEMCTL_TIMEOUT);
+    let deadline = Deadline::start(SYSTEMCTL_TIMEOUT);
     let mut lingering = None;
 
     let output = Box::pin(exec::run(
         &command,
         Some("root"),
         CommandInput::Nothing,
-        clock,
+        deadline,
         &mut lingering,
     ))
     .await?;

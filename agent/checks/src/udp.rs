@@ -6,7 +6,7 @@ use onemac_config::BytePattern;
 use tokio::net::UdpSocket;
 
 use crate::bounded::Endpoints;
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use crate::failure::io_text;
 
 /// Sends a datagram. If `reply` is given, a response that starts with those bytes is required.
@@ -15,9 +15,9 @@ pub(crate) async fn probe(
     ends: Endpoints,
     send: &BytePattern,
     reply: Option<&BytePattern>,
-    clock: Deadline,
+    deadline: Deadline,
 ) -> Result<(), String> {
-    let response = match clock.step("no response", exchange(ends, send)).await {
+    let response = match deadline.step("no response", exchange(ends, send)).await {
         Ok(result) => result.map_err(|error| io_text(&error))?,
         Err(timeout) if reply.is_some() => return Err(timeout),
         Err(_) => return Ok(()),

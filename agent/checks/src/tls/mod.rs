@@ -17,7 +17,7 @@ use onemac_config::TlsOptions;
 use tokio_openssl::SslStream;
 
 use crate::bounded::BoundedStream;
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 use stream::TlsStream;
 
 /// The ALPN list of an `https` check, in wire format.
@@ -31,7 +31,7 @@ pub(crate) async fn handshake(
     options: &TlsOptions,
     base: &Path,
     alpn: Option<&[u8]>,
-    clock: Deadline,
+    deadline: Deadline,
 ) -> Result<TlsStream, String> {
     let name = options.name.clone().unwrap_or_else(|| address.to_string());
     let ssl = session::new(options, &name, base, alpn)?;
@@ -39,7 +39,7 @@ pub(crate) async fn handshake(
     let has_client_cert = options.client.is_some();
 
     let connect = Pin::new(&mut stream).connect();
-    let Err(error) = clock.step("no TLS handshake", connect).await? else {
+    let Err(error) = deadline.step("no TLS handshake", connect).await? else {
         return Ok(TlsStream::new(stream, has_client_cert));
     };
 

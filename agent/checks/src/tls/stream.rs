@@ -13,7 +13,7 @@ use tokio_openssl::SslStream;
 
 use super::errors;
 use crate::bounded::BoundedStream;
-use crate::clock::Deadline;
+use crate::deadline::Deadline;
 
 #[derive(Debug)]
 pub(crate) struct TlsStream {
@@ -31,19 +31,21 @@ impl TlsStream {
 
     /// Closes a connection on which nothing was sent. Fails if the server then rejects the client
     /// certificate.
-    pub(crate) async fn close(mut self, clock: Deadline) -> Result<(), String> {
+    pub(crate) async fn close(mut self, deadline: Deadline) -> Result<(), String> {
         let is_undecided =
             self.has_client_cert && self.inner.ssl().version2() == Some(SslVersion::TLS1_3);
 
         // It is not a failure if the server has already closed its end.
-        let _ = clock.step("no TLS shutdown", self.inner.shutdown()).await;
+        let _ = deadline
+            .step("no TLS shutdown", self.inner.shutdown())
+            .await;
         if !is_undecided {
             return Ok(());
         }
 
         let mut byte = [0];
         let read = self.inner.read(&mut byte);
-        match clock.step("no TLS shutdown", read).await {
+        match deadline.step("no TLS shutdown", read).await {
             Ok(Err(error)) if is_alert(&error) => Err(self.explain(error).to_string()),
             _ => Ok(()),
         }
