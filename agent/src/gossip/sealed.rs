@@ -5,26 +5,14 @@
 //! Replays and the sender's identity are checked by the datagram's own authentication
 //! ([`super::auth`]).
 
-use onemac_core::compat::Capability;
-use onemac_core::node::Node;
 use openssl::symm::{Cipher, decrypt_aead, encrypt_aead};
 use serde::{Deserialize, Serialize};
 
 use super::peer_message::PeerMessage;
 
-/// Returns what to send to a host for `message`. It is encrypted unless the host has reported a
-/// release that cannot decrypt it. During a secret rotation the host may accept only one of our
-/// secrets, so there is one copy per secret.
-pub fn copies_for(
-    node: &Node,
-    host: &str,
-    message: &PeerMessage,
-    secrets: &[[u8; 32]],
-) -> Vec<PeerMessage> {
-    if node.is_known_to_lack(host, Capability::SealedMessages) {
-        return vec![message.clone()];
-    }
-
+/// Encrypts `message` once with each secret, because during a rotation a host may accept only one
+/// of them.
+pub fn copies(message: &PeerMessage, secrets: &[[u8; 32]]) -> Vec<PeerMessage> {
     secrets
         .iter()
         .filter_map(|secret| Sealed::new(message, secret))
@@ -85,49 +73,22 @@ fn key(secret: &[u8; 32]) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use onemac_core::node::{Input, StartParams};
-    use onemac_core::report::Details;
-    use onemac_core::time::Time;
     use onemac_decisions::commands::AdminCommand;
 
-    fn is_encrypted_for(protocol: Option<u8>) -> bool {
-        let now = Time::from_millis(1000);
-        let mut node = Node::start(StartParams::default(), now);
-        if let Some(protocol) = protocol {
-            let details = Box::new(Details {
-                protocol,
-                ..Details::UNKNOWN
-            });
-            node.handle(
-                now,
-                Input::Details {
-                    host: "b".into(),
-                    details,
-                },
-            );
-        }
-
+    #[test]
+    fn each_secret_gets_an_encrypted_copy() {
         let message = PeerMessage::Reply {
             id: 7,
             result: Ok(String::new()),
         };
-        matches!(
-            copies_for(&node, "b", &message, &[[1; 32]])[..],
-            [PeerMessage::Sealed(_)]
-        )
-    }
 
-    #[test]
-    fn message_to_a_host_of_unknown_version_is_encrypted() {
-        assert!(is_encrypted_for(None));
-    }
+        let copies = copies(&message, &[[1; 32], [2; 32]]);
 
-    #[test]
-    fn only_releases_that_cannot_decrypt_get_plain_text() {
-        assert_eq!(
-            [7, 8, 9].map(Some).map(is_encrypted_for),
-            [false, false, true]
-        );
+        let [PeerMessage::Sealed(first), PeerMessage::Sealed(second)] = &copies[..] else {
+            panic!("{copies:?}");
+        };
+        assert_eq!(first.open(&[1; 32]).as_ref(), Some(&message));
+        assert_eq!(second.open(&[2; 32]).as_ref(), Some(&message));
     }
 
     #[test]

@@ -34,7 +34,6 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use self::frames::conflict;
-use self::interfaces::fence::{Existing, Fence};
 use self::interfaces::gate::Gate;
 use self::interfaces::internal;
 use self::interfaces::link::{Interface, Links, ServiceInterface};
@@ -155,7 +154,6 @@ impl Kernel {
 
         // The rules refer to the agent's interfaces, so create those first and leave them down.
         let interfaces = StartupInterfaces::create(&links, &mut wanted, &service).await?;
-        links.block_legacy_routes(&wanted.vips).await?;
 
         // The gate lets the netfilter thread take the interfaces down if it loses the rules.
         let gate = interfaces.gate();
@@ -188,19 +186,14 @@ impl Kernel {
             warnings,
             held_by,
         };
-        kernel
-            .complete_setup(interfaces.follows_old_release)
-            .await?;
+        kernel.complete_setup().await?;
         kernel.monitor_internal_interfaces(internal);
         Ok((kernel, leftover, commits))
     }
 
     /// Sets up the rest of the packet path, and removes everything if that fails.
-    async fn complete_setup(&self, follows_old_release: bool) -> Result<()> {
+    async fn complete_setup(&self) -> Result<()> {
         let outcome = self.ensure(&mut *self.path.lock().await).await;
-        if let Err(error) = self.links.remove_legacy_routing(follows_old_release).await {
-            tracing::error!("{error}");
-        }
 
         if let Err(error) = outcome {
             for failure in self.tear_down().await {
@@ -452,8 +445,6 @@ struct StartupInterfaces {
     gateway: Option<GatewayInterface>,
     /// Whether this run has created the macvlan.
     is_new: bool,
-    /// Whether release 0.2.0 or an earlier one has left the macvlan.
-    follows_old_release: bool,
 }
 
 impl StartupInterfaces {
@@ -479,14 +470,10 @@ impl StartupInterfaces {
 
         wanted.indexes = packet_path::indexes(links, service, &macvlan).await?;
 
-        // Releases up to 0.2.0 did not install the secondary fence.
-        let follows_old_release = !is_new
-            && links.ensure_fence(macvlan.index, mac, Existing::Keep).await == Ok(Fence::Missing);
         Ok(Self {
             macvlan,
             gateway,
             is_new,
-            follows_old_release,
         })
     }
 
@@ -498,8 +485,6 @@ impl StartupInterfaces {
 
     /// Cleans up after the rules could not be installed.
     async fn roll_back(&self, links: &Links, gate: &Gate, vips: &[IpAddr]) {
-        let _ = links.remove_legacy_routing(self.follows_old_release).await;
-
         // Remove the rules that failed verification. If an interface from a previous run still
         // needs them to mask the cluster MAC, take that interface down instead.
         if self.is_new {
@@ -555,7 +540,6 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     links.remove_vip_neighbours().await;
     links.remove(&names().gateway).await?;
     let device = links.remove(&names().vip_interface).await?;
-    links.remove_legacy_routing(false).await?;
     let addresses = service_addresses::remove_all(&links, &mut service_routes).await?;
     let rules = netfilter::remove_stale_rules().await?;
 

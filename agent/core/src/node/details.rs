@@ -27,15 +27,10 @@ impl Node {
         self.membership.details.get(peer).unwrap_or(&UNKNOWN)
     }
 
-    /// Returns whether a peer is known to have a capability.
+    /// Returns whether a peer is known to have a capability. This is false until its first report,
+    /// as just after this agent has restarted.
     pub fn supports(&self, peer: &str, capability: Capability) -> bool {
         capability.is_in(self.details_of(peer).protocol)
-    }
-
-    /// Returns whether a peer has reported a version without a capability. Until its first report,
-    /// as just after this agent has restarted, neither this nor [`Self::supports`] holds.
-    pub fn is_known_to_lack(&self, peer: &str, capability: Capability) -> bool {
-        self.membership.details.contains_key(peer) && !self.supports(peer, capability)
     }
 
     pub(super) fn set_details(&mut self, peer: String, details: Details) {

@@ -121,15 +121,6 @@ impl Driver {
         self.validate_secrets(&Secrets::load(&self.context.secret_path())?)
     }
 
-    /// Removes the VIPs' local routes if the binary has been replaced, because release 0.2.0 is
-    /// unaware of them and would never remove them.
-    pub(super) async fn prepare_for_another_binary(&self) {
-        let is_replaced = std::env::current_exe().is_ok_and(|path| path != self.context.binary);
-        if is_replaced && let Err(error) = self.kernel.links.remove_persistent_routes(&[]).await {
-            tracing::warn!("{error}");
-        }
-    }
-
     /// Carries out the pending restart request, if any: re-executes the binary, keeping the same
     /// incarnation. Does not return if that succeeds. While the log or the recording is blocked,
     /// the request stays pending until its deadline.
@@ -168,7 +159,6 @@ impl Driver {
         let events = self.context.warnings.events();
         // `true` saves the events for the new agent, and `false` below deletes that copy.
         events.hand_over(&self.context.run_dir, true);
-        self.prepare_for_another_binary().await;
         restart::execute(&self.context.binary, &self.context.host.name);
 
         // The exec failed. Restore the earlier checkpoint so that a later agent does not resume

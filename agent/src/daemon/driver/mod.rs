@@ -132,7 +132,6 @@ impl Driver {
                 .warnings
                 .events()
                 .hand_over(&self.context.run_dir, true);
-            self.prepare_for_another_binary().await;
             return Ok(ExitState::KernelStillServing);
         }
 

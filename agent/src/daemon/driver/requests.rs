@@ -133,7 +133,7 @@ impl Driver {
     /// Sends a message that may contain a config.
     pub(super) fn send_sealed(&self, host: &str, message: &PeerMessage) {
         let secrets = self.context.secrets.frame_keys();
-        for copy in sealed::copies_for(&self.agent, host, message, &secrets) {
+        for copy in sealed::copies(message, &secrets) {
             self.transports.send(host, &copy);
         }
     }

@@ -1,7 +1,6 @@
 //! The routes that the agent adds, and lookups in the host's routing tables.
 
 pub(super) mod guest_forwarding;
-pub(super) mod legacy_routing;
 pub mod lookup;
 pub(super) mod routes;
 pub mod service_routes;

@@ -272,18 +272,6 @@ impl Links {
         }
     }
 
-    /// Removes the local routes that would outlive the macvlan interface. Call this before another
-    /// release takes over, because 0.2.0 would never remove them and the host would keep the VIPs
-    /// after that agent stopped.
-    pub async fn remove_persistent_routes(&self, keep: &[IpAddr]) -> Result<()> {
-        for route in self.routes_of_instance().await? {
-            if route.kind == Kind::Preferred && !keep.contains(&route.to.addr()) {
-                self.delete_route(&route).await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Lists all routes of one IP version that `keep` accepts.
     pub(crate) async fn list_routes(
         &self,

@@ -1,7 +1,7 @@
 //! Tests that the agent works with any routing policy and leaves it unchanged.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Snapshot, addr, client_v4, fetch_tcp, has_warning};
+use onemac_test_env::{Host, Lab, addr, client_v4, fetch_tcp, has_warning};
 
 use super::software::{BEHIND_TUNNEL, source_routing, wg_quick};
 use super::support::*;
@@ -79,53 +79,6 @@ fn local_rule_may_be_moved() -> Result<()> {
     }
     ensure_drain_is_harmless(&lab)?;
     wait_clean(&lab)
-}
-
-/// Recreates the state that a restarted and then killed 0.2.0 agent leaves behind: its rules and
-/// routes, and one of the host's own rules ahead of `local`.
-#[test]
-#[ignore = "needs root"]
-fn cleans_up_routing_policy_of_release_0_2_0() -> Result<()> {
-    let lab = Lab::build(&two_host_plan(CHECKED))?;
-    let host = lab.host(1);
-    source_routing(host)?;
-    let (before, rules_before) = (Snapshot::take(host.netns())?, rules(host)?);
-    let leave_old_state = || {
-        let versions = [
-            ("-4", VIPS[0], "192.0.2.0/24"),
-            ("-6", VIPS[1], "2001:db8:0:1::/64"),
-        ];
-        versions.into_iter().try_for_each(|(version, vip, lan)| {
-            let script = format!(
-                "ip {version} rule del from {lan} lookup 100
-                 ip {version} rule add pref 0 from {lan} lookup 100
-                 ip {version} rule add pref 0 fwmark 0x68657265 lookup 7948 protocol kernel
-                 ip {version} rule add pref 0 iif lo lookup 7947 protocol kernel
-                 ip {version} rule del pref 0 lookup local
-                 ip {version} rule add pref 0 lookup local protocol kernel
-                 ip route add {vip} dev eth0 table 7947 proto kernel
-                 ip route add local {vip} dev eth0 table 7948 proto kernel
-                 ip neigh replace {vip} lladdr {} dev eth0",
-                addr::CLUSTER_MAC
-            );
-            shell(host.netns(), &script).map(drop)
-        })
-    };
-    leave_old_state()?;
-    command(host, "clean")?;
-    before.ensure_same(&Snapshot::take(host.netns())?, "after clean")?;
-
-    leave_old_state()?;
-    let _servers = serve(&lab)?;
-    assert_eq!(rules(host)?, rules_before);
-    assert_eq!(host.netns().ip("neigh show nud permanent")?, "");
-    ensure_reachable(&lab, host)?;
-    ensure_drain_is_harmless(&lab)?;
-    host.stop_agent()?;
-    before.ensure_same(
-        &Snapshot::take(host.netns())?,
-        "after the agent has stopped",
-    )
 }
 
 #[test]

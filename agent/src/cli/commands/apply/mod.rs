@@ -101,7 +101,7 @@ fn activate(
 /// Fails if some host runs a release that cannot receive a configuration.
 fn require_apply_support(status: &Status) -> Result<()> {
     let older = status.protocol.waits_for.join(", ");
-    if older.is_empty() || Capability::Apply.is_in(status.protocol.cluster) {
+    if older.is_empty() || Capability::SealedMessages.is_in(status.protocol.cluster) {
         return Ok(());
     }
 
@@ -111,8 +111,8 @@ fn require_apply_support(status: &Status) -> Result<()> {
         ""
     };
     Err(failed!(
-        "release 0.1.0 cannot receive a configuration, and is running on {qualifier}{older}; copy \
-         the file to every host and run `onemac reload` on each"
+        "releases before 0.3.0 cannot receive an encrypted configuration, and one is running on \
+         {qualifier}{older}; copy the file to every host and run `onemac reload` on each"
     ))
 }
 
