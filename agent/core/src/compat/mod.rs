@@ -54,6 +54,8 @@ pub enum Capability {
     HeldDownKeepsRole,
     /// Exchanges the details of real server drains, and scales weights during slow start.
     RealServerDeploys,
+    /// Exchanges the connections of `local` servers, and those that drained servers have left.
+    RealServerConnections,
 }
 
 impl Capability {
@@ -77,6 +79,7 @@ impl Capability {
             | Self::LimitedPromise
             | Self::HeldDownKeepsRole
             | Self::RealServerDeploys => 12,
+            Self::RealServerConnections => 13,
         };
         protocol >= first
     }
