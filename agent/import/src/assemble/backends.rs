@@ -214,8 +214,8 @@ fn is_director(server: &Server, hosts: &[IpAddr]) -> bool {
 }
 
 /// Handles directors that are also real servers, and returns the scheduler to use. If every
-/// director is a real server, each serves its own clients, so they are replaced by a single `local`
-/// server with the sum of their weights.
+/// director is a real server on the same port, each serves its own clients, so they are replaced by
+/// a single `local` server with the sum of their weights.
 ///
 /// If only some directors are real servers, they are removed with a note if the service uses
 /// tunnels, or direct routing with a load-based scheduler.
@@ -239,7 +239,17 @@ fn resolve_director_servers(
         Scheduler::Rr | Scheduler::Wrr | Scheduler::Sh | Scheduler::Mh
     );
 
-    if directors.len() == hosts.len() {
+    // No address and port is listed twice, so with one port, each entry is another director.
+    let have_one_port = directors.iter().all(|server| server.port == first.port);
+    if have_one_port && directors.len() == hosts.len() {
+        if directors.iter().any(|server| server.weight != first.weight) {
+            lost.push(Note::new(
+                service.line,
+                "the directors have different weights as real servers, but each will serve its \
+                 own clients. Set the `weight` of the `hosts` to keep the ratio",
+            ));
+        }
+
         let weight = directors
             .iter()
             .fold(0, |sum: u16, server| sum.saturating_add(server.weight));

@@ -54,3 +54,39 @@ fn rejects_unusable_hosts() {
         assert!(errors.at("f").contains(expected), "{errors:?}");
     }
 }
+
+/// Imports a NAT service of the directors .11 and .12. Returns its number of servers, and the notes.
+fn import_directors(servers: &[&str]) -> (usize, String) {
+    let mut lines = vec!["-A -t 192.0.2.80:80 -s wrr".to_owned()];
+    for server in servers {
+        lines.push(format!("-a -t 192.0.2.80:80 -m -r 192.0.2{server}"));
+    }
+
+    let (config, notes) = read(
+        |table| ipvsadm_cluster(table, &given(&[("a", "192.0.2.11"), ("b", "192.0.2.12")])),
+        &lines.join("\n"),
+    );
+    let backends = config.services[0].backends.as_ref().unwrap();
+    (backends.servers.len(), notes)
+}
+
+#[test]
+fn directors_are_merged_only_if_all_serve_one_port() {
+    for (servers, expected) in [
+        (&[".11:8080", ".12:8080"][..], 1),
+        (&[".11:8080", ".11:8081"], 2),
+        (&[".11:8080", ".12:8081"], 2),
+        (&[".11:80", ".11:8081", ".21:80"], 3),
+        (&[".11:8080", ".11:8081", ".12:8080", ".12:8081"], 4),
+    ] {
+        assert_eq!(import_directors(servers).0, expected, "{servers:?}");
+    }
+}
+
+#[test]
+fn merging_directors_reports_unequal_weights() {
+    for (second, is_reported) in [(".12:80 -w 1", false), (".12:80 -w 3", true)] {
+        let (_, notes) = import_directors(&[".11:80 -w 1", second]);
+        assert_eq!(notes.contains("different weights"), is_reported, "{notes}");
+    }
+}
