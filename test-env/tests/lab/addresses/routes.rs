@@ -126,6 +126,37 @@ fn hook_restores_its_lost_route_or_is_reported() -> Result<()> {
         .map(drop)
 }
 
+#[test]
+#[ignore = "needs root"]
+fn route_of_another_program_does_not_rerun_the_hooks() -> Result<()> {
+    const BAN: &str = "unreachable 203.0.113.7";
+    /// The agent checks the routes every second, and acts on the second check.
+    const SEVERAL_CHECKS: Duration = Duration::from_secs(5);
+
+    let pair = TwoNetworks::build(false)?;
+    let h1 = pair.lab.host(1);
+    let runs = h1.dir().join("runs");
+    let script = format!(
+        "echo run >>{}; until ip route show | grep -q unreachable; do sleep 0.1; done; \
+         ip route replace {HOOK_ROUTE}",
+        runs.display()
+    );
+    pair.configure(&format!(
+        "role_hooks: [{{ when: [active], command: [/bin/sh, -c, '{script}'] }}]"
+    ))?;
+
+    pair.lab.start_agents()?;
+    pair.lab
+        .wait_until("the hook to start", PATIENCE, || Ok(runs.exists()))?;
+    h1.netns().ip(&format!("route add {BAN}"))?;
+    wait_for_hook_route(&pair)?;
+
+    h1.netns().ip(&format!("route del {BAN}"))?;
+    std::thread::sleep(SEVERAL_CHECKS);
+    assert_eq!(fs::read_to_string(runs)?, "run\n");
+    Ok(())
+}
+
 /// The kernel alternates between default routes of one metric while a neighbour entry is stale.
 fn raise_metric_of_default_route(host: &Host) -> Result<()> {
     let route = format!("default via {}", addr::ROUTER4);

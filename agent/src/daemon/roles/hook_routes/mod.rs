@@ -1,12 +1,17 @@
 //! Notices when a route that an `active` hook has added disappears, as it does when
 //! systemd-networkd restarts. The route is not the agent's, so only the hooks can restore it.
 
+mod hook_text;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use ipnet::IpNet;
 use onemac_config::{Role, RoleHook, Service};
 use serde::{Deserialize, Serialize};
 
+use self::hook_text::{HookText, Origin};
+use crate::doctor::find_program;
 use crate::kernel::routing::service_routes::manual::{ManualRoute, ManualRoutes};
 use crate::util::files;
 use crate::util::runtime::runtime;
@@ -24,6 +29,9 @@ struct Record {
     /// Digests of the hooks' commands, whose arguments may contain secrets.
     hooks: BTreeSet<String>,
     routes: BTreeSet<ManualRoute>,
+    /// Those of `routes` that the hooks name. The rest may be another program's.
+    #[serde(default)]
+    named: BTreeSet<ManualRoute>,
     #[serde(skip)]
     state: State,
 }
@@ -61,7 +69,7 @@ impl HookRoutes {
     /// active, and starts watching them. Does nothing if the routes cannot be listed.
     ///
     /// `before` is the listing from before the hooks, if any have just run. Returns a lost route
-    /// that they have failed to restore, which is then no longer watched.
+    /// that they name but have failed to restore, which is then no longer watched.
     pub(super) fn watch(
         &mut self,
         service: &Service,
@@ -75,6 +83,7 @@ impl HookRoutes {
         // A hook that a reload has removed may have added any of the routes.
         if !record.hooks.is_subset(&hooks) {
             record.routes.clear();
+            record.named.clear();
         }
         record.hooks = hooks;
 
@@ -82,19 +91,24 @@ impl HookRoutes {
         if let Some(before) = before {
             if record.state == State::Lost {
                 not_restored = record
-                    .routes
+                    .named
                     .iter()
                     .find(|route| current.is_missing(route))
                     .cloned();
             }
             record.routes.retain(|route| current.routes.contains(route));
+            record.named.retain(|route| current.routes.contains(route));
             record.routes.extend(&current.routes - &before.routes);
         }
+        record.attribute_routes(service);
 
         // A route that a hook names counts even if it existed before. Releases up to 0.5.0 kept no
         // record, so after an upgrade the routes on the service's interfaces count too.
         for route in current.routes {
             let is_named = active_hooks(service).any(|hook| names_route(&hook.command, &route));
+            if is_named {
+                record.named.insert(route.clone());
+            }
             if is_named || (is_inherited && uses_address_interface(service, &route)) {
                 record.routes.insert(route);
             }
@@ -142,6 +156,32 @@ pub struct LostRoute {
 }
 
 impl Record {
+    /// Forgets the routes that other programs have added, and notes those that the hooks name.
+    fn attribute_routes(&mut self, service: &Service) {
+        let unattributed = &self.routes - &self.named;
+        if unattributed.is_empty() {
+            return;
+        }
+
+        let commands: Vec<String> = active_hooks(service)
+            .map(|hook| hook.command.join(" "))
+            .collect();
+        let text = HookText::read(&commands.join("\n"), find_program);
+
+        for route in unattributed {
+            let destination = IpNet::new(route.to, route.prefix_length);
+            match destination.map(|destination| text.origin(destination)) {
+                Ok(Origin::Hook) => {
+                    self.named.insert(route);
+                }
+                Ok(Origin::Uncertain) => {}
+                Ok(Origin::OtherProgram) | Err(_) => {
+                    self.routes.remove(&route);
+                }
+            }
+        }
+    }
+
     fn is_watched(&self) -> bool {
         matches!(self.state, State::Complete | State::Suspect) && !self.routes.is_empty()
     }
