@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use super::Report;
 use super::site::Site;
 use crate::kernel::interfaces::internal;
+use crate::kernel::interfaces::internal::tunnels::{self, BlockedTunnel, BlockingRoute};
 use crate::kernel::interfaces::link::{Links, ServiceInterface};
 use crate::kernel::sysctl;
 use crate::observe::conditions::codes::host::TC_FILTERS_UNAVAILABLE;
@@ -24,10 +25,11 @@ pub async fn check(
     let network = site.external_network(service);
     let found = tokio::try_join!(
         internal::detect(&network),
+        tunnels::find_blocked(&network),
         links.all(),
         links.all_addresses()
     );
-    let (internal, interfaces, addresses) = match found {
+    let (internal, blocked_tunnels, interfaces, addresses) = match found {
         Ok(found) => found,
         Err(error) => {
             report.note(
@@ -38,6 +40,10 @@ pub async fn check(
             return;
         }
     };
+
+    for tunnel in blocked_tunnels {
+        report_blocked(report, tunnel);
+    }
 
     let guests: Vec<String> = interfaces
         .into_iter()
@@ -57,6 +63,28 @@ pub async fn check(
             "let them use an IPv4 VIP, or run the containers with host networking",
         );
     }
+}
+
+/// This is only a note, because many tunnels have no clients of the VIPs.
+fn report_blocked(report: &mut Report, tunnel: BlockedTunnel) {
+    let (route, tailscale_option) = match tunnel.cause {
+        BlockingRoute::Default => ("a default route".to_owned(), "--exit-node="),
+        BlockingRoute::Overlapping(network) => (
+            format!("a route to {network}, which overlaps the cluster's network"),
+            "--accept-routes=false",
+        ),
+    };
+
+    let name = tunnel.name;
+    report.note(
+        format!("clients behind the tunnel {name} cannot reach the VIP, because it has {route}"),
+        "such an interface may be a second path to the cluster, so its VIP traffic is dropped",
+        format!(
+            "if they use the VIP, remove that route, which `ip route show table all dev {name}` \
+             lists (with Tailscale, run `tailscale set {tailscale_option}`), or end the tunnel \
+             on a machine outside the cluster"
+        ),
+    );
 }
 
 fn has_global_ipv6(name: &str, addresses: &[(IpAddr, String)]) -> bool {

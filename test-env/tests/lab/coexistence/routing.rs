@@ -60,6 +60,35 @@ fn wg_quick_with_a_default_route_starts_after_the_agent() -> Result<()> {
     wait_clean(&lab)
 }
 
+/// Tailscale puts accepted routes, and the default route of an exit node, into table 52.
+#[test]
+#[ignore = "needs root"]
+fn doctor_names_the_route_that_blocks_a_tunnel() -> Result<()> {
+    let lab = Lab::build(&two_host_plan(""))?;
+    let host = lab.host(1);
+    host.netns()
+        .ip("tuntap add tun0 mode tun\nlink set tun0 up\naddr add 100.64.0.1/32 dev tun0")?;
+    let _servers = serve(&lab)?;
+
+    for (destination, advice) in [
+        ("192.0.2.0/24", Some("--accept-routes=false")),
+        ("default", Some("--exit-node=")),
+        ("10.9.0.0/16", None),
+    ] {
+        let route = format!("{destination} dev tun0 table 52");
+        host.netns().ip(&format!("route add {route}"))?;
+        let report = host.onemac(&["doctor", "--json"])?.stdout;
+        host.netns().ip(&format!("route del {route}"))?;
+
+        ensure!(
+            report.contains("tunnel tun0") == advice.is_some(),
+            "{report}"
+        );
+        ensure!(advice.is_none_or(|text| report.contains(text)), "{report}");
+    }
+    Ok(())
+}
+
 /// VRF setup guides move the `local` rule after the VRF rules.
 #[test]
 #[ignore = "needs root"]

@@ -8,6 +8,7 @@
 //! or a lease.
 
 mod next_hops;
+pub mod tunnels;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
