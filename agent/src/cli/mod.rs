@@ -23,9 +23,9 @@ mod plan;
 
 /// Highly available, active-active virtual IP for Linux.
 ///
-/// All hosts in a cluster share a virtual IP (VIP) and one MAC address. Every host receives every
-/// packet for the VIP, hashes the client address to a slice, and accepts the packet only if it owns
-/// that slice. When a host fails, the others take over its slices.
+/// All hosts in a cluster share a virtual IP (VIP). Each client's address is hashed to a slice, and
+/// only the host that owns that slice serves it. The switch floods the packets to all hosts, or in
+/// relay mode one host passes them on. When a host fails, the others take over its slices.
 #[derive(Debug, Parser)]
 #[command(name = "onemac", version = VERSION.as_str(), max_term_width = 110)]
 #[command(

@@ -541,7 +541,9 @@ async fn open_socket(
     let socket = socket.map_err(|error| {
         let advice = match error.kind() {
             std::io::ErrorKind::AddrNotAvailable => {
-                "that address is not configured on this host; check the --host value"
+                "that address is not configured on this host. Hosts need fixed addresses: restore \
+                 it, or correct `gossip` in the config file on every host. If this machine is \
+                 another of the hosts, name it with --host"
             }
             std::io::ErrorKind::AddrInUse => {
                 "another program, possibly another onemac agent, is using this port; choose a \

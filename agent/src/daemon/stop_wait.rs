@@ -11,6 +11,7 @@ use onemac_decisions::agent::Agent;
 use super::conntrack_scan::LiveConnections;
 use crate::config::instance::names;
 use crate::config::setup;
+use crate::util::container::is_application_container;
 use crate::util::names::{format_age, format_clients, pluralize};
 
 /// Minimum interval between log lines about the same wait. It grows during a long wait.
@@ -43,6 +44,8 @@ enum Reason {
 enum Remedy {
     SystemctlKill,
     SecondSignal,
+    /// On the container's host, the agent's process ID means another process.
+    SignalInContainer,
     /// The host is leaving because of its configuration, so this stop timeout does not apply yet.
     Stop(Duration),
 }
@@ -86,6 +89,7 @@ impl StopWait {
             // The host is leaving because of its configuration, and has not been told to stop.
             None => Remedy::Stop(config.timing.stop_timeout()),
             Some(_) if has_systemd => Remedy::SystemctlKill,
+            Some(_) if is_application_container() => Remedy::SignalInContainer,
             Some(_) => Remedy::SecondSignal,
         };
 
@@ -113,6 +117,11 @@ impl fmt::Display for StopWait {
                 write!(f, "; to stop now, run `systemctl kill {}`", names().unit)
             }
             Remedy::SecondSignal => write!(f, "; to stop now, run `kill {}`", std::process::id()),
+            Remedy::SignalInContainer => write!(
+                f,
+                "; to stop now, run `kill {}` inside the agent's container, not on its host",
+                std::process::id()
+            ),
             Remedy::Stop(timeout) => {
                 write!(
                     f,

@@ -104,8 +104,9 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
         Trial::Failed(failure) if Environment::detect() == Environment::Unprivileged => report.bad(
             "the kernel refuses something that the agent needs in this unprivileged container",
             failure.to_string(),
-            "if it is not permitted, use a privileged container or a virtual machine; otherwise \
-             load the missing module on the container's host",
+            "if it is not permitted, use a virtual machine, or a privileged container with nesting \
+             or the drop-in scripts.conf (see docs/getting-started/install.md); otherwise load \
+             the missing module on the container's host",
         ),
         Trial::Failed(failure) => report.bad(
             "the kernel lacks a feature that the agent needs",

@@ -57,8 +57,23 @@ async fn check_route_interfaces(report: &mut Report, routes: &[&ServiceRoute], l
 
 async fn check_route_metrics(report: &mut Report, routes: &[&ServiceRoute]) {
     let routes: Vec<Route> = routes.iter().copied().map(Route::from).collect();
+    report_competing(report, find_competing(&routes).await);
+}
 
-    for route in find_competing(&routes).await.unwrap_or_default() {
+fn report_competing(report: &mut Report, competing: Result<BTreeSet<&Route>>) {
+    let competing = match competing {
+        Ok(competing) => competing,
+        Err(error) => {
+            report.note(
+                "the metrics of the services' `routes` were not compared with this host's own",
+                error.to_string(),
+                "run `onemac doctor` again, or compare them with `ip route show table all`",
+            );
+            return;
+        }
+    };
+
+    for route in competing {
         report.note(
             format!("this host has its own route with the destination and metric of {route}"),
             "the kernel may use either route while this host is active",
@@ -151,4 +166,18 @@ async fn check_interface(report: &mut Report, links: &Links, entry: &ServiceAddr
 fn is_ipv6_enabled(name: &str) -> bool {
     let disabled = sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6"));
     matches!(disabled, Ok(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_to_list_the_routes_is_reported() {
+        let mut report = Report::default();
+        report_competing(&mut report, Err(failed!("cannot list the routes")));
+
+        assert!(!report.findings[0].is_ok());
+        assert_eq!(report.findings[0].why, "cannot list the routes");
+    }
 }

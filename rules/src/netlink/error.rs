@@ -28,7 +28,7 @@ pub enum Error {
     #[error(
         "cannot {what}: not permitted; run as root or with CAP_NET_ADMIN in this network \
          namespace (some kernels also forbid rules that rewrite packets in an unprivileged \
-         container, such as LXC's; use a privileged one there)"
+         container, such as LXC's; use a privileged one with nesting there)"
     )]
     NotPermitted {
         /// The operation that failed.

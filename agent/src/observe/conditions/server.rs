@@ -117,17 +117,57 @@ fn not_on_vip_text(
             addresses.join(" and "),
             ports.join(", ")
         ),
-        "configure it to listen on all addresses or on the VIP; if it binds the addresses that \
-         exist when it starts, restart it while the agent is running",
+        format!(
+            "configure it to listen on the wildcard address; or name {vip} in its configuration, \
+             {}",
+            nonlocal_bind_advice(vip)
+        ),
     )
 }
 
 fn wrong_source_advice(program: &str, vip: IpAddr) -> String {
+    let at_boot = nonlocal_bind_advice(vip);
     match program {
         "openvpn" => "add `multihome` to its configuration".to_owned(),
-        "memcached" => format!("start it with `-l {vip}`"),
-        "iperf3" => format!("start it with `-B {vip}`"),
         "unbound" => "add `interface-automatic: yes` to its configuration".to_owned(),
-        _ => format!("configure it to listen on {vip} explicitly"),
+        "docker-proxy" => format!(
+            "for the clients of {vip}, attach the container to a Docker network with IPv6, and \
+             turn on Docker's `ip6tables` (see docs/how-to/containers.md)"
+        ),
+        "memcached" => format!("start it with `-l {vip}`, {at_boot}"),
+        "iperf3" => format!("start it with `-B {vip}`, {at_boot}"),
+        _ => format!("configure it to listen on {vip} explicitly, {at_boot}"),
+    }
+}
+
+/// Completes any advice to bind a VIP.
+fn nonlocal_bind_advice(vip: IpAddr) -> String {
+    let family = if vip.is_ipv4() { "ipv4" } else { "ipv6" };
+    format!(
+        "and set `net.{family}.ip_nonlocal_bind=1` in a .conf file in /etc/sysctl.d, because at \
+         boot it starts before the VIP exists"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_to_bind_a_vip_names_the_sysctl_for_the_next_boot() {
+        for (vip, sysctl) in [
+            ("192.0.2.53", "net.ipv4.ip_nonlocal_bind=1"),
+            ("2001:db8::53", "net.ipv6.ip_nonlocal_bind=1"),
+        ] {
+            let vip = vip.parse().unwrap();
+            for program in ["memcached", "iperf3", "nsd"] {
+                assert!(wrong_source_advice(program, vip).contains(sysctl));
+            }
+            assert!(
+                not_on_vip_text("nsd", vip, &[], &[])
+                    .advice
+                    .contains(sysctl)
+            );
+        }
     }
 }

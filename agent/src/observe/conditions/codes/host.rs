@@ -61,9 +61,9 @@ codes! {
     CONNTRACK_FULL "conntrack-full" ["conntrack"]
         "The conntrack table is full or nearly full"
         "When the table is full, the kernel drops new connections."
-        "Raise `net.netfilter.nf_conntrack_max`, or set `track: never` for services that do not \
-         need connection tracking. `onemac drain` moves new clients to the other hosts in the \
-         meantime.";
+        "Raise `net.netfilter.nf_conntrack_max`. `onemac drain` moves new clients to the other \
+         hosts in the meantime. A service with `track: never` needs no entries, but its TCP \
+         connections break in every drain, and NAT and published ports do not work for it.";
 
     XDP_UNAVAILABLE "xdp-unavailable" ["xdp"]
         "The XDP program is not in use"

@@ -8,7 +8,8 @@ codes! {
          check passes. If no host is healthy, the warning is urgent, and the service's \
          `all_failed` setting decides whether the unhealthy hosts keep serving."
         "The warning includes the check's error. Check that the service is running on that host \
-         and listening on the VIP, and that no local firewall rule blocks it.";
+         and that no local firewall rule blocks it. It must listen on the wildcard address, or on \
+         the VIP with `ip_nonlocal_bind` set.";
 
     SERVICE_OVERLOADED "service-overloaded" ["overloaded"]
         "A server does not keep up with its clients"

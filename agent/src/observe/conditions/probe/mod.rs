@@ -87,10 +87,10 @@ impl ProbeFault {
                  cluster MAC on another machine's port",
                 format!(
                     "if the network cannot flood (VMware, Hyper-V, OpenStack), use `link: relay`: \
-                     {}; otherwise enable unknown-unicast flooding on the switch, or forward the \
-                     group of `link: multicast` or `igmp` (see docs/getting-started/switches.md); \
-                     {NEIGHBOUR_FIREWALL}; each host also needs its own address of the VIP's IP \
-                     version on the VIP interface",
+                     {}. Otherwise let the switch flood the cluster MAC's traffic (see \
+                     docs/getting-started/switches.md). If it does, look for two other causes. \
+                     First, {NEIGHBOUR_FIREWALL}. Second, each host needs its own address of the \
+                     VIP's IP version on the VIP interface",
                     relay::switch_to_relay_mode(config_file)
                 ),
             ),

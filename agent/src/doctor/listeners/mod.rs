@@ -4,6 +4,8 @@
 //! UDP server that binds the wildcard address and does not request each datagram's destination from
 //! the kernel replies from the host's own address.
 
+mod docker_proxy;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -291,7 +293,7 @@ fn check_listeners(
     let owners = owners(&inodes);
 
     let mut faults = suspects.not_on_vip_faults(&owners);
-    faults.extend(suspects.wrong_source_faults(&owners));
+    faults.extend(suspects.wrong_source_faults(host, &owners));
     faults
 }
 
@@ -409,7 +411,7 @@ impl<'a> Suspects<'a> {
             .collect()
     }
 
-    fn wrong_source_faults(&self, owners: &BTreeMap<u64, Owner>) -> Vec<ServerFault> {
+    fn wrong_source_faults(&self, host: &Host, owners: &BTreeMap<u64, Owner>) -> Vec<ServerFault> {
         let mut faults = Vec::new();
         let mut reported_ports = BTreeSet::new();
 
@@ -418,7 +420,7 @@ impl<'a> Suspects<'a> {
                 continue;
             };
             let has_wrong_source = owner.receives_destination == Some(false)
-                && !PORT_HOLDERS.contains(&owner.program.as_str());
+                && gets_requests(owner, host, vip, socket.port);
             if has_wrong_source && reported_ports.insert(socket.port) {
                 faults.push(ServerFault::WrongSource {
                     program: owner.program.clone(),
@@ -428,6 +430,14 @@ impl<'a> Suspects<'a> {
             }
         }
         faults
+    }
+}
+
+/// Whether the clients' requests reach a UDP socket, as opposed to a container behind it.
+fn gets_requests(owner: &Owner, host: &Host, vip: IpAddr, port: u16) -> bool {
+    match owner.program.as_str() {
+        docker_proxy::PROGRAM => docker_proxy::receives(&host.interface, vip, port),
+        program => !PORT_HOLDERS.contains(&program),
     }
 }
 
@@ -623,11 +633,9 @@ mod tests {
                 .contains("openvpn listens on the wildcard address for UDP port 1194")
         );
         assert_eq!(warnings_for("", &wild, true), [""; 0]);
-        assert_eq!(
-            warnings_about("conmon", "", &wild, false),
-            [""; 0],
-            "a container's published port"
-        );
+        for holder in ["conmon", "docker-proxy"] {
+            assert_eq!(warnings_about(holder, "", &wild, false), [""; 0]);
+        }
         assert_eq!(
             warnings_for(
                 "",
