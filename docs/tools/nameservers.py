@@ -87,6 +87,9 @@ def run_command(lab: Lab, host: Machine, line: str) -> None:
 def run_commands(lab: Lab, block: str) -> None:
     names = HOSTS
     for line in block.splitlines():
+        if line == "# On a client":
+            names = ["router"]
+            continue
         if line.startswith("# On"):
             names = re.findall(r"ns\d", line) or HOSTS
             continue
@@ -131,7 +134,10 @@ def wait_until_served_by(lab: Lab, hosts: list[str]) -> None:
 
 
 def check_examples(host: Machine) -> None:
-    configs = [with_services(host, fenced(GUIDE[heading], "yaml")[0]) for heading in ["Two VIPs", "DNS over TLS and QUIC"]]
+    configs = [
+        with_services(host, fenced(GUIDE["Two VIPs"], "yaml")[0]),
+        host.run(f"cat {CONFIG}") + "  " + fenced(GUIDE["DNS over TLS and QUIC"], "yaml")[0],
+    ]
     for key in re.findall(r"\| `(.*?)` \|", GUIDE["Uneven load"]):
         configs.append(host.run(f"cat {CONFIG}") + f"    {key}\n")
 

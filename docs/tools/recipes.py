@@ -26,7 +26,6 @@ QUERY = " && ".join(
 RECIPES = {
     "HAProxy": ("haproxy -db -f /etc/haproxy/haproxy.cfg", FETCH),
     "dnsmasq": ("dnsmasq --keep-in-foreground", QUERY),
-    "Unbound": ("unbound -d", QUERY),
     "dnsdist": ("dnsdist --supervised", QUERY),
 }
 

@@ -1,4 +1,4 @@
-//! Anycast across segments, as described in docs/how-to/nameservers.md. Two clusters, each with its
+//! Anycast across segments, as described in docs/how-to/bgp.md. Two clusters, each with its
 //! own router, announce the same address over BGP, using Debian's bird and the configuration from
 //! that page. A client behind a third router is served by the nearer cluster for as long as it is
 //! up.
@@ -12,7 +12,7 @@ use onemac_test_env::{Host, Lab, Netns, Plan, Process, addr, binary};
 use onemac_testkit::command;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const PAGE: &str = include_str!("../../../../docs/how-to/nameservers.md");
+const PAGE: &str = include_str!("../../../../docs/how-to/bgp.md");
 /// The address that both clusters serve. It is outside both segments' subnets.
 const ANYCAST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 53);
 /// The file with which the operator withdraws the route.
@@ -21,12 +21,12 @@ const WITHDRAW_FILE: &str = "/etc/bird/withdraw";
 const CLIENT: &str = "100.64.0.1";
 
 /// Returns the code block in the page that is labelled with `file`.
-fn block(file: &str) -> Result<&'static str> {
+pub fn block(file: &str) -> Result<&'static str> {
     let rest = PAGE.split_once(&format!(" {file}\n")).map(|(_, rest)| rest);
     let block = rest
         .and_then(|rest| rest.split_once("\n```"))
         .map(|(block, _)| block);
-    block.with_context(|| format!("docs/how-to/nameservers.md has no block for {file}"))
+    block.with_context(|| format!("docs/how-to/bgp.md has no block for {file}"))
 }
 
 pub fn bird(machine: &Netns, dir: &std::path::Path, configuration: &str) -> Result<Process> {
@@ -77,7 +77,9 @@ impl Segment {
                 .replace("192.0.2.11", &own)
                 .replace("ns1", &host.name());
             let dir = host.dir().join("bird");
-            let text = block("/etc/bird/bird.conf on ns1")?.replace("192.0.2.11", &own);
+            let text = block("/etc/bird/bird.conf")?
+                .replace("192.0.2.11", &own)
+                .replace("route 192.0.2.53", &format!("route {ANYCAST}"));
             programs.push(bird(host.netns(), &dir, &text)?);
             programs.push(announce(host, &dir)?);
         }
@@ -95,14 +97,14 @@ impl Segment {
 }
 
 /// Runs the announcement script from the page, where it is started by a systemd unit.
-fn announce(host: &Host, dir: &std::path::Path) -> Result<Process> {
+pub fn announce(host: &Host, dir: &std::path::Path) -> Result<Process> {
     let program = format!(
         "'{}' status --run-dir {}",
         binary()?.display(),
         host.run_dir().display()
     );
     let birdc = format!("birdc -s {}", dir.join("bird.ctl").display());
-    let script = block("/usr/local/sbin/announce")?
+    let script = block("/usr/local/sbin/announce-vip")?
         .replace("onemac status", &program)
         .replace("birdc", &birdc)
         .replace(

@@ -1,22 +1,10 @@
-//! Runs the ECMP recipe of docs/how-to/relay-mode.md with Debian's BIRD.
+//! Runs the ECMP recipe of docs/how-to/bgp.md with Debian's BIRD.
 
-use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Lab, Process, addr, binary};
+use anyhow::{Result, ensure};
+use onemac_test_env::{Lab, addr};
 
 use super::{PATIENCE, plan};
-use crate::network::anycast::bird;
-
-const PAGE: &str = include_str!("../../../../docs/how-to/relay-mode.md");
-
-/// Returns the code block in the page that starts with this comment.
-fn block(comment: &str) -> Result<&'static str> {
-    let block = PAGE
-        .split_once(comment)
-        .and_then(|(_, rest)| rest.split_once("\n```"));
-    block
-        .map(|(block, _)| block)
-        .with_context(|| format!("the page has no block for {comment}"))
-}
+use crate::network::anycast::{announce, bird, block};
 
 #[test]
 #[ignore = "needs root"]
@@ -27,32 +15,15 @@ fn bird_announces_the_vip_while_the_host_serves() -> Result<()> {
         .to_owned();
     for host in lab.hosts() {
         let (own, dir) = (host.v4().to_string(), host.dir().join("bird"));
-        router += &format!(
-            "protocol bgp {{ local 192.0.2.1 as 65000; neighbor {own} as 65001; passive; ipv4 {{ \
-             import all; export none; }}; }}\n"
-        );
+        router += &block("/etc/bird/bird.conf on the router")?
+            .replace("192.0.2.11", &own)
+            .replace("ns1", &host.name());
         programs.push(bird(
             host.netns(),
             &dir,
-            &block("# /etc/bird/bird.conf on ns1")?.replace("192.0.2.11", &own),
+            &block("/etc/bird/bird.conf")?.replace("192.0.2.11", &own),
         )?);
-        let status = format!(
-            "'{}' status --run-dir {}",
-            binary()?.display(),
-            host.run_dir().display()
-        );
-        let birdc = format!("birdc -s {}", dir.join("bird.ctl").display());
-        let script = block("# /usr/local/sbin/announce-vip")?
-            .replace("onemac status", &status)
-            .replace("birdc", &birdc);
-        let mut command = host.netns().command("sh");
-        command.args(["-c", &script]);
-        programs.push(Process::start(
-            command,
-            "announce",
-            &dir.join("announce.log"),
-            false,
-        )?);
+        programs.push(announce(host, &dir)?);
     }
     programs.push(bird(lab.router(), &lab.dir().join("router"), &router)?);
     let routed_via = |wanted: [bool; 2]| {

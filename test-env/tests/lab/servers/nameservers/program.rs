@@ -34,7 +34,7 @@ pub const KNOT: Nameserver = Nameserver {
     etc: "/etc/knot",
     files: &["knot.conf"],
     state: "/var/lib/knot",
-    script: "mkdir /run/knot; knotd",
+    script: "install -d -o knot -g knot /run/knot /var/lib/knot; knotd",
     transfers: true,
     tls: false,
     cookies: true,
@@ -82,9 +82,9 @@ pub const POWERDNS: Nameserver = Nameserver {
 pub const UNBOUND: Nameserver = Nameserver {
     name: "unbound",
     etc: "/etc/unbound",
-    files: &["unbound.conf"],
+    files: &["unbound.conf.d/cluster.conf"],
     state: "/var/lib/unbound",
-    script: "unbound -d -d -p",
+    script: "unbound -d -d -p -c /etc/unbound/unbound.conf.d/cluster.conf",
     transfers: false,
     tls: true,
     cookies: false,
@@ -100,7 +100,7 @@ impl Nameserver {
         let etc = dir.join(self.etc.trim_start_matches('/'));
         for file in self.files {
             let text =
-                on_host(page::block(&format!("{}/{file}", self.etc))?, host).replace("1232", size);
+                on_host(&page::block(&format!("{}/{file}", self.etc))?, host).replace("1232", size);
             let path = etc.join(file);
             fs::create_dir_all(path.parent().context("no directory")?)?;
             fs::write(path, text)?;
