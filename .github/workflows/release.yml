@@ -37,6 +37,7 @@ jobs:
           - test-env/release-tests/migration
           - test-env/release-tests/recipes
           - test-env/release-tests/netplan
+          - test-env/release-tests/debian13
           - test-env/fresh
     container:
       image: rust:1.95.0-bookworm

@@ -40,12 +40,16 @@ def remove_cgroup(cgroup: pathlib.Path) -> None:
         os.rmdir(directory)
 
 
-def boot(lab: Lab, name: str) -> BootedMachine:
+def create_cgroup(lab: Lab) -> pathlib.Path:
     hierarchy = subprocess.check_output(["findmnt", "-nf", "-t", "cgroup2", "-o", "TARGET"], text=True).strip()
     cgroup = pathlib.Path(tempfile.mkdtemp(prefix="onemac-guide-", dir=hierarchy))
     cgroup.chmod(0o755)
     lab.cleanup.callback(remove_cgroup, cgroup)
-    machine = lab.machines[name] = BootedMachine(name, lab.directory, cgroup)
+    return cgroup
+
+
+def boot(lab: Lab, name: str) -> BootedMachine:
+    machine = lab.machines[name] = BootedMachine(name, lab.directory, create_cgroup(lab))
     lab.cleanup.callback(machine.power_off)
     lab.connect(machine)
     wait_for(f"systemd on {name}", lambda: machine.attempt("systemctl start systemd-journald").returncode == 0)

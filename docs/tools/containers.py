@@ -33,7 +33,10 @@ input()
 connection.sendall(b'\\r\\n')
 print(connection.makefile().read().split()[-1])
 """
-LOAD, MKDIR, OPTIONS, INIT, JOIN, START, DOCTOR, STOP, REMOVE = guides.commands("containers.md")
+GUIDE = guides.sections("containers.md")
+*STEPS, AT_BOOT = guides.fenced(GUIDE["Start a pair with Podman"], "sh")
+LOAD, MKDIR, OPTIONS, INIT, JOIN, START, DOCTOR = "".join(STEPS).splitlines()
+STOP, REMOVE = guides.fenced(GUIDE["Update the image"], "sh")[0].splitlines()
 
 
 def typed(line: str) -> str:
