@@ -106,21 +106,8 @@ pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
         &mut promises,
     )?;
 
+    let power_cut = cut_power(&lab, output, &prober, &mut promises)?;
     let victim = lab.host(VICTIM);
-    output.title(&format!(
-        "Cutting the power of {} while each client sends a query every {QUERY_INTERVAL:?}",
-        victim.name()
-    ));
-    let watch = prober.watch(QUERY_INTERVAL)?;
-    std::thread::sleep(QUERY_INTERVAL * 5);
-    let cut = Instant::now();
-    victim.power_off()?;
-    lab.wait_settled()?;
-    // Run a few more rounds after the cluster has converged, so that the log includes the recovery
-    // of the last client.
-    std::thread::sleep(QUERY_INTERVAL * 10);
-    let log = watch.stop()?;
-    let power_cut = evaluate_failover(output, &log, cut, &mut promises);
     output.title(&format!(
         "The other hosts have taken over the clients of {}",
         victim.name()
@@ -134,27 +121,7 @@ pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
         &mut promises,
     )?;
 
-    output.title(&format!("Turning {} back on", victim.name()));
-    let watch = prober.watch(QUERY_INTERVAL)?;
-    std::thread::sleep(QUERY_INTERVAL * 5);
-    let (back, from) = (Instant::now(), Instant::now());
-    victim.power_on()?;
-    lab.wait_settled()?;
-    let returned = back.elapsed();
-    std::thread::sleep(QUERY_INTERVAL * 10);
-    let until = Instant::now();
-    let log = watch.stop()?;
-    let silence = log
-        .longest_outage(from, until)
-        .map(|(silence, _)| silence)
-        .unwrap_or_default();
-    output.time("Time to boot, rejoin and take its clients back", returned);
-    output.time("Longest gap between replies for any client", silence);
-    promises.push(invariant_check(
-        "No duplicate replies during the recovery",
-        log.duplicates().is_empty(),
-        &format_duplicates(&log),
-    ));
+    let recovery = restore_power(&lab, output, &prober, &mut promises)?;
     let after = round(
         output,
         &lab,
@@ -177,12 +144,75 @@ pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
         before,
         power_cut,
         without,
-        return_s: returned.as_secs_f64(),
-        return_longest_silence_s: silence.as_secs_f64(),
+        return_s: recovery.took.as_secs_f64(),
+        return_longest_silence_s: recovery.longest_silence.as_secs_f64(),
         after,
         promises,
     };
     Ok((figures, lab))
+}
+
+fn cut_power(
+    lab: &Lab,
+    output: &Output,
+    prober: &Prober,
+    promises: &mut Vec<InvariantCheck>,
+) -> Result<FailoverStats> {
+    let victim = lab.host(VICTIM);
+    output.title(&format!(
+        "Cutting the power of {} while each client sends a query every {QUERY_INTERVAL:?}",
+        victim.name()
+    ));
+    let watch = prober.watch(QUERY_INTERVAL)?;
+    std::thread::sleep(QUERY_INTERVAL * 5);
+    let cut = Instant::now();
+    victim.power_off()?;
+    lab.wait_settled()?;
+    // Run a few more rounds after the cluster has converged, so that the log includes the recovery
+    // of the last client.
+    std::thread::sleep(QUERY_INTERVAL * 10);
+    let log = watch.stop()?;
+    Ok(evaluate_failover(output, &log, cut, promises))
+}
+
+struct Recovery {
+    took: Duration,
+    longest_silence: Duration,
+}
+
+fn restore_power(
+    lab: &Lab,
+    output: &Output,
+    prober: &Prober,
+    promises: &mut Vec<InvariantCheck>,
+) -> Result<Recovery> {
+    let victim = lab.host(VICTIM);
+    output.title(&format!("Turning {} back on", victim.name()));
+    let watch = prober.watch(QUERY_INTERVAL)?;
+    std::thread::sleep(QUERY_INTERVAL * 5);
+    let from = Instant::now();
+    victim.power_on()?;
+    lab.wait_settled()?;
+    let returned = from.elapsed();
+
+    std::thread::sleep(QUERY_INTERVAL * 10);
+    let until = Instant::now();
+    let log = watch.stop()?;
+    let silence = log
+        .longest_outage(from, until)
+        .map(|(silence, _)| silence)
+        .unwrap_or_default();
+    output.time("Time to boot, rejoin and take its clients back", returned);
+    output.time("Longest gap between replies for any client", silence);
+    promises.push(invariant_check(
+        "No duplicate replies during the recovery",
+        log.duplicates().is_empty(),
+        &format_duplicates(&log),
+    ));
+    Ok(Recovery {
+        took: returned,
+        longest_silence: silence,
+    })
 }
 
 fn round(

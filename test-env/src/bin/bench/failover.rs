@@ -262,7 +262,7 @@ fn cut(
     method: ForwardingMethod,
     directors: Directors,
 ) -> Result<PowerCutResult> {
-    let (engine, connections) = (options.engine, options.connections);
+    let engine = options.engine;
     let lab = Lab::build(&plan(
         engine,
         method,
@@ -290,52 +290,9 @@ fn cut(
         let echo = EchoServer::start(server.netns(), number, &addresses)?;
         answering.push((echo, Responder::start(server.netns(), number, &addresses)?));
     }
-    let _running: Vec<Process> = match directors {
-        Directors::Keepalived => {
-            let forwarder = match engine {
-                Engine::Nft => Forwarder::Nftables,
-                Engine::Ipvs => Forwarder::Ipvs,
-            };
-            let adverts = Duration::from_secs(1);
-            Keepalived {
-                adverts,
-                method,
-                forwarder,
-            }
-            .start(lab.hosts(), &servers, PORTS)?
-        }
-        Directors::Onemac { .. } => {
-            lab.start_agents()?;
-            lab.wait_settled()?;
-            wait_healthy(&lab)?;
-            Vec::new()
-        }
-    };
+    let _running = start_directors(&lab, directors, engine, method, &servers)?;
 
-    let pace = if engine == Engine::Ipvs {
-        EMULATION_SLOWDOWN
-    } else {
-        1
-    };
-    let asking = Clients::start(
-        lab.clients(),
-        numbered::Load {
-            interval: QUERY_LOAD.interval * pace,
-            ..QUERY_LOAD
-        },
-    )?;
-    let usual = Load::with_connections(connections);
-    let load = Load {
-        only_v4: true,
-        addresses: 250,
-        stall_timeout: RECOVERY_TIMEOUT,
-        interval: usual.interval * pace,
-        ..usual
-    };
-    let crowd = ConnectionPool::open_with(lab.clients(), load)?;
-    if engine == Engine::Ipvs {
-        sleep(SYNC_DELAY);
-    }
+    let (asking, crowd) = start_clients(&lab, engine, Load::with_connections(options.connections))?;
     let served = |since| {
         lab.wait_until("every client is served", TIMEOUT, || {
             Ok(asking.all_answered_since(since))
@@ -374,6 +331,65 @@ fn cut(
             .count(),
         of_dead_server: of_dead_server.len(),
     })
+}
+
+fn start_directors(
+    lab: &Lab,
+    directors: Directors,
+    engine: Engine,
+    method: ForwardingMethod,
+    servers: &[RealServer],
+) -> Result<Vec<Process>> {
+    let processes = match directors {
+        Directors::Keepalived => {
+            let forwarder = match engine {
+                Engine::Nft => Forwarder::Nftables,
+                Engine::Ipvs => Forwarder::Ipvs,
+            };
+            let adverts = Duration::from_secs(1);
+            Keepalived {
+                adverts,
+                method,
+                forwarder,
+            }
+            .start(lab.hosts(), servers, PORTS)?
+        }
+        Directors::Onemac { .. } => {
+            lab.start_agents()?;
+            lab.wait_settled()?;
+            wait_healthy(lab)?;
+            Vec::new()
+        }
+    };
+    Ok(processes)
+}
+
+fn start_clients(lab: &Lab, engine: Engine, usual: Load) -> Result<(Clients, ConnectionPool)> {
+    let pace = if engine == Engine::Ipvs {
+        EMULATION_SLOWDOWN
+    } else {
+        1
+    };
+    let asking = Clients::start(
+        lab.clients(),
+        numbered::Load {
+            interval: QUERY_LOAD.interval * pace,
+            ..QUERY_LOAD
+        },
+    )?;
+
+    let load = Load {
+        only_v4: true,
+        addresses: 250,
+        stall_timeout: RECOVERY_TIMEOUT,
+        interval: usual.interval * pace,
+        ..usual
+    };
+    let crowd = ConnectionPool::open_with(lab.clients(), load)?;
+    if engine == Engine::Ipvs {
+        sleep(SYNC_DELAY);
+    }
+    Ok((asking, crowd))
 }
 
 /// Changes the real servers of the long-lived connections through both directors, then disconnects

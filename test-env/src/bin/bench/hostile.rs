@@ -251,14 +251,122 @@ fn stressor_names(stressors: &[Stressor]) -> Vec<String> {
 }
 
 fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
-    let does = |stressor: Stressor| stressors.contains(&stressor);
     set_niceness(0)?;
     let lab = Lab::build(&Plan::hosts(options.hosts).default_timing())?;
     lab.start_responders()?;
-    let earlier = does(Stressor::Junk)
-        .then(|| earlier_run(&lab))
-        .transpose()?;
-    let taps = earlier.is_some().then(|| Taps::start(&lab)).transpose()?;
+    let mut prepared = start_cluster(&lab, stressors)?;
+    let clients = start_clients(&lab, options)?;
+
+    // Skip the lines that were logged during startup.
+    let logged = for_each_host(&lab, log_length)?;
+    let lives = for_each_host(&lab, Host::incarnation)?;
+    let before = for_each_host(&lab, CpuUsage::for_agent)?;
+    let from = Instant::now();
+    let stills = StallMonitor::start()?;
+    let dropped = backlog_drops()?;
+    let stress = apply_stress(&lab, options, stressors, &mut prepared)?;
+    let to = stress.ended_at;
+
+    let machine_stood_still_ms = stills.longest()?.as_millis();
+    let results = clients.stop()?;
+    let machine_dropped = backlog_drops()? - dropped;
+    // The log reader and the supervisor are still stalled, and the cluster must converge
+    // regardless.
+    let in_the_end = match lab.hosts().iter().find(|host| !is_responsive(host)) {
+        Some(host) => format!("the agent of {} does not respond", host.name()),
+        None => lab
+            .settles_within(TIMEOUT)
+            .map_or_else(|why| format!("{why:#}"), |()| "agreed".to_owned()),
+    };
+    // An agent that does not respond is counted as having restarted.
+    let goes_on = |(host, life): &(&Host, &u64)| host.incarnation().is_ok_and(|now| now == **life);
+    let rejoined = lab
+        .hosts()
+        .iter()
+        .zip(&lives)
+        .filter(|of| !goes_on(of))
+        .count();
+
+    if let Some(pipe) = &prepared.pipe {
+        flush_stalled_log(&lab, pipe)?;
+    }
+    let mut signs = ProblemCounts::default();
+    for (host, logged) in lab.hosts().iter().zip(logged) {
+        for line in logged_since(host, logged)? {
+            signs.record_line(&line);
+            if options.verbose {
+                say!("{}: {line}", host.name());
+            }
+        }
+    }
+
+    let (ran, waited) = cpu_percentages(&before, &stress.cpu_at_end, to - from);
+    Ok(Measurements {
+        stressors: stressor_names(stressors),
+        seconds: (to - from).as_secs_f64(),
+        false_deaths: signs.hosts_down,
+        false_yields: signs.slice_releases,
+        leases_expired: signs.lease_expiries,
+        stalls: signs.stalls,
+        rejoined,
+        sent: results.sent(),
+        lost: results.lost(),
+        answered_twice: results.duplicates().len(),
+        longest_silence_ms: results
+            .longest_outage(from, to)
+            .context("no clients")?
+            .length
+            .as_millis(),
+        agent_cpu_percent: mean(&ran),
+        agent_cpu_percent_max: ran.iter().copied().fold(0.0, f64::max),
+        agent_waits_percent: mean(&waited),
+        agents_swapped_kib: stress.agents_swapped_kib,
+        machine_stood_still_ms,
+        machine_dropped,
+        in_the_end,
+        notes: stress.notes,
+    })
+}
+
+/// The stressors that have to be set up together with the agents.
+struct Prepared {
+    pipe: Option<LogPipe>,
+    supervisor: Option<Supervisor>,
+    junk: Option<Vec<Vec<u8>>>,
+}
+
+/// What was observed while the stressors ran.
+struct Stress {
+    cpu_at_end: Vec<CpuUsage>,
+    ended_at: Instant,
+    agents_swapped_kib: u64,
+    notes: Vec<String>,
+}
+
+fn for_each_host<T>(lab: &Lab, read: impl Fn(&Host) -> Result<T>) -> Result<Vec<T>> {
+    lab.hosts().iter().map(read).collect()
+}
+
+fn start_agents(lab: &Lab, pipe: Option<&LogPipe>, supervisor: Option<&Supervisor>) -> Result<()> {
+    let victim = lab.host(VICTIM);
+    for host in lab.hosts() {
+        let mut surroundings = AgentOptions::default();
+        if host.name() == victim.name() {
+            surroundings.errors = pipe.map(LogPipe::write_end).transpose()?.map(Into::into);
+            surroundings
+                .environment
+                .extend(supervisor.map(Supervisor::environment));
+        }
+        host.start_agent_with(surroundings)?;
+    }
+    lab.settles_within(TIMEOUT)?;
+    Ok(())
+}
+
+fn start_cluster(lab: &Lab, stressors: &[Stressor]) -> Result<Prepared> {
+    let does = |stressor: Stressor| stressors.contains(&stressor);
+    let earlier = does(Stressor::Junk).then(|| earlier_run(lab)).transpose()?;
+    let taps = earlier.is_some().then(|| Taps::start(lab)).transpose()?;
     let victim = lab.host(VICTIM);
     let pipe = does(Stressor::Logs)
         .then(|| LogPipe::open(&victim.agent_log_path()))
@@ -266,30 +374,24 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
     let supervisor = does(Stressor::Systemd)
         .then(|| Supervisor::listen(&victim.dir().join("notify")))
         .transpose()?;
-    for host in lab.hosts() {
-        let mut surroundings = AgentOptions::default();
-        if host.name() == victim.name() {
-            surroundings.errors = pipe
-                .as_ref()
-                .map(LogPipe::write_end)
-                .transpose()?
-                .map(Into::into);
-            surroundings
-                .environment
-                .extend(supervisor.as_ref().map(Supervisor::environment));
-        }
-        host.start_agent_with(surroundings)?;
-    }
-    lab.settles_within(TIMEOUT)?;
+    start_agents(lab, pipe.as_ref(), supervisor.as_ref())?;
     // The agents are already running, so the higher priority applies only to the observers and
     // stressors started below.
     set_niceness(-20)?;
     let junk = earlier
         .zip(taps)
-        .map(|(earlier, taps)| junk_frames(&lab, &earlier, &taps.finish()?))
+        .map(|(earlier, taps)| junk_frames(lab, &earlier, &taps.finish()?))
         .transpose()?;
-    // Warm up first, because the first packets between machines are lost until their neighbour
-    // entries are resolved.
+    Ok(Prepared {
+        pipe,
+        supervisor,
+        junk,
+    })
+}
+
+/// Warm up first, because the first packets between machines are lost until their neighbour
+/// entries are resolved.
+fn start_clients(lab: &Lab, options: &Options) -> Result<Clients> {
     let started = Instant::now();
     let load = Load {
         v4: CLIENTS,
@@ -301,34 +403,48 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
         Ok(acquainted.all_answered_since(started))
     })?;
     acquainted.stop()?;
-    let clients = Clients::start(lab.clients(), load)?;
+    Clients::start(lab.clients(), load)
+}
 
-    // Skip the lines that were logged during startup.
-    let logged = lab
-        .hosts()
-        .iter()
-        .map(log_length)
-        .collect::<Result<Vec<_>>>()?;
-    let lives = lab
-        .hosts()
-        .iter()
-        .map(Host::incarnation)
-        .collect::<Result<Vec<_>>>()?;
-    let before = lab
-        .hosts()
-        .iter()
-        .map(CpuUsage::for_agent)
-        .collect::<Result<Vec<_>>>()?;
-    let from = Instant::now();
-    let stills = StallMonitor::start()?;
-    let dropped = backlog_drops()?;
+fn wait_under_stress(lab: &Lab, options: &Options, changes_weights: bool) {
+    let mut orders = 0;
+    let all_loose = Instant::now();
+    let span = Duration::from_secs(options.seconds);
+    while all_loose.elapsed() < span {
+        progress::set_message(format!(
+            "measuring, {} s of {}",
+            all_loose.elapsed().as_secs(),
+            span.as_secs()
+        ));
+        sleep(Duration::from_secs(1).min(span.saturating_sub(all_loose.elapsed())));
+        if changes_weights {
+            // Ignore errors here. An unreachable agent shows up in the results.
+            let weight = if orders % 2 == 0 { "2" } else { "1" };
+            let _ = lab.host(1).onemac(&["weight", REWEIGHTED_HOST, weight]);
+            orders += 1;
+        }
+    }
+}
+
+fn apply_stress(
+    lab: &Lab,
+    options: &Options,
+    stressors: &[Stressor],
+    prepared: &mut Prepared,
+) -> Result<Stress> {
+    let does = |stressor: Stressor| stressors.contains(&stressor);
+    let Prepared {
+        pipe,
+        supervisor,
+        junk,
+    } = prepared;
     let mut notes = Vec::new();
 
     let hogs = does(Stressor::Hogs)
-        .then(|| CpuHogs::start(&lab))
+        .then(|| CpuHogs::start(lab))
         .transpose()?;
     let pressure = match does(Stressor::Memory)
-        .then(|| MemoryPressure::start(&lab))
+        .then(|| MemoryPressure::start(lab))
         .transpose()
     {
         Ok(pressure) => pressure,
@@ -343,10 +459,10 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
             .map(|pressure| format!("memory: {}", pressure.description)),
     );
     let swapping = does(Stressor::Swap)
-        .then(|| Swapping::start(&lab))
+        .then(|| Swapping::start(lab))
         .transpose()?;
     pipe.as_ref().map(LogPipe::stall).transpose()?;
-    if let Some(supervisor) = &supervisor {
+    if let Some(supervisor) = supervisor {
         notes.push(format!(
             "systemd: {} messages before it stalled",
             supervisor.received()
@@ -354,32 +470,14 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
         supervisor.stall();
     }
     let flood = junk
+        .take()
         .map(|frames| Flood::start(lab.neighbour(), frames, options.junk))
         .transpose()?;
-    let rules = does(Stressor::Rules).then(|| ForeignRules::start(&lab, ADDRESSES));
-    let mut orders = 0;
-    let all_loose = Instant::now();
-    let span = Duration::from_secs(options.seconds);
-    while all_loose.elapsed() < span {
-        progress::set_message(format!(
-            "measuring, {} s of {}",
-            all_loose.elapsed().as_secs(),
-            span.as_secs()
-        ));
-        sleep(Duration::from_secs(1).min(span.saturating_sub(all_loose.elapsed())));
-        if pipe.is_some() {
-            // Ignore errors here. An unreachable agent shows up in the results.
-            let weight = if orders % 2 == 0 { "2" } else { "1" };
-            let _ = lab.host(1).onemac(&["weight", REWEIGHTED_HOST, weight]);
-            orders += 1;
-        }
-    }
+    let rules = does(Stressor::Rules).then(|| ForeignRules::start(lab, ADDRESSES));
 
-    let after = lab
-        .hosts()
-        .iter()
-        .map(CpuUsage::for_agent)
-        .collect::<Result<Vec<_>>>()?;
+    wait_under_stress(lab, options, pipe.is_some());
+
+    let after = for_each_host(lab, CpuUsage::for_agent)?;
     let to = Instant::now();
     if let Some(flood) = flood {
         notes.push(format!("junk: {} frames per second", flood.stop()?));
@@ -401,74 +499,30 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
     }
     let swapped = swapping
         .as_ref()
-        .map(|swapping| swapping.stats(&lab))
+        .map(|swapping| swapping.stats(lab))
         .transpose()?;
     notes.extend(swapped.map(|swapped| format!("swap: {swapped}")));
     drop((hogs, pressure, swapping));
-    let machine_stood_still_ms = stills.longest()?.as_millis();
-    let results = clients.stop()?;
-    let machine_dropped = backlog_drops()? - dropped;
-    // The log reader and the supervisor are still stalled, and the cluster must converge
-    // regardless.
-    let in_the_end = match lab.hosts().iter().find(|host| !is_responsive(host)) {
-        Some(host) => format!("the agent of {} does not respond", host.name()),
-        None => lab
-            .settles_within(TIMEOUT)
-            .map_or_else(|why| format!("{why:#}"), |()| "agreed".to_owned()),
-    };
-    // An agent that does not respond is counted as having restarted.
-    let goes_on = |(host, life): &(&Host, &u64)| host.incarnation().is_ok_and(|now| now == **life);
-    let rejoined = lab
-        .hosts()
-        .iter()
-        .zip(&lives)
-        .filter(|of| !goes_on(of))
-        .count();
-    if let Some(pipe) = &pipe {
-        // Let the agent write the log lines that it has buffered so far.
-        pipe.resume();
-        let mut length = 0;
-        lab.wait_until("the rest of the stalled log", TIMEOUT, || {
-            let before = std::mem::replace(&mut length, log_length(victim)?);
-            sleep(Duration::from_millis(500));
-            Ok(length == before)
-        })?;
-    }
-    let mut signs = ProblemCounts::default();
-    for (host, logged) in lab.hosts().iter().zip(logged) {
-        for line in logged_since(host, logged)? {
-            signs.record_line(&line);
-            if options.verbose {
-                say!("{}: {line}", host.name());
-            }
-        }
-    }
-    let (ran, waited) = cpu_percentages(&before, &after, to - from);
-    Ok(Measurements {
-        stressors: stressor_names(stressors),
-        seconds: (to - from).as_secs_f64(),
-        false_deaths: signs.hosts_down,
-        false_yields: signs.slice_releases,
-        leases_expired: signs.lease_expiries,
-        stalls: signs.stalls,
-        rejoined,
-        sent: results.sent(),
-        lost: results.lost(),
-        answered_twice: results.duplicates().len(),
-        longest_silence_ms: results
-            .longest_outage(from, to)
-            .context("no clients")?
-            .length
-            .as_millis(),
-        agent_cpu_percent: mean(&ran),
-        agent_cpu_percent_max: ran.iter().copied().fold(0.0, f64::max),
-        agent_waits_percent: mean(&waited),
+
+    Ok(Stress {
+        cpu_at_end: after,
+        ended_at: to,
         agents_swapped_kib: swapped.map_or(0, |swapped| swapped.agents_out >> 10),
-        machine_stood_still_ms,
-        machine_dropped,
-        in_the_end,
         notes,
     })
+}
+
+/// Let the agent write the log lines that it has buffered so far.
+fn flush_stalled_log(lab: &Lab, pipe: &LogPipe) -> Result<()> {
+    let victim = lab.host(VICTIM);
+    pipe.resume();
+    let mut length = 0;
+    lab.wait_until("the rest of the stalled log", TIMEOUT, || {
+        let before = std::mem::replace(&mut length, log_length(victim)?);
+        sleep(Duration::from_millis(500));
+        Ok(length == before)
+    })?;
+    Ok(())
 }
 
 /// Starts the agents, records their messages, and stops them again.

@@ -136,10 +136,35 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
             visitors.connections_to(server)
         );
     }
+    ensure_traffic_is_counted(&lab)?;
+    let seen = lab.switch().fdb()?;
+    ensure!(
+        !seen.iter().any(|entry| entry.mac == addr::CLUSTER_MAC),
+        "the switch has learned the cluster MAC: {seen:?}"
+    );
+
+    ensure_servers_serve_themselves(&servers)?;
+    remove_and_restore_vip(&lab, &servers)?;
+    drain_and_resume_server(&lab, &servers, &mut visitors)?;
+    remove_and_add_server_by_reload(&lab, &servers, &mut visitors)?;
+    restart_director(&lab)?;
+
+    // A director dies, and its clients' connections continue through the other one.
+    visitors.request()?;
+    lab.host(1).power_off()?;
+    visitors.request()?;
+    lab.wait_settled()?;
+    visitors.request()?;
+
+    fail_over_to_sorry_server(&lab, &mut servers)?;
+    Ok(())
+}
+
+fn ensure_traffic_is_counted(lab: &Lab) -> Result<()> {
     lab.wait_until("what the servers got to be counted", PATIENCE, || {
-        let all = sum_over_backends(&lab, |backend| backend["traffic"]["connections"].as_u64())?;
-        let packets = sum_over_backends(&lab, |backend| backend["traffic"]["packets_in"].as_u64())?;
-        let bytes = sum_over_backends(&lab, |backend| backend["traffic"]["bytes_in"].as_u64())?;
+        let all = sum_over_backends(lab, |backend| backend["traffic"]["connections"].as_u64())?;
+        let packets = sum_over_backends(lab, |backend| backend["traffic"]["packets_in"].as_u64())?;
+        let bytes = sum_over_backends(lab, |backend| backend["traffic"]["bytes_in"].as_u64())?;
         // Each client has sent at least three packets: the SYN, the request and an ACK.
         ensure!(
             all >= 120 && packets >= 360 && bytes > 40 * packets,
@@ -154,15 +179,13 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
         ),
         "{metrics}"
     );
-    let seen = lab.switch().fdb()?;
-    ensure!(
-        !seen.iter().any(|entry| entry.mac == addr::CLUSTER_MAC),
-        "the switch has learned the cluster MAC: {seen:?}"
-    );
+    Ok(())
+}
 
-    // A real server that connects to the service is served by itself.
+/// A real server that connects to the service is served by itself.
+fn ensure_servers_serve_themselves(servers: &[RealServer]) -> Result<()> {
     let vip = SocketAddr::new(addr::VIP4.into(), 80);
-    for server in &servers {
+    for server in servers {
         let answered = server.netns().run(
             "curl",
             &["-sS", "--max-time", "5", &format!("http://{vip}/")],
@@ -173,20 +196,30 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
             server.name()
         );
     }
+    Ok(())
+}
 
-    // A server that lacks the VIP could not reply to its clients.
+/// A server that lacks the VIP could not reply to its clients.
+fn remove_and_restore_vip(lab: &Lab, servers: &[RealServer]) -> Result<()> {
     let held = format!("addr del {}/32 dev lo", addr::VIP4);
     servers[2].netns().ip(&held)?;
-    wait_healthy(&lab, &[1, 2], 5)?;
-    let why = backends(&lab, 1)?
+    wait_healthy(lab, &[1, 2], 5)?;
+    let why = backends(lab, 1)?
         .iter()
         .filter_map(|b| b["why"].as_str().map(str::to_owned))
         .collect::<String>();
     ensure!(why.contains("connections to the VIP"), "{why}");
     servers[2].netns().ip(&held.replace("del", "add"))?;
-    wait_healthy(&lab, &[1, 2], 6)?;
+    wait_healthy(lab, &[1, 2], 6)?;
+    Ok(())
+}
 
-    // A drained server keeps its existing connections, and neither director sends it new ones.
+/// A drained server keeps its existing connections, and neither director sends it new ones.
+fn drain_and_resume_server(
+    lab: &Lab,
+    servers: &[RealServer],
+    visitors: &mut HttpClients,
+) -> Result<()> {
     for address in [servers[0].v4(), servers[0].v6()] {
         let drained = lab
             .host(2)
@@ -203,7 +236,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     lab.wait_until("both directors to know it", PATIENCE, || {
         let drained = |host| {
             Ok::<_, anyhow::Error>(
-                backends(&lab, host)?
+                backends(lab, host)?
                     .iter()
                     .filter(|b| b["weight"] == 0)
                     .count(),
@@ -212,16 +245,23 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
         Ok(drained(1)? == 2 && drained(2)? == 2)
     })?;
     visitors.request()?;
-    wait_served_by(&lab, &["s2", "s3"])?;
+    wait_served_by(lab, &["s2", "s3"])?;
     for address in [servers[0].v4(), servers[0].v6()] {
         lab.host(1)
             .onemac(&["backend", "weight", &address.to_string(), "1"])?;
     }
     lab.wait_until("the server to be back", PATIENCE, || {
-        Ok(connections_per_server(&lab, 30)?.contains_key("s1"))
+        Ok(connections_per_server(lab, 30)?.contains_key("s1"))
     })?;
+    Ok(())
+}
 
-    // The same applies to a server that is removed by a reload. A second reload adds it back.
+/// The same applies to a server that is removed by a reload. A second reload adds it back.
+fn remove_and_add_server_by_reload(
+    lab: &Lab,
+    servers: &[RealServer],
+    visitors: &mut HttpClients,
+) -> Result<()> {
     let whole: Vec<String> = lab
         .hosts()
         .iter()
@@ -244,11 +284,14 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
             let reloaded = host.onemac(&["reload"])?;
             ensure!(reloaded.code == 0, "{reloaded:?}");
         }
-        wait_served_by(&lab, serving)?;
+        wait_served_by(lab, serving)?;
         visitors.request()?;
     }
+    Ok(())
+}
 
-    // A restarted agent keeps the server health state from the previous process.
+/// A restarted agent keeps the server health state from the previous process.
+fn restart_director(lab: &Lab) -> Result<()> {
     let ill = |host: usize| {
         lab.host(host)
             .agent_log(10_000)
@@ -258,34 +301,30 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     let before = ill(2);
     let restarted = lab.host(2).onemac(&["restart"])?;
     ensure!(restarted.code == 0, "{restarted:?}");
-    wait_healthy(&lab, &[1, 2], 6)?;
+    wait_healthy(lab, &[1, 2], 6)?;
     ensure!(
         ill(2) == before,
         "h2 gave its clients up when it restarted: {}",
         lab.host(2).agent_log(30)
     );
+    Ok(())
+}
 
-    // A director dies, and its clients' connections continue through the other one.
-    visitors.request()?;
-    lab.host(1).power_off()?;
-    visitors.request()?;
-    lab.wait_settled()?;
-    visitors.request()?;
-
-    // Unhealthy servers get no clients. When all are unhealthy, the sorry server takes over.
+/// Unhealthy servers get no clients. When all are unhealthy, the sorry server takes over.
+fn fail_over_to_sorry_server(lab: &Lab, servers: &mut [RealServer]) -> Result<()> {
     servers[1].stop_web()?;
-    wait_healthy(&lab, &[2], 4)?;
-    wait_served_by(&lab, &["s1", "s3"])?;
+    wait_healthy(lab, &[2], 4)?;
+    wait_served_by(lab, &["s1", "s3"])?;
     servers[0].stop_web()?;
     servers[2].stop_web()?;
     lab.wait_until("the sorry server", PATIENCE, || {
-        let served = vip4_served(&lab)?;
+        let served = vip4_served(lab)?;
         ensure!(served == "s4", "{served} answers");
         Ok(true)
     })?;
     servers[1].start_web()?;
     lab.wait_until("a server that is well again", PATIENCE, || {
-        Ok(vip4_served(&lab)? == "s2")
+        Ok(vip4_served(lab)? == "s2")
     })?;
     let refused = lab
         .host(2)
@@ -542,30 +581,7 @@ fn weight_follows_server_load_feedback() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn udp_and_large_responses_cross_low_mtu_link() -> Result<()> {
-    let mut plan = Plan {
-        narrow_mtu: Some(1300),
-        ..Plan::hosts(2).lease("2s")
-    };
-    let service = |name: &str, port: u16, method: &str| {
-        let servers: String = (1..=2)
-            .map(|n| {
-                format!(
-                    "{{ address: 192.0.2.{} }}, {{ address: \"2001:db8:0:1::2:{n}\" }}, ",
-                    150 + n
-                )
-            })
-            .collect();
-        format!(
-            "  - {{ name: {name}, ports: [{port}], protocols: [udp, tcp], backends: {{ engine: \
-             nft, {method}, check: {{ type: tcp, interval: 500ms, timeout: 500ms }}, servers: \
-             [{servers}] }} }}\n"
-        )
-    };
-    let (direct, nat) = (
-        service("direct", 5300, "method: direct"),
-        service("nat", 5301, "method: nat, snat: true"),
-    );
-    plan.config.more = format!("services:\n{direct}{nat}");
+    let plan = low_mtu_plan();
     let lab = Lab::build(&plan)?;
     let (mut machines, mut servers) = (Vec::new(), Vec::new());
     for number in 1..=2 {
@@ -594,47 +610,85 @@ fn udp_and_large_responses_cross_low_mtu_link() -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     for (port, method) in [(5300, "direct"), (5301, "nat")] {
-        let mut served = BTreeMap::<String, usize>::new();
-        for client in client_v4(12).into_iter().chain(client_v6(12)) {
-            let vip: IpAddr = if client.is_ipv4() {
-                addr::VIP4.into()
-            } else {
-                addr::VIP6.into()
-            };
-            let at = SocketAddr::new(vip, port);
-            let mut answer = None;
-            lab.wait_until("an answer", PATIENCE, || {
-                answer = Some(query_udp(
-                    lab.clients(),
-                    client,
-                    at,
-                    100,
-                    Duration::from_secs(2),
-                )?);
-                Ok(true)
-            })?;
-            let (who, length) = answer.context("no answer")?;
-            ensure!(length == 100, "{method}: {length} of 100 bytes came");
-            *served.entry(who).or_default() += 1;
-        }
-        ensure!(names(&served) == ["s1", "s2"], "{method}: {served:?}");
-        for client in [client_v4(1)[0], client_v6(1)[0]] {
-            let vip: IpAddr = if client.is_ipv4() {
-                addr::VIP4.into()
-            } else {
-                addr::VIP6.into()
-            };
-            let fetched = fetch_tcp(
+        ensure_both_servers_answer(&lab, port, method)?;
+    }
+    ensure_udp_client_leaves_failed_server(&lab, &mut servers)?;
+    Ok(())
+}
+
+fn low_mtu_plan() -> Plan {
+    let mut plan = Plan {
+        narrow_mtu: Some(1300),
+        ..Plan::hosts(2).lease("2s")
+    };
+    let service = |name: &str, port: u16, method: &str| {
+        let servers: String = (1..=2)
+            .map(|n| {
+                format!(
+                    "{{ address: 192.0.2.{} }}, {{ address: \"2001:db8:0:1::2:{n}\" }}, ",
+                    150 + n
+                )
+            })
+            .collect();
+        format!(
+            "  - {{ name: {name}, ports: [{port}], protocols: [udp, tcp], backends: {{ engine: \
+             nft, {method}, check: {{ type: tcp, interval: 500ms, timeout: 500ms }}, servers: \
+             [{servers}] }} }}\n"
+        )
+    };
+    let (direct, nat) = (
+        service("direct", 5300, "method: direct"),
+        service("nat", 5301, "method: nat, snat: true"),
+    );
+    plan.config.more = format!("services:\n{direct}{nat}");
+    plan
+}
+
+fn ensure_both_servers_answer(lab: &Lab, port: u16, method: &str) -> Result<()> {
+    let mut served = BTreeMap::<String, usize>::new();
+    for client in client_v4(12).into_iter().chain(client_v6(12)) {
+        let vip: IpAddr = if client.is_ipv4() {
+            addr::VIP4.into()
+        } else {
+            addr::VIP6.into()
+        };
+        let at = SocketAddr::new(vip, port);
+        let mut answer = None;
+        lab.wait_until("an answer", PATIENCE, || {
+            answer = Some(query_udp(
                 lab.clients(),
                 client,
-                SocketAddr::new(vip, port),
-                200_000,
-                PATIENCE,
-            );
-            fetched.with_context(|| format!("{method}: a large answer to {client}"))?;
-        }
+                at,
+                100,
+                Duration::from_secs(2),
+            )?);
+            Ok(true)
+        })?;
+        let (who, length) = answer.context("no answer")?;
+        ensure!(length == 100, "{method}: {length} of 100 bytes came");
+        *served.entry(who).or_default() += 1;
     }
-    // A client that keeps using the same source port is moved off a server that is down.
+    ensure!(names(&served) == ["s1", "s2"], "{method}: {served:?}");
+    for client in [client_v4(1)[0], client_v6(1)[0]] {
+        let vip: IpAddr = if client.is_ipv4() {
+            addr::VIP4.into()
+        } else {
+            addr::VIP6.into()
+        };
+        let fetched = fetch_tcp(
+            lab.clients(),
+            client,
+            SocketAddr::new(vip, port),
+            200_000,
+            PATIENCE,
+        );
+        fetched.with_context(|| format!("{method}: a large answer to {client}"))?;
+    }
+    Ok(())
+}
+
+/// A client that keeps using the same source port is moved off a server that is down.
+fn ensure_udp_client_leaves_failed_server(lab: &Lab, servers: &mut [Option<Server>]) -> Result<()> {
     let client = client_v4(1)[0];
     for port in [5300, 5301] {
         let socket = lab.clients().within(|| Ok(UdpSocket::bind((client, 0))?))?;

@@ -92,28 +92,7 @@ fn connection_count(lab: &Lab, host: usize) -> Result<u64> {
 #[test]
 #[ignore = "needs root"]
 fn active_active_nat_works_with_shared_gateway() -> Result<()> {
-    let mut plan = Plan {
-        gossip_network: true,
-        ..Plan::hosts(3).lease("2s")
-    };
-    let v4 = |n: u8| format!("10.77.0.{}", 150 + n);
-    let v6 = |n: u8| format!("2001:db8:77::2:{n}");
-    let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
-    plan.config.more = format!(
-        "services:\n{web}{}{}{}",
-        service("web6", 8080, GATEWAY6.into(), v6),
-        service("echo", 5300, GATEWAY4.into(), v4),
-        service("news", PUSH_PORT, GATEWAY4.into(), v4),
-    );
-    for (port, server) in [(PUSH_PORT + 2, 1), (PUSH_PORT + 3, 2)] {
-        plan.config.more += &format!(
-            "  - {{ name: news-{server}, ports: [{port}], backends: {{ method: nat, gateway: {{ \
-             address: {GATEWAY4}, interface: eth1 }}, check: {{ type: tcp, port: 5300 }}, \
-             servers: [{{ address: {}, port: {} }}] }} }}\n",
-            v4(server),
-            PUSH_PORT + 2
-        );
-    }
+    let plan = shared_gateway_plan()?;
     let lab = Lab::build(&plan)?;
     let servers = (1..=SERVERS)
         .map(|n| RealServer::start_behind_directors(&lab, n))
@@ -142,21 +121,8 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
 
     let mut visitors = HttpClients::connect_from_addresses(lab.clients(), client_v4(60), 80)?;
     let mut visitors6 = HttpClients::connect_from_addresses(lab.clients(), client_v6(60), 8080)?;
-    lab.wait_until("all directors to carry connections", PATIENCE, || {
-        let carried = (1..=3)
-            .map(|host| connection_count(&lab, host))
-            .collect::<Result<Vec<_>>>()?;
-        ensure!(
-            carried.iter().all(|count| *count >= 15) && carried.iter().sum::<u64>() == 120,
-            "{carried:?}"
-        );
-        Ok(true)
-    })?;
-    let learned = lab.switch().learned_port(GATEWAY_MAC)?;
-    ensure!(
-        learned.is_none(),
-        "the switch has learned the gateway's MAC address: {learned:?}"
-    );
+    wait_until_all_directors_carry_connections(&lab)?;
+    ensure_gateway_mac_is_unlearned(&lab)?;
 
     let vip = SocketAddr::new(addr::VIP4.into(), 5300);
     for client in client_v4(12) {
@@ -167,36 +133,8 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     // Check outbound requests made by the real servers themselves.
     let asked = client_v4(12);
     let _outside = Server::start(lab.clients(), "outside", &asked, 5301)?;
-    let own = || -> Result<()> {
-        for outside in &asked {
-            let outside = SocketAddr::new(*outside, 5301);
-            fetch_tcp(
-                servers[0].netns(),
-                servers[0].v4(),
-                outside,
-                10_000,
-                PATIENCE,
-            )?;
-            query_udp(servers[0].netns(), servers[0].v4(), outside, 100, PATIENCE)?;
-        }
-        // A real server can also connect to the service, and is then served by itself or by another
-        // server.
-        for server in &servers {
-            fetch_tcp(server.netns(), server.v4(), vip, 10_000, PATIENCE)?;
-            query_udp(server.netns(), server.v4(), vip, 100, PATIENCE)?;
-        }
-        Ok(())
-    };
-    own()?;
-    for gateway in [GATEWAY4.to_string(), GATEWAY6.to_string()] {
-        let pinged = servers[0]
-            .netns()
-            .run("ping", &["-c", "2", "-W", "5", &gateway])?;
-        ensure!(
-            pinged.contains(" 2 received") && !pinged.contains("DUP"),
-            "{pinged}"
-        );
-    }
+    ensure_servers_reach_out(&servers, &asked, vip)?;
+    ensure_gateway_answers_ping_once(&servers)?;
 
     // A planned move leaves existing connections in place.
     let drained = lab.host(1).onemac(&["drain"])?;
@@ -204,31 +142,15 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     lab.wait_settled()?;
     visitors.request()?;
     visitors6.request()?;
-    own()?;
+    ensure_servers_reach_out(&servers, &asked, vip)?;
     lab.host(1).onemac(&["resume"])?;
     lab.wait_settled()?;
     visitors.request()?;
 
-    // Another program flushes the rules. The gateway interface must never be up without the rule
-    // that masks its MAC address.
-    lab.host(1).netns().run("nft", &["flush", "ruleset"])?;
-    lab.wait_until("the rules to be back", PATIENCE, || {
-        Ok(lab
-            .host(1)
-            .netns()
-            .run("nft", &["list", "ruleset"])?
-            .contains("gateway_mask"))
-    })?;
-    let restarted = lab.host(1).onemac(&["restart"])?;
-    ensure!(restarted.code == 0, "{restarted:?}");
-    lab.wait_settled()?;
+    flush_rules_and_restart(&lab)?;
     visitors.request()?;
-    own()?;
-    let learned = lab.switch().learned_port(GATEWAY_MAC)?;
-    ensure!(
-        learned.is_none(),
-        "the switch has learned the gateway's MAC address: {learned:?}"
-    );
+    ensure_servers_reach_out(&servers, &asked, vip)?;
+    ensure_gateway_mac_is_unlearned(&lab)?;
 
     // A director fails. The others must map its connections to the same servers, whichever end
     // sends first.
@@ -244,9 +166,118 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     visitors.request()?;
     visitors6.request()?;
     HttpClients::connect_from_addresses(lab.clients(), client_v4(30), 80)?;
-    own()?;
+    ensure_servers_reach_out(&servers, &asked, vip)?;
 
-    // `clean` removes everything that a killed agent leaves behind.
+    kill_and_clean(&lab)?;
+    Ok(())
+}
+
+fn shared_gateway_plan() -> Result<Plan> {
+    let mut plan = Plan {
+        gossip_network: true,
+        ..Plan::hosts(3).lease("2s")
+    };
+    let v4 = |n: u8| format!("10.77.0.{}", 150 + n);
+    let v6 = |n: u8| format!("2001:db8:77::2:{n}");
+    let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
+    plan.config.more = format!(
+        "services:\n{web}{}{}{}",
+        service("web6", 8080, GATEWAY6.into(), v6),
+        service("echo", 5300, GATEWAY4.into(), v4),
+        service("news", PUSH_PORT, GATEWAY4.into(), v4),
+    );
+    for (port, server) in [(PUSH_PORT + 2, 1), (PUSH_PORT + 3, 2)] {
+        plan.config.more += &format!(
+            "  - {{ name: news-{server}, ports: [{port}], backends: {{ method: nat, gateway: {{ \
+             address: {GATEWAY4}, interface: eth1 }}, check: {{ type: tcp, port: 5300 }}, \
+             servers: [{{ address: {}, port: {} }}] }} }}\n",
+            v4(server),
+            PUSH_PORT + 2
+        );
+    }
+    Ok(plan)
+}
+
+fn wait_until_all_directors_carry_connections(lab: &Lab) -> Result<()> {
+    lab.wait_until("all directors to carry connections", PATIENCE, || {
+        let carried = (1..=3)
+            .map(|host| connection_count(lab, host))
+            .collect::<Result<Vec<_>>>()?;
+        ensure!(
+            carried.iter().all(|count| *count >= 15) && carried.iter().sum::<u64>() == 120,
+            "{carried:?}"
+        );
+        Ok(true)
+    })?;
+    Ok(())
+}
+
+fn ensure_gateway_mac_is_unlearned(lab: &Lab) -> Result<()> {
+    let learned = lab.switch().learned_port(GATEWAY_MAC)?;
+    ensure!(
+        learned.is_none(),
+        "the switch has learned the gateway's MAC address: {learned:?}"
+    );
+    Ok(())
+}
+
+fn ensure_servers_reach_out(
+    servers: &[RealServer],
+    asked: &[IpAddr],
+    vip: SocketAddr,
+) -> Result<()> {
+    for outside in asked {
+        let outside = SocketAddr::new(*outside, 5301);
+        fetch_tcp(
+            servers[0].netns(),
+            servers[0].v4(),
+            outside,
+            10_000,
+            PATIENCE,
+        )?;
+        query_udp(servers[0].netns(), servers[0].v4(), outside, 100, PATIENCE)?;
+    }
+    // A real server can also connect to the service, and is then served by itself or by another
+    // server.
+    for server in servers {
+        fetch_tcp(server.netns(), server.v4(), vip, 10_000, PATIENCE)?;
+        query_udp(server.netns(), server.v4(), vip, 100, PATIENCE)?;
+    }
+    Ok(())
+}
+
+fn ensure_gateway_answers_ping_once(servers: &[RealServer]) -> Result<()> {
+    for gateway in [GATEWAY4.to_string(), GATEWAY6.to_string()] {
+        let pinged = servers[0]
+            .netns()
+            .run("ping", &["-c", "2", "-W", "5", &gateway])?;
+        ensure!(
+            pinged.contains(" 2 received") && !pinged.contains("DUP"),
+            "{pinged}"
+        );
+    }
+    Ok(())
+}
+
+/// Another program flushes the rules. The gateway interface must never be up without the rule
+/// that masks its MAC address.
+fn flush_rules_and_restart(lab: &Lab) -> Result<()> {
+    lab.host(1).netns().run("nft", &["flush", "ruleset"])?;
+    lab.wait_until("the rules to be back", PATIENCE, || {
+        Ok(lab
+            .host(1)
+            .netns()
+            .run("nft", &["list", "ruleset"])?
+            .contains("gateway_mask"))
+    })?;
+    let restarted = lab.host(1).onemac(&["restart"])?;
+    ensure!(restarted.code == 0, "{restarted:?}");
+    lab.wait_settled()?;
+    Ok(())
+}
+
+/// `clean` removes everything that a killed agent leaves behind.
+fn kill_and_clean(lab: &Lab) -> Result<()> {
     lab.host(3).signal_agent(Signal::SIGKILL)?;
     lab.host(3).wait_agent_exit(PATIENCE)?;
     let cleaned = lab.host(3).onemac(&["clean"])?;

@@ -88,8 +88,39 @@ fn receives_probes(status: &Value, by: &Host, of: &Host) -> bool {
 #[ignore = "needs root"]
 fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(5))?;
-    let [one, two, three, four, five] = [1, 2, 3, 4, 5].map(|number| lab.host(number));
+    let five = lab.host(5);
     let (tap, from) = (Capture::start(five.netns(), "eth0")?, Instant::now());
+    wait_until_all_receive_probes(&lab)?;
+
+    lose_inbound_traffic(&lab)?;
+    lose_default_routes(&lab)?;
+    lose_only_ipv6(&lab)?;
+    drop_only_probes(&lab)?;
+    lab.wait_settled()?;
+    lab.wait_served("now", &["h1", "h2", "h3", "h4", "h5"])?;
+
+    let own: Vec<IpAddr> = lab
+        .hosts()
+        .iter()
+        .flat_map(|host| [host.v4().into(), host.v6().into()])
+        .collect();
+    let is_probe = |frame: &&Frame| {
+        let to = frames::mac_addresses(&frame.data).map(|(_, to)| to);
+        let from = frames::addresses(&frame.data).map(|(from, _)| from);
+        to == Some(mac(addr::CLUSTER_MAC)) && from.is_some_and(|from| own.contains(&from))
+    };
+    let probes = tap.stop()?.iter().filter(is_probe).count() as f64;
+    let seconds = from.elapsed().as_secs_f64();
+    eprintln!("h5 has sent and received {probes} probes in {seconds:.1} s");
+    // A host that was delayed sends its next probe sooner, so allow a few extra.
+    ensure!(
+        probes > 5.0 * seconds && probes < 20.0 * seconds + 50.0,
+        "that is not 20 a second"
+    );
+    Ok(())
+}
+
+fn wait_until_all_receive_probes(lab: &Lab) -> Result<()> {
     lab.wait_until("every host knows that all see all", PATIENCE, || {
         for at in lab.hosts() {
             let status = at.status()?;
@@ -110,7 +141,11 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
         }
         Ok(true)
     })?;
+    Ok(())
+}
 
+fn lose_inbound_traffic(lab: &Lab) -> Result<()> {
+    let [one, two, three, four] = [1, 2, 3, 4].map(|number| lab.host(number));
     let switch = lab.switch().netns();
     let policer = format!(
         "nft 'table netdev police {{ chain out {{ type filter hook egress device {} priority 0; \
@@ -122,7 +157,7 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
         format!("for of in all eth0; do echo {value} >/proc/sys/net/ipv4/conf/$of/rp_filter; done;")
     };
     inject_delivery_faults(
-        &lab,
+        lab,
         &[
             Cause {
                 host: one,
@@ -166,9 +201,13 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
             },
         ],
     )?;
+    Ok(())
+}
 
-    // Simulate the state after `ip link set eth0 down; ip link set eth0 up`, in which requests
-    // arrive but replies cannot be sent.
+/// Simulate the state after `ip link set eth0 down; ip link set eth0 up`, in which requests
+/// arrive but replies cannot be sent.
+fn lose_default_routes(lab: &Lab) -> Result<()> {
+    let [two, three] = [2, 3].map(|number| lab.host(number));
     let without = |host, version: &str, router: &dyn std::fmt::Display| Cause {
         host,
         on: host.netns(),
@@ -177,20 +216,24 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
         why: DROPPED,
     };
     inject_delivery_faults(
-        &lab,
+        lab,
         &[
             without(two, "-4", &addr::ROUTER4),
             without(three, "-6", &addr::ROUTER6),
         ],
     )?;
+    Ok(())
+}
 
-    // A failure that affects only one IP version is enough.
+/// A failure that affects only one IP version is enough.
+fn lose_only_ipv6(lab: &Lab) -> Result<()> {
+    let five = lab.host(5);
     let by_another =
         "ip -6 route replace default dev uplink; ip -6 route add 2001:db8:0:1::/65 dev uplink;";
     let missing = rule("ip6", "prerouting", "fib saddr . iif oif missing");
     let end = "nft delete table ip6 strict; ip link del uplink; ip -6 route add default via";
     inject_delivery_faults(
-        &lab,
+        lab,
         &[Cause {
             host: five,
             on: five.netns(),
@@ -199,8 +242,12 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
             why: DROPPED,
         }],
     )?;
+    Ok(())
+}
 
-    // The firewall of h1 drops probes, but lets clients in.
+/// The firewall of h1 drops probes, but lets clients in.
+fn drop_only_probes(lab: &Lab) -> Result<()> {
+    let [one, two] = [1, 2].map(|number| lab.host(number));
     let firewall = rule("inet", "input", "ip daddr 192.0.2.53 udp dport 7946");
     one.netns().run("sh", &["-c", &firewall])?;
     lab.wait_until("all warn of the firewall of h1", PATIENCE, || {
@@ -223,27 +270,6 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     lab.wait_until("h1 traces probes no more", PATIENCE, || {
         Ok(!one.has_chain("probes")?)
     })?;
-    lab.wait_settled()?;
-    lab.wait_served("now", &["h1", "h2", "h3", "h4", "h5"])?;
-
-    let own: Vec<IpAddr> = lab
-        .hosts()
-        .iter()
-        .flat_map(|host| [host.v4().into(), host.v6().into()])
-        .collect();
-    let is_probe = |frame: &&Frame| {
-        let to = frames::mac_addresses(&frame.data).map(|(_, to)| to);
-        let from = frames::addresses(&frame.data).map(|(from, _)| from);
-        to == Some(mac(addr::CLUSTER_MAC)) && from.is_some_and(|from| own.contains(&from))
-    };
-    let probes = tap.stop()?.iter().filter(is_probe).count() as f64;
-    let seconds = from.elapsed().as_secs_f64();
-    eprintln!("h5 has sent and received {probes} probes in {seconds:.1} s");
-    // A host that was delayed sends its next probe sooner, so allow a few extra.
-    ensure!(
-        probes > 5.0 * seconds && probes < 20.0 * seconds + 50.0,
-        "that is not 20 a second"
-    );
     Ok(())
 }
 

@@ -73,22 +73,7 @@ fn run(test: &str, program: Program) -> Result<()> {
         .into_iter()
         .find(|it| it.name == test.replace('_', "-"))
         .context("no such setup")?;
-    let lab = Lab::build(&Plan {
-        gossip_network: true,
-        ..Plan::hosts(setup.hosts)
-    })?;
-    let template = read_template(setup.name)?;
-    lab.hosts()
-        .iter()
-        .enumerate()
-        .try_for_each(|(index, host)| write_config(host, index, &template))?;
-    if program == Program::Onemac {
-        import(
-            &lab,
-            setup,
-            template.contains("\n@") || template.contains(" @"),
-        )?;
-    }
+    let lab = build_lab(setup, program)?;
     let probe = Probe::new(&lab, setup.clients)?;
     let mut stages = if program == Program::Onemac {
         setup.onemac
@@ -132,25 +117,11 @@ fn run(test: &str, program: Program) -> Result<()> {
     settle()?;
     let mut active = expect("at the start")?;
     if setup.fails_once {
-        let listener = lab
-            .host(1)
-            .netns()
-            .within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, ECHO_PORT))?))?;
-        thread::spawn(move || {
-            listener
-                .accept()
-                .and_then(|(stream, _)| io::copy(&mut &stream, &mut &stream))
-        });
+        start_echo_server(&lab)?;
         survive_one_failure(&lab)?;
     }
     if let Some(route) = setup.route {
-        let has_route = |host: &Host| anyhow::Ok(host.netns().ip("route")?.contains(route));
-        let is_on_active = || Ok(has_route(lab.host(1))? && !has_route(lab.host(2))?);
-        lab.wait_until(
-            "only the active host to have the route",
-            PATIENCE,
-            is_on_active,
-        )?;
+        wait_for_route_on_active_host(&lab, route)?;
     }
     if let Some(fault) = setup.fault {
         let first = active;
@@ -176,6 +147,50 @@ fn run(test: &str, program: Program) -> Result<()> {
     nodes.push(Node::power_on(host, setup, program)?);
     settle()?;
     expect("after the host booted again").map(drop)
+}
+
+fn build_lab(setup: &Setup, program: Program) -> Result<Lab> {
+    let lab = Lab::build(&Plan {
+        gossip_network: true,
+        ..Plan::hosts(setup.hosts)
+    })?;
+    let template = read_template(setup.name)?;
+    lab.hosts()
+        .iter()
+        .enumerate()
+        .try_for_each(|(index, host)| write_config(host, index, &template))?;
+    if program == Program::Onemac {
+        import(
+            &lab,
+            setup,
+            template.contains("\n@") || template.contains(" @"),
+        )?;
+    }
+    Ok(lab)
+}
+
+fn start_echo_server(lab: &Lab) -> Result<()> {
+    let listener = lab
+        .host(1)
+        .netns()
+        .within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, ECHO_PORT))?))?;
+    thread::spawn(move || {
+        listener
+            .accept()
+            .and_then(|(stream, _)| io::copy(&mut &stream, &mut &stream))
+    });
+    Ok(())
+}
+
+fn wait_for_route_on_active_host(lab: &Lab, route: &str) -> Result<()> {
+    let has_route = |host: &Host| anyhow::Ok(host.netns().ip("route")?.contains(route));
+    let is_on_active = || Ok(has_route(lab.host(1))? && !has_route(lab.host(2))?);
+    lab.wait_until(
+        "only the active host to have the route",
+        PATIENCE,
+        is_on_active,
+    )?;
+    Ok(())
 }
 
 /// Waits until each host's notify scripts have recorded the expected state, which they store as the

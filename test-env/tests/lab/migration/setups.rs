@@ -61,6 +61,16 @@ const WEIGHTED: &str = "h1 h2 h1 h2 h1 h2 h1";
 const NEVER_MOVES: &str = "h1 h1 h1 h1 h1 h2 h1";
 
 pub fn all() -> Vec<Setup> {
+    let groups = [
+        elections(),
+        scripts_and_groups(),
+        routes_and_advice(),
+        known_differences(),
+    ];
+    groups.into_iter().flatten().collect()
+}
+
+fn elections() -> Vec<Setup> {
     vec![
         same("master-backup", FAILS_BACK),
         same("unicast", "h1+h1 h2+h2 h1+h1").clients(TWO_VIPS),
@@ -113,6 +123,11 @@ pub fn all() -> Vec<Setup> {
             options: &["--no-router"],
             ..same("interface-and-script", FAULT_STATE).fault(Uplink)
         },
+    ]
+}
+
+fn scripts_and_groups() -> Vec<Setup> {
+    vec![
         Setup {
             notified: "MB FM FF FM MB ?M MB",
             ..same("notify", FAULT_STATE).fault(Service)
@@ -136,6 +151,11 @@ pub fn all() -> Vec<Setup> {
         },
         same("script-below", FAILS_BACK),
         same("weight-in-sync-group", NEVER_MOVES).fault(Service),
+    ]
+}
+
+fn routes_and_advice() -> Vec<Setup> {
+    vec![
         advised(
             "missing-script",
             FAILS_BACK,
@@ -187,6 +207,11 @@ pub fn all() -> Vec<Setup> {
             )
             .fault(Service)
         },
+    ]
+}
+
+fn known_differences() -> Vec<Setup> {
+    vec![
         differs(
             "weight-on-one-member",
             NEVER_MOVES,

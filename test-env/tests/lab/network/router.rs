@@ -204,7 +204,7 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     let broken = downloads.exchange()?;
     ensure!(broken.is_empty(), "broken by a drain: {broken:?}");
     sessions.exchange().context("after a drain")?;
-    let (first, second) = (IpAddr::from([10, 77, 0, 11]), IpAddr::from([10, 77, 0, 12]));
+    let first = IpAddr::from([10, 77, 0, 11]);
     let before = downloads.by_host();
     downloads.add_connections(&lab)?;
     ensure!(
@@ -218,7 +218,14 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
 
     sessions.exchange().context("after a return")?;
 
-    // A host that stops forwarding hands its clients over to the other host.
+    disable_and_enable_forwarding(&lab)?;
+
+    cut_power_of_one_gateway(&lab, &outside)?;
+    Ok(())
+}
+
+/// A host that stops forwarding hands its clients over to the other host.
+fn disable_and_enable_forwarding(lab: &Lab) -> Result<()> {
     let owned = |host| {
         lab.host(host)
             .status()
@@ -235,15 +242,19 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
         .sysctl(&[("net.ipv4.ip_forward", "1")])?;
     lab.wait_until("the host to be back", PATIENCE, || Ok(owned(1)? > 0))?;
     lab.wait_settled()?;
+    Ok(())
+}
 
-    // A power failure breaks only the connections through that host. Its clients continue through
-    // the other host.
-    let mut downloads = Downloads::start(&lab, &outside, PORT + 1)?;
+/// A power failure breaks only the connections through that host. Its clients continue through
+/// the other host.
+fn cut_power_of_one_gateway(lab: &Lab, outside: &RealServer) -> Result<()> {
+    let second = IpAddr::from([10, 77, 0, 12]);
+    let mut downloads = Downloads::start(lab, outside, PORT + 1)?;
     let by_host = downloads.by_host();
     lab.host(2).power_off()?;
     // Connect immediately. These clients have to wait until the other host has taken over.
     let began = Instant::now();
-    downloads.add_connections(&lab)?;
+    downloads.add_connections(lab)?;
     eprintln!(
         "200 connections, one after the other from the power cut on, took {:?}",
         began.elapsed()

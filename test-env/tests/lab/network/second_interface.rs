@@ -286,30 +286,8 @@ fn host_and_its_containers_can_reach_vips() -> Result<()> {
 #[ignore = "needs root"]
 fn asymmetric_routing_does_not_advertise_vip() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
-    let (switch, router) = (lab.switch().netns(), lab.router());
-    switch.ip(&format!(
-        "link add br2 type bridge\nlink set br2 up\n\
-         link add away type veth peer name eth2 netns {}\nlink set away master br2 up",
-        router.name()
-    ))?;
-    router.ip(
-        "link set eth2 up\naddr add 10.88.0.1/24 dev eth2\naddr add 2001:db8:88::1/64 dev eth2 \
-         nodad",
-    )?;
-    for (number, host) in (1..).zip(lab.hosts()) {
-        host.netns()
-            .sysctl(&[("net.ipv6.conf.default.accept_dad", "0")])?;
-        switch.ip(&format!(
-            "link add away{number} type veth peer name eth1 netns {}\nlink set away{number} \
-             master br2 up",
-            host.netns().name()
-        ))?;
-        host.netns().ip(&format!(
-            "link set eth1 up\naddr add 10.88.0.1{number}/24 dev eth1\n\
-             addr add 2001:db8:88::1{number}/64 dev eth1 nodad\n\
-             route replace default via 10.88.0.1\nroute replace default via 2001:db8:88::1"
-        ))?;
-    }
+    add_return_network(&lab)?;
+    let router = lab.router();
     let tap = Capture::start(router, "eth2")?;
     lab.start_nameservers()?;
     lab.start_agents()?;
@@ -360,7 +338,42 @@ fn asymmetric_routing_does_not_advertise_vip() -> Result<()> {
             );
         }
     }
-    // Strict reverse-path filtering breaks this routing, so the agent warns until it is fixed.
+    ensure_strict_rp_filter_is_reported(&lab)?;
+
+    ensure_arp_from_vip_is_blocked(&lab)?;
+    Ok(())
+}
+
+fn add_return_network(lab: &Lab) -> Result<()> {
+    let (switch, router) = (lab.switch().netns(), lab.router());
+    switch.ip(&format!(
+        "link add br2 type bridge\nlink set br2 up\n\
+         link add away type veth peer name eth2 netns {}\nlink set away master br2 up",
+        router.name()
+    ))?;
+    router.ip(
+        "link set eth2 up\naddr add 10.88.0.1/24 dev eth2\naddr add 2001:db8:88::1/64 dev eth2 \
+         nodad",
+    )?;
+    for (number, host) in (1..).zip(lab.hosts()) {
+        host.netns()
+            .sysctl(&[("net.ipv6.conf.default.accept_dad", "0")])?;
+        switch.ip(&format!(
+            "link add away{number} type veth peer name eth1 netns {}\nlink set away{number} \
+             master br2 up",
+            host.netns().name()
+        ))?;
+        host.netns().ip(&format!(
+            "link set eth1 up\naddr add 10.88.0.1{number}/24 dev eth1\n\
+             addr add 2001:db8:88::1{number}/64 dev eth1 nodad\n\
+             route replace default via 10.88.0.1\nroute replace default via 2001:db8:88::1"
+        ))?;
+    }
+    Ok(())
+}
+
+/// Strict reverse-path filtering breaks this routing, so the agent warns until it is fixed.
+fn ensure_strict_rp_filter_is_reported(lab: &Lab) -> Result<()> {
     let host = lab.host(2);
     let warned = || -> Result<bool> {
         let warnings = host.status()?["warnings"].to_string();
@@ -376,9 +389,13 @@ fn asymmetric_routing_does_not_advertise_vip() -> Result<()> {
     lab.wait_until("the strict check is told", PATIENCE, warned)?;
     host.netns().ip("route replace default via 192.0.2.1")?;
     lab.wait_until("it is over", PATIENCE, || Ok(!warned()?))?;
+    Ok(())
+}
 
-    // The rules also block ARP packets that a program causes to be sent from the VIP on another
-    // interface.
+/// The rules also block ARP packets that a program causes to be sent from the VIP on another
+/// interface.
+fn ensure_arp_from_vip_is_blocked(lab: &Lab) -> Result<()> {
+    let router = lab.router();
     let host = lab.host(1);
     let tap = Capture::start(router, "eth2")?;
     let vip = addr::VIP4.to_string();

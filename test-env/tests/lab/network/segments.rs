@@ -243,8 +243,53 @@ fn segments_are_independent() -> Result<()> {
         "the counters are those of the instance's tables"
     );
 
-    // A connection and a UDP session survive a drain, even though the other agent's rules do not
-    // track sessions.
+    drain_and_resume_dmz(&segments)?;
+
+    dmz(h1, "restart")?;
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+    segments.first_is_untouched("after a restart")?;
+
+    dmz1.kill();
+    segments.dmz_is_served_by(&["h2"])?;
+    let said = dmz(h1, "clean")?;
+    ensure!(
+        said.trim() == "removed interface onemac0-dmz and its addresses, nftables table onemac-dmz",
+        "{said}"
+    );
+    segments.first_is_untouched("after a kill and a clean")?;
+    let dmz1 = start_dmz(h1)?;
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+    segments.first_is_untouched("after a new start")?;
+
+    // Now do the reverse: stop the default agents and check that the instance is unaffected.
+    h1.kill_agent();
+    ensure!(h1.onemac(&["clean"])?.code == 0);
+    ensure!(h2.stop_agent()?.success());
+    segments.dmz_is_served_by(&["h1", "h2"])?;
+    for host in lab.hosts() {
+        ensure_quiet(
+            &serde_json::from_str(&dmz(host, "status --json")?)?,
+            &dmz(host, "events --json")?,
+        )?;
+        ensure_local_clients_reach(host, DMZ_VIPS[0].parse()?)?;
+    }
+
+    // The last agent on a host restores everything that any agent changed, whether through `clean`
+    // or a normal exit.
+    drop(dmz1);
+    dmz(h1, "clean")?;
+    ensure_restored(h1, &before[0])?;
+    stop(dmz2)?;
+    lab.wait_until("h2 is restored", PATIENCE, || {
+        ensure_restored(h2, &before[1]).map(|()| true)
+    })
+    .map(drop)
+}
+
+/// A connection and a UDP session survive a drain, even though the other agent's rules do not
+/// track sessions.
+fn drain_and_resume_dmz(segments: &Segments) -> Result<()> {
+    let [h1, h2] = [1, 2].map(|number| segments.lab.host(number));
     let to: SocketAddr = (DMZ_VIPS[0].parse::<IpAddr>()?, PORT).into();
     let client: IpAddr = "198.51.100.100".parse()?;
     let (stream, session) = segments.clients.within(|| {
@@ -283,46 +328,7 @@ fn segments_are_independent() -> Result<()> {
     segments.first_is_untouched("after a drain")?;
     dmz(drained, "resume")?;
     segments.dmz_is_served_by(&["h1", "h2"])?;
-
-    dmz(h1, "restart")?;
-    segments.dmz_is_served_by(&["h1", "h2"])?;
-    segments.first_is_untouched("after a restart")?;
-
-    dmz1.kill();
-    segments.dmz_is_served_by(&["h2"])?;
-    let said = dmz(h1, "clean")?;
-    ensure!(
-        said.trim() == "removed interface onemac0-dmz and its addresses, nftables table onemac-dmz",
-        "{said}"
-    );
-    segments.first_is_untouched("after a kill and a clean")?;
-    let dmz1 = start_dmz(h1)?;
-    segments.dmz_is_served_by(&["h1", "h2"])?;
-    segments.first_is_untouched("after a new start")?;
-
-    // Now do the reverse: stop the default agents and check that the instance is unaffected.
-    h1.kill_agent();
-    ensure!(h1.onemac(&["clean"])?.code == 0);
-    ensure!(h2.stop_agent()?.success());
-    segments.dmz_is_served_by(&["h1", "h2"])?;
-    for host in lab.hosts() {
-        ensure_quiet(
-            &serde_json::from_str(&dmz(host, "status --json")?)?,
-            &dmz(host, "events --json")?,
-        )?;
-        ensure_local_clients_reach(host, to.ip())?;
-    }
-
-    // The last agent on a host restores everything that any agent changed, whether through `clean`
-    // or a normal exit.
-    drop(dmz1);
-    dmz(h1, "clean")?;
-    ensure_restored(h1, &before[0])?;
-    stop(dmz2)?;
-    lab.wait_until("h2 is restored", PATIENCE, || {
-        ensure_restored(h2, &before[1]).map(|()| true)
-    })
-    .map(drop)
+    Ok(())
 }
 
 #[test]

@@ -271,6 +271,33 @@ fn http_clients_do_not_delay_lease_renewal() -> Result<()> {
             Ok(parts.iter().all(|part| page.contains(part)))
         },
     )?;
+    ensure_json_is_read_only_and_not_on_the_vip(&lab, here)?;
+
+    // Keep the connections stalled for longer than both the connection timeout and the lease.
+    let renewals = |status: &Value| {
+        status["counters"]["renewals"]
+            .as_u64()
+            .context("no renewals")
+    };
+    let from = renewals(&before)?;
+    lab.wait_until(
+        "a hundred renewals beside hanging readers",
+        PATIENCE * 2,
+        || Ok(renewals(&here.status()?)? > from + 100),
+    )?;
+    drop(hanging);
+    let after = here.status()?;
+    ensure!(
+        after["incarnation"] == before["incarnation"],
+        "the lease was lost: {}",
+        here.agent_log(30)
+    );
+
+    ensure_promtool_accepts_metrics(&lab, here)?;
+    Ok(())
+}
+
+fn ensure_json_is_read_only_and_not_on_the_vip(lab: &Lab, here: &Host) -> Result<()> {
     let body = |answer: String| {
         answer
             .split_once("\r\n\r\n")
@@ -302,27 +329,10 @@ fn http_clients_do_not_delay_lease_renewal() -> Result<()> {
         get(lab.clients(), addr::VIP4, "/").is_err(),
         "the page is served at a shared address"
     );
+    Ok(())
+}
 
-    // Keep the connections stalled for longer than both the connection timeout and the lease.
-    let renewals = |status: &Value| {
-        status["counters"]["renewals"]
-            .as_u64()
-            .context("no renewals")
-    };
-    let from = renewals(&before)?;
-    lab.wait_until(
-        "a hundred renewals beside hanging readers",
-        PATIENCE * 2,
-        || Ok(renewals(&here.status()?)? > from + 100),
-    )?;
-    drop(hanging);
-    let after = here.status()?;
-    ensure!(
-        after["incarnation"] == before["incarnation"],
-        "the lease was lost: {}",
-        here.agent_log(30)
-    );
-
+fn ensure_promtool_accepts_metrics(lab: &Lab, here: &Host) -> Result<()> {
     let said = here.onemac(&["metrics"])?.stdout;
     let file = lab.dir().join("metrics");
     fs::write(&file, said)?;

@@ -213,65 +213,9 @@ fn rotate_under_load() -> Result<()> {
     let old = accepts(lab.host(1))?;
     ensure!(old.len() == 1, "{old:?}");
 
-    // Add the new secret on one host, then copy it to the others one at a time.
-    let said = keygen(lab.host(1), "--add")?;
-    ensure!(
-        said.contains("onemac reload") && said.contains("--drop"),
-        "{said}"
-    );
-    let mut both = Vec::new();
-    for (number, host) in (1..).zip(lab.hosts()) {
-        if number > 1 {
-            copy(lab.host(1), host)?;
-        }
-        match number % 2 {
-            0 => host.signal_agent(Signal::SIGHUP)?,
-            _ => drop(reload(host)?),
-        }
-        lab.wait_until("both are accepted", PATIENCE, || {
-            Ok(accepts(host)?.len() == 2)
-        })?;
-        both = accepts(host)?;
-        ensure!(
-            both[1] == old[0] && said.contains(&both[0]),
-            "{both:?} {old:?} {said}"
-        );
-        if number < 4 {
-            let missing = (number + 1..=4)
-                .map(|n| format!("h{n}"))
-                .collect::<Vec<_>>()
-                .join(", ");
-            wait_warned(
-                &lab,
-                [lab.host(1)],
-                &[&format!("{} has not been loaded on {missing}", both[0])],
-            )?;
-            wait_warned(&lab, [lab.host(4)], &["copy the secret file from h1"])?;
-        }
-        sleep(SETTLE_TIME);
-    }
-    let new = &both[0];
-    wait_warned(
-        &lab,
-        lab.hosts(),
-        &[&format!("all running hosts use {new}"), "keygen --drop"],
-    )?;
-    let heard = lab.host(2).status()?["hosts"][2]["secret"].clone();
-    ensure!(
-        heard == new.as_str(),
-        "h3 is heard by {heard} and not by {new}"
-    );
+    let new = add_new_secret(&lab, &old)?;
 
-    // Remove the old secret in the same way.
-    keygen(lab.host(3), "--drop")?;
-    for number in [3, 1, 4, 2] {
-        if number != 3 {
-            copy(lab.host(3), lab.host(number))?;
-        }
-        reload(lab.host(number))?;
-        sleep(SETTLE_TIME);
-    }
-    wait_done(&lab, lab.hosts())?;
+    drop_old_secret(&lab)?;
     for host in lab.hosts() {
         ensure!(
             accepts(host)? == [new.as_str()],
@@ -304,6 +248,72 @@ fn rotate_under_load() -> Result<()> {
         results.lost(),
         results.sent()
     );
+    Ok(())
+}
+
+/// Add the new secret on one host, then copy it to the others one at a time.
+fn add_new_secret(lab: &Lab, old: &[String]) -> Result<String> {
+    let said = keygen(lab.host(1), "--add")?;
+    ensure!(
+        said.contains("onemac reload") && said.contains("--drop"),
+        "{said}"
+    );
+    let mut both = Vec::new();
+    for (number, host) in (1..).zip(lab.hosts()) {
+        if number > 1 {
+            copy(lab.host(1), host)?;
+        }
+        match number % 2 {
+            0 => host.signal_agent(Signal::SIGHUP)?,
+            _ => drop(reload(host)?),
+        }
+        lab.wait_until("both are accepted", PATIENCE, || {
+            Ok(accepts(host)?.len() == 2)
+        })?;
+        both = accepts(host)?;
+        ensure!(
+            both[1] == old[0] && said.contains(&both[0]),
+            "{both:?} {old:?} {said}"
+        );
+        if number < 4 {
+            let missing = (number + 1..=4)
+                .map(|n| format!("h{n}"))
+                .collect::<Vec<_>>()
+                .join(", ");
+            wait_warned(
+                lab,
+                [lab.host(1)],
+                &[&format!("{} has not been loaded on {missing}", both[0])],
+            )?;
+            wait_warned(lab, [lab.host(4)], &["copy the secret file from h1"])?;
+        }
+        sleep(SETTLE_TIME);
+    }
+    let new = &both[0];
+    wait_warned(
+        lab,
+        lab.hosts(),
+        &[&format!("all running hosts use {new}"), "keygen --drop"],
+    )?;
+    let heard = lab.host(2).status()?["hosts"][2]["secret"].clone();
+    ensure!(
+        heard == new.as_str(),
+        "h3 is heard by {heard} and not by {new}"
+    );
+    Ok(new.clone())
+}
+
+/// Remove the old secret in the same way.
+fn drop_old_secret(lab: &Lab) -> Result<()> {
+    keygen(lab.host(3), "--drop")?;
+    for number in [3, 1, 4, 2] {
+        if number != 3 {
+            copy(lab.host(3), lab.host(number))?;
+        }
+        reload(lab.host(number))?;
+        sleep(SETTLE_TIME);
+    }
+    wait_done(lab, lab.hosts())?;
     Ok(())
 }
 

@@ -51,30 +51,9 @@ impl LocalConnection {
 #[test]
 #[ignore = "needs root"]
 fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
-    let mut plan = Plan::hosts(3).lease("3s");
-    // The check command connects to the VIP, and must reach the server on its own host.
-    let asks = format!("exec 3<>/dev/tcp/{}/{SHARED}", addr::VIP4);
-    plan.config.more = format!(
-        "services:\n  - {{ name: web, ports: [{SHARED}], protocols: [tcp, udp], check: {{ type: exec, command: [/bin/bash, -c, {asks:?}] }} }}\n  \
-         - {{ name: db, ports: [{SINGLE}], protocols: [tcp, udp], mode: single, hosts: [h1, h2, h3] }}\n"
-    );
+    let plan = plan_with_check_through_vip();
     let lab = Lab::build(&plan)?;
-    let rules = |host: &Host| -> Result<String> {
-        let told = [
-            "-4 rule",
-            "-6 rule",
-            "-4 route show table all",
-            "-6 route show table all",
-            "neigh show nud permanent",
-        ];
-        told.iter()
-            .map(|words| {
-                host.netns()
-                    .run("ip", &words.split(' ').collect::<Vec<_>>())
-            })
-            .collect()
-    };
-    let before = rules(lab.host(1))?;
+    let before = routing_state(lab.host(1))?;
     let mut servers = Vec::new();
     for host in lab.hosts() {
         servers.push((host.start_server(SHARED)?, host.start_server(SINGLE)?));
@@ -149,9 +128,36 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
     lab.host(1).kill_agent();
     let clean = lab.host(1).onemac(&["clean"])?;
     ensure!(clean.code == 0, "{clean:?}");
-    let after = rules(lab.host(1))?;
+    let after = routing_state(lab.host(1))?;
     ensure!(before == after, "before:\n{before}\nafter:\n{after}");
     Ok(())
+}
+
+fn routing_state(host: &Host) -> Result<String> {
+    let told = [
+        "-4 rule",
+        "-6 rule",
+        "-4 route show table all",
+        "-6 route show table all",
+        "neigh show nud permanent",
+    ];
+    told.iter()
+        .map(|words| {
+            host.netns()
+                .run("ip", &words.split(' ').collect::<Vec<_>>())
+        })
+        .collect()
+}
+
+fn plan_with_check_through_vip() -> Plan {
+    let mut plan = Plan::hosts(3).lease("3s");
+    // The check command connects to the VIP, and must reach the server on its own host.
+    let asks = format!("exec 3<>/dev/tcp/{}/{SHARED}", addr::VIP4);
+    plan.config.more = format!(
+        "services:\n  - {{ name: web, ports: [{SHARED}], protocols: [tcp, udp], check: {{ type: exec, command: [/bin/bash, -c, {asks:?}] }} }}\n  \
+         - {{ name: db, ports: [{SINGLE}], protocols: [tcp, udp], mode: single, hosts: [h1, h2, h3] }}\n"
+    );
+    plan
 }
 
 /// systemd-networkd does this whenever it configures the interface.
@@ -295,11 +301,18 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     let after = rules()?;
     ensure!(before == after, "before:\n{before}\nafter:\n{after}");
 
-    // Without forwarding, containers can reach only the server on their own host, and only while
-    // that host is serving.
+    ensure_containers_follow_the_writer(&lab, host, &vips)?;
+    by_device.kill()?;
+    by_device.wait()?;
+    Ok(())
+}
+
+/// Without forwarding, containers can reach only the server on their own host, and only while
+/// that host is serving.
+fn ensure_containers_follow_the_writer(lab: &Lab, host: &Host, vips: &[IpAddr]) -> Result<()> {
     let mut containers = Vec::new();
     for host in lab.hosts() {
-        let container = routed_container(&lab, host)?;
+        let container = routed_container(lab, host)?;
         containers.push((host.name(), container));
     }
     let containers_reach = |port: u16, hosts: &[&str]| {
@@ -341,8 +354,6 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
         LocalConnection::open(host, vips[0], SHARED)?.by == writer,
         "the server beside it still answers"
     );
-    by_device.kill()?;
-    by_device.wait()?;
     Ok(())
 }
 

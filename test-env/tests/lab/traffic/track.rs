@@ -287,30 +287,7 @@ fn with_a_full_table() -> Result<()> {
     filler.fill()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // Frames on the service network would be enough for the cluster to settle, so check UDP gossip
-    // separately.
-    lab.wait_until("gossip by datagrams", PATIENCE, || {
-        for (host, peer) in [(full, other), (other, full)] {
-            let status = host.status()?;
-            let hosts = status["hosts"].as_array().context("no hosts")?;
-            let heard = hosts
-                .iter()
-                .any(|h| h["name"] == peer.name() && h["secret"].is_string());
-            ensure!(
-                heard,
-                "{} has no datagram of {}: {status}",
-                host.name(),
-                peer.name()
-            );
-        }
-        Ok(true)
-    })?;
-    for host in lab.hosts() {
-        let entries = host
-            .netns()
-            .run("conntrack", &["-L", "-p", "udp", "--dport", "7946"])?;
-        ensure!(entries.is_empty(), "gossip is tracked: {entries}");
-    }
+    ensure_gossip_needs_no_conntrack(&lab, full, other)?;
     let _servers: Vec<Server> = lab
         .hosts()
         .iter()
@@ -357,30 +334,7 @@ fn with_a_full_table() -> Result<()> {
     );
     let before = cluster_state(&lab)?;
 
-    let max = filler.max;
-    filler.when_full(|| {
-        lab.wait_until("a warning", PATIENCE, || {
-            let Some(warning) = table_warning(full)? else {
-                return Ok(false);
-            };
-            let told = warning.to_string();
-            ensure!(
-                told.contains(&format!("full ({max} entries)"))
-                    && told.contains("nf_conntrack_max"),
-                "{told}"
-            );
-            Ok(true)
-        })?;
-        let table = &full.status()?["conntrack"];
-        ensure!(table["count"] == max && table["max"] == max, "{table}");
-        let told = full.onemac(&["status"])?.stdout;
-        ensure!(told.contains("this host drops new connections"), "{told}");
-        Ok(())
-    })?;
-    ensure!(
-        table_warning(other)?.is_none(),
-        "the other host's table is full too"
-    );
+    ensure_full_table_is_reported(&lab, &mut filler, full, other)?;
 
     // Refill on each attempt, because an expired entry may have left room for a new connection.
     lab.wait_until("no new connection to come about", PATIENCE * 4, || {
@@ -412,10 +366,86 @@ fn with_a_full_table() -> Result<()> {
         other.agent_log(50)
     );
 
-    // Draining the host is a quick workaround for an operator who has no time to find the cause.
+    drain_and_make_room(&lab, &mut filler, &crowd, &to_full, vip, before)?;
+    Ok(())
+}
+
+/// Frames on the service network would be enough for the cluster to settle, so check UDP gossip
+/// separately.
+fn ensure_gossip_needs_no_conntrack(lab: &Lab, full: &Host, other: &Host) -> Result<()> {
+    lab.wait_until("gossip by datagrams", PATIENCE, || {
+        for (host, peer) in [(full, other), (other, full)] {
+            let status = host.status()?;
+            let hosts = status["hosts"].as_array().context("no hosts")?;
+            let heard = hosts
+                .iter()
+                .any(|h| h["name"] == peer.name() && h["secret"].is_string());
+            ensure!(
+                heard,
+                "{} has no datagram of {}: {status}",
+                host.name(),
+                peer.name()
+            );
+        }
+        Ok(true)
+    })?;
+    for host in lab.hosts() {
+        let entries = host
+            .netns()
+            .run("conntrack", &["-L", "-p", "udp", "--dport", "7946"])?;
+        ensure!(entries.is_empty(), "gossip is tracked: {entries}");
+    }
+    Ok(())
+}
+
+fn ensure_full_table_is_reported(
+    lab: &Lab,
+    filler: &mut Filler,
+    full: &Host,
+    other: &Host,
+) -> Result<()> {
+    let max = filler.max;
+    filler.when_full(|| {
+        lab.wait_until("a warning", PATIENCE, || {
+            let Some(warning) = table_warning(full)? else {
+                return Ok(false);
+            };
+            let told = warning.to_string();
+            ensure!(
+                told.contains(&format!("full ({max} entries)"))
+                    && told.contains("nf_conntrack_max"),
+                "{told}"
+            );
+            Ok(true)
+        })?;
+        let table = &full.status()?["conntrack"];
+        ensure!(table["count"] == max && table["max"] == max, "{table}");
+        let told = full.onemac(&["status"])?.stdout;
+        ensure!(told.contains("this host drops new connections"), "{told}");
+        Ok(())
+    })?;
+    ensure!(
+        table_warning(other)?.is_none(),
+        "the other host's table is full too"
+    );
+    Ok(())
+}
+
+/// Draining the host is a quick workaround for an operator who has no time to find the cause.
+fn drain_and_make_room(
+    lab: &Lab,
+    filler: &mut Filler,
+    crowd: &ConnectionPool,
+    to_full: &[IpAddr],
+    vip: SocketAddr,
+    before: Vec<(u64, Value, u64)>,
+) -> Result<()> {
+    let [full, other] = [1, 2].map(|number| lab.host(number));
+    let connects = |client, patience| fetch_tcp(lab.clients(), client, vip, 1000, patience);
+
     let drained = full.onemac(&["drain"])?;
     ensure!(drained.code == 0, "{drained:?}");
-    for client in &to_full {
+    for client in to_full {
         let who = connects(*client, PATIENCE)?;
         ensure!(
             who == other.name(),
@@ -434,11 +464,11 @@ fn with_a_full_table() -> Result<()> {
     lab.wait_until("the warning to go", PATIENCE, || {
         Ok(table_warning(full)?.is_none())
     })?;
-    for client in &to_full {
+    for client in to_full {
         connects(*client, PATIENCE)?;
     }
     crowd.wait_unbroken("with room again", PATIENCE)?;
-    let now: Vec<_> = cluster_state(&lab)?
+    let now: Vec<_> = cluster_state(lab)?
         .into_iter()
         .map(|(life, _, owned)| (life, owned))
         .collect();

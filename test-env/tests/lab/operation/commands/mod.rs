@@ -531,18 +531,7 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     // the operator does too.
     ensure_output(host, 0, &["restart"], &["without interrupting traffic"])?;
     lab.wait_settled()?;
-    // The number of open files fluctuates, but only descriptors that leak across restarts would
-    // accumulate.
-    let open = || -> Result<usize> {
-        let pid = host.agent_pid().context("no agent")?;
-        Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count())
-    };
-    let files = open()?;
-    for _ in 0..5 {
-        ensure_output(host, 0, &["restart"], &["without interrupting traffic"])?;
-        lab.wait_settled()?;
-    }
-    ensure!(open()? < files + 5, "{files} open files became {}", open()?);
+    ensure_restarts_leak_no_files(&lab, host)?;
     let after = host.status()?;
     ensure!(
         before["incarnation"] == after["incarnation"] && before["run"] != after["run"],
@@ -550,38 +539,9 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     );
     ensure!(owned_slices(&before)? == owned_slices(&after)?);
 
-    // The agent could not start with this configuration, so it refuses to restart and keeps
-    // running.
-    std::fs::write(host.config_path(), "cluster: [")?;
-    ensure_output(
-        host,
-        2,
-        &["restart"],
-        &["rejects the configuration", "keeps running"],
-    )?;
-    ensure!(host.status()?["run"] == after["run"]);
-    host.write_config(lab.config())?;
+    refuse_restart_with_invalid_file(&lab, host, &after)?;
 
-    // It also refuses if the file differs from the active configuration, because the incarnation
-    // could not be preserved.
-    let other_weight = lab
-        .config()
-        .to_string()
-        .replacen("weight: 1", "weight: 2", 1);
-    ensure!(other_weight != lab.config().to_string());
-    std::fs::write(host.config_path(), other_weight)?;
-    ensure_output(
-        host,
-        2,
-        &["restart"],
-        &[
-            "differs from the active configuration",
-            "onemac reload",
-            "keeps running",
-        ],
-    )?;
-    ensure!(host.status()?["run"] == after["run"]);
-    host.write_config(lab.config())?;
+    refuse_restart_with_changed_file(&lab, host, &after)?;
 
     // It also refuses to restart into a binary with a different protocol version.
     let script = "#!/bin/sh\nif [ \"$1\" = --version ]; then echo 'onemac 99.0.0 (protocol 99)'; \
@@ -602,8 +562,70 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     host.install_binary(&program)?;
     ensure!(host.status()?["run"] == after["run"]);
 
-    // If the agent is killed after the file has changed, it resumes with the active configuration
-    // and then reads the file. An invalid file has no effect.
+    kill_after_file_has_changed(&lab, host, &before)?;
+
+    kill_while_drained(&lab, host, &before)?;
+    Ok(())
+}
+
+/// The number of open files fluctuates, but only descriptors that leak across restarts would
+/// accumulate.
+fn ensure_restarts_leak_no_files(lab: &Lab, host: &Host) -> Result<()> {
+    let open = || -> Result<usize> {
+        let pid = host.agent_pid().context("no agent")?;
+        Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count())
+    };
+    let files = open()?;
+    for _ in 0..5 {
+        ensure_output(host, 0, &["restart"], &["without interrupting traffic"])?;
+        lab.wait_settled()?;
+    }
+    ensure!(open()? < files + 5, "{files} open files became {}", open()?);
+    Ok(())
+}
+
+/// The agent could not start with this configuration, so it refuses to restart and keeps
+/// running.
+fn refuse_restart_with_invalid_file(lab: &Lab, host: &Host, after: &Value) -> Result<()> {
+    std::fs::write(host.config_path(), "cluster: [")?;
+    ensure_output(
+        host,
+        2,
+        &["restart"],
+        &["rejects the configuration", "keeps running"],
+    )?;
+    ensure!(host.status()?["run"] == after["run"]);
+    host.write_config(lab.config())?;
+    Ok(())
+}
+
+/// It also refuses if the file differs from the active configuration, because the incarnation
+/// could not be preserved.
+fn refuse_restart_with_changed_file(lab: &Lab, host: &Host, after: &Value) -> Result<()> {
+    let other_weight = lab
+        .config()
+        .to_string()
+        .replacen("weight: 1", "weight: 2", 1);
+    ensure!(other_weight != lab.config().to_string());
+    std::fs::write(host.config_path(), other_weight)?;
+    ensure_output(
+        host,
+        2,
+        &["restart"],
+        &[
+            "differs from the active configuration",
+            "onemac reload",
+            "keeps running",
+        ],
+    )?;
+    ensure!(host.status()?["run"] == after["run"]);
+    host.write_config(lab.config())?;
+    Ok(())
+}
+
+/// If the agent is killed after the file has changed, it resumes with the active configuration
+/// and then reads the file. An invalid file has no effect.
+fn kill_after_file_has_changed(lab: &Lab, host: &Host, before: &Value) -> Result<()> {
     let more = lab
         .config()
         .to_string()
@@ -612,7 +634,7 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
         std::fs::write(host.config_path(), file)?;
         host.kill_agent();
         host.start_agent()?;
-        wait_for(&lab, "it to go on", || {
+        wait_for(lab, "it to go on", || {
             let back = host.status()?;
             ensure!(back["incarnation"] == before["incarnation"], "{back}");
             Ok(back["staged"].is_object() == staged)
@@ -620,14 +642,17 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     }
     host.write_config(lab.config())?;
     ensure_output(host, 0, &["reload"], &["has not changed"])?;
+    Ok(())
+}
 
-    // An agent that is killed and restarted within its lease keeps its incarnation and its drain
-    // state.
+/// An agent that is killed and restarted within its lease keeps its incarnation and its drain
+/// state.
+fn kill_while_drained(lab: &Lab, host: &Host, before: &Value) -> Result<()> {
     ensure_output(host, 0, &["drain"], &[])?;
     lab.wait_settled()?;
     host.kill_agent();
     host.start_agent()?;
-    wait_for(&lab, "it to be back", || {
+    wait_for(lab, "it to be back", || {
         Ok(host.status().is_ok_and(|s| s["view"]["agreed"] == true))
     })?;
     let back = host.status()?;
