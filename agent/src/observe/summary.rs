@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::observe::conditions::{Unhealthy, subject_state};
+use crate::observe::conditions::subject_state;
 use crate::observe::overview::group_by;
 use crate::observe::status::{Status, Subject, Warning};
 use crate::util::names::{join_abbreviated, natural_sort_key};
@@ -107,7 +107,7 @@ struct Group<'a> {
     /// a whole host.
     services: BTreeMap<&'a str, BTreeSet<&'a str>>,
     /// The original error messages.
-    errors: BTreeSet<&'a str>,
+    errors: BTreeSet<String>,
     warnings: Vec<&'a str>,
 }
 
@@ -117,7 +117,9 @@ impl<'a> Group<'a> {
         let places = self.services.entry(service).or_default();
         places.extend(about.on.as_deref());
 
-        self.errors.extend(about.why.as_deref());
+        if let Some(reason) = &about.why {
+            self.errors.insert(reason.unhealthy.to_string());
+        }
         self.warnings.push(what);
     }
 
@@ -125,9 +127,7 @@ impl<'a> Group<'a> {
     fn into_sentences(self, cause: Cause) -> Vec<Sentence<'a>> {
         // If all errors are the same, their details need not be left out.
         let why = match self.errors.first() {
-            Some(error) if self.errors.len() == 1 => {
-                Some(brief(&Unhealthy::decode(error).to_string()))
-            }
+            Some(error) if self.errors.len() == 1 => Some(brief(error)),
             _ => cause.why,
         };
 
@@ -244,25 +244,8 @@ impl Sentence<'_> {
 fn cause(about: &Subject) -> Cause {
     Cause {
         state: about.state.clone(),
-        why: about.why.as_deref().map(general_reason),
+        why: about.why.as_ref().map(|reason| brief(&reason.cause)),
     }
-}
-
-fn general_reason(encoded: &str) -> String {
-    let reason = Unhealthy::decode(encoded).to_string();
-    let error = match reason.split_once(": ") {
-        Some((prefix, error)) if is_check_target(prefix) => error,
-        _ => &reason,
-    };
-
-    let without_details = error.split(" (").next().unwrap_or(error);
-    brief(without_details)
-}
-
-/// Returns whether the text has the form `192.0.2.80:53/udp`.
-fn is_check_target(text: &str) -> bool {
-    text.rsplit_once('/')
-        .is_some_and(|(address, _)| address.parse::<std::net::SocketAddr>().is_ok())
 }
 
 /// Truncates text to one short line and removes unprintable characters.

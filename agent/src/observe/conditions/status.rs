@@ -24,7 +24,7 @@ impl Condition {
             } => Some(
                 Subject::service(service, state)
                     .on(on)
-                    .with_reason(Some(reason.clone())),
+                    .with_reason(reason.clone().into()),
             ),
             _ => None,
         }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::reason::Reason;
+
 /// Subject of a fault that can affect many services, hosts or real servers at once. Clients use it
 /// to summarise such faults in one sentence (see [`crate::observe::summary`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +18,7 @@ pub struct Subject {
     pub state: String,
     /// Reason reported by the health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub why: Option<String>,
+    pub why: Option<Reason>,
 }
 
 impl Subject {
@@ -48,8 +50,11 @@ impl Subject {
         }
     }
 
-    pub fn with_reason(self, why: Option<String>) -> Self {
-        Subject { why, ..self }
+    pub fn with_reason(self, reason: Reason) -> Self {
+        Subject {
+            why: Some(reason),
+            ..self
+        }
     }
 }
 

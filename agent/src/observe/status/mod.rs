@@ -6,6 +6,7 @@
 
 mod address;
 mod fault;
+mod reason;
 mod standing;
 mod state;
 

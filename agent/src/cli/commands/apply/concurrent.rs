@@ -9,11 +9,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use onemac_config::ClusterConfig;
-use onemac_decisions::configs::{Contention, LOCK_TIMEOUT};
+use onemac_decisions::configs::Contention;
 
+use super::error::{ApplyError, ApplyResult, Conflict};
 use crate::cli::commands::inspect;
 use crate::control::config_drift;
-use crate::util::error::{Failure, Result};
+use crate::util::error::Result;
 use crate::util::runtime::runtime;
 
 const POLL: Duration = Duration::from_millis(50);
@@ -46,16 +47,16 @@ impl<'a> Transition<'a> {
     }
 
     /// Fails if a third configuration is known to have become active.
-    pub fn ensure_not_superseded(&self) -> Result<()> {
+    pub fn ensure_not_superseded(&self) -> ApplyResult {
         if active(self.run_dir).is_ok_and(|active| self.is_third(&active.to_yaml())) {
-            return Err(Failure::failed(SUPERSEDED));
+            return Err(ApplyError::superseded(SUPERSEDED));
         }
         Ok(())
     }
 
     /// Waits for the activation after all of `hosts` have confirmed the file. Returns the reason if
     /// it will never happen.
-    pub fn find_obstacle(&self, hosts: &[&str]) -> Result<Option<String>> {
+    pub fn find_obstacle(&self, hosts: &[&str]) -> Result<Option<ApplyError>> {
         let deadline = Instant::now() + self.activation_timeout;
         let staged = loop {
             // In this order, an activation between the two requests cannot look like a loss.
@@ -67,7 +68,7 @@ impl<'a> Transition<'a> {
                 return Ok(None);
             }
             if self.is_third(&active) {
-                return Ok(Some(SUPERSEDED.into()));
+                return Ok(Some(ApplyError::superseded(SUPERSEDED)));
             }
             if is_overdue {
                 break staged;
@@ -76,13 +77,18 @@ impl<'a> Transition<'a> {
         };
 
         let Some(staged) = staged else {
-            return Ok(Some(SUPERSEDED.into()));
+            return Ok(Some(ApplyError::superseded(SUPERSEDED)));
         };
         let lacking = staged
             .waits_for
             .iter()
             .find(|host| hosts.contains(&host.as_str()));
-        Ok(lacking.map(|host| format!("{host} confirmed the file but reports a different one, probably because {SUPERSEDED}")))
+        Ok(lacking.map(|host| {
+            ApplyError::superseded(&format!(
+                "{host} confirmed the file but reports a different one, probably because \
+                 {SUPERSEDED}"
+            ))
+        }))
     }
 
     fn is_third(&self, config: &str) -> bool {
@@ -96,30 +102,15 @@ pub(super) fn active(run_dir: &Path) -> Result<ClusterConfig> {
 }
 
 /// Repeats a command while the host is locked by one that has to roll back.
-pub(super) fn retry_while_locked(send: impl Fn() -> Result<()>) -> Result<()> {
+pub(super) fn retry_while_locked(send: impl Fn() -> ApplyResult) -> ApplyResult {
     let deadline = Instant::now() + ROLLBACK_TIMEOUT;
     loop {
         let result = send();
-        let must_wait =
-            matches!(&result, Err(Failure::Failed(why)) if why == Contention::Wait.reply());
+        let conflict = result.as_ref().err().and_then(|error| error.conflict);
+        let must_wait = conflict == Some(Conflict::Locked(Contention::Wait));
         if !must_wait || Instant::now() >= deadline {
             return result;
         }
         sleep(RETRY_INTERVAL);
     }
-}
-
-/// Returns what to do about a failure, if another change has caused it.
-pub(super) fn advice(failure: &str) -> Option<String> {
-    let advice = "Merge the other change into your file, and apply it again";
-    if failure.ends_with(SUPERSEDED) {
-        return Some(advice.into());
-    }
-
-    let (_, reply) = failure.rsplit_once(": ")?;
-    Contention::from_reply(reply)?;
-    Some(format!(
-        "{advice}. A command that was interrupted blocks others for {} s",
-        LOCK_TIMEOUT.as_secs()
-    ))
 }

@@ -1,6 +1,7 @@
 //! `onemac apply`: distributes a configuration to all hosts.
 
 mod concurrent;
+mod error;
 
 use std::path::Path;
 use std::thread::sleep;
@@ -11,6 +12,7 @@ use onemac_core::compat::Capability;
 use onemac_decisions::configs::{RUN_RELOAD, describe};
 
 use self::concurrent::Transition;
+use self::error::{ApplyError, ApplyResult};
 use super::admin;
 use super::inspect::query;
 use crate::config::setup;
@@ -55,7 +57,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let hosts = recipients(&status);
     let transition = Transition::new(run_dir, &active, &config);
     activate(run_dir, &transition, &hosts, &text, force)
-        .map_err(|failure| with_advice(failure, &status))?;
+        .map_err(|error| with_advice(error, &status))?;
 
     let older = status.protocol.waits_for.join(", ");
     if !older.is_empty() && !Capability::DurableApply.is_in(status.protocol.cluster) {
@@ -81,7 +83,7 @@ fn activate(
     hosts: &[&str],
     text: &str,
     force: bool,
-) -> Result<()> {
+) -> ApplyResult {
     distribute(hosts, text, force, |host, command| {
         if matches!(command, AdminCommand::Apply { .. }) {
             transition.ensure_not_superseded()?;
@@ -95,7 +97,7 @@ fn activate(
     let rollbacks = roll_back(hosts, text, |host, command| {
         send_and_print(run_dir, host, command)
     });
-    Err(rollbacks.into_failure("the hosts did not agree on the configuration", &why))
+    Err(rollbacks.into_error("the hosts did not agree on the configuration", &why))
 }
 
 /// Fails if some host runs a release that cannot receive a configuration.
@@ -131,12 +133,12 @@ fn recipients(status: &Status) -> Vec<&str> {
     hosts
 }
 
-fn send_and_print(run_dir: &Path, host: &str, command: AdminCommand) -> Result<()> {
+fn send_and_print(run_dir: &Path, host: &str, command: AdminCommand) -> ApplyResult {
     let request = CommandRequest {
         host: Some(host.into()),
         command,
     };
-    let reply = admin::send(run_dir, "/order", &request)?;
+    let reply = admin::send(run_dir, "/order", &request).map_err(ApplyError::from_reply)?;
 
     let without_reload_advice = reply.split(RUN_RELOAD).next().unwrap_or_default();
     println!("{host}: {without_reload_advice}");
@@ -145,11 +147,11 @@ fn send_and_print(run_dir: &Path, host: &str, command: AdminCommand) -> Result<(
 
 /// Adds advice to a failure if another change has caused it, or if this host serves no clients and
 /// so may be new to the cluster.
-fn with_advice(failure: Failure, status: &Status) -> Failure {
-    if let Failure::Failed(why) = &failure
-        && let Some(advice) = concurrent::advice(why)
+fn with_advice(error: ApplyError, status: &Status) -> Failure {
+    if let Failure::Failed(why) = &error.failure
+        && let Some(conflict) = error.conflict
     {
-        return failed!("{why}. {advice}");
+        return failed!("{why}. {}", conflict.advice());
     }
 
     let is_serving = status
@@ -157,7 +159,7 @@ fn with_advice(failure: Failure, status: &Status) -> Failure {
         .iter()
         .any(|host| host.name == status.host && host.slices.values().any(|count| *count > 0));
 
-    match failure {
+    match error.failure {
         Failure::Failed(why) if !is_serving => {
             failed!(
                 "{why}. If this host is new to the cluster, run `onemac apply` on a host that is \
@@ -174,8 +176,8 @@ fn distribute(
     hosts: &[&str],
     text: &str,
     force: bool,
-    send: impl Fn(&str, AdminCommand) -> Result<()>,
-) -> Result<()> {
+    send: impl Fn(&str, AdminCommand) -> ApplyResult,
+) -> ApplyResult {
     for (index, host) in hosts.iter().enumerate() {
         let apply = AdminCommand::Apply {
             config: text.into(),
@@ -193,13 +195,13 @@ fn distribute(
         };
 
         // A host that did not reply may have stored the file, so it is rolled back too.
-        let (verb, may_have_stored) = match why {
+        let (verb, may_have_stored) = match why.failure {
             Failure::Unconfirmed(_) => ("did not confirm", &hosts[..=index]),
             _ => ("rejected", &hosts[..index]),
         };
         let rollbacks = roll_back(may_have_stored, text, &send);
         let what = format!("{host} {verb} the configuration");
-        return Err(rollbacks.into_failure(&what, &why.to_string()));
+        return Err(rollbacks.into_error(&what, &why));
     }
     Ok(())
 }
@@ -214,10 +216,13 @@ struct FailedRollbacks<'a> {
 
 impl FailedRollbacks<'_> {
     /// Returns the command's error, given what made it roll back and why.
-    fn into_failure(self, what: &str, why: &str) -> Failure {
+    fn into_error(self, what: &str, why: &ApplyError) -> ApplyError {
         let FailedRollbacks { in_doubt, errors } = self;
         if in_doubt.is_empty() {
-            return failed!("{what}, so it was not applied on any host: {why}");
+            return ApplyError {
+                failure: failed!("{what}, so it was not applied on any host: {why}"),
+                conflict: why.conflict,
+            };
         }
 
         Failure::Unconfirmed(format!(
@@ -226,6 +231,7 @@ impl FailedRollbacks<'_> {
              the file that you want",
             in_doubt.join(", ")
         ))
+        .into()
     }
 }
 
@@ -233,7 +239,7 @@ impl FailedRollbacks<'_> {
 fn roll_back<'a>(
     hosts: &[&'a str],
     text: &str,
-    send: impl Fn(&str, AdminCommand) -> Result<()>,
+    send: impl Fn(&str, AdminCommand) -> ApplyResult,
 ) -> FailedRollbacks<'a> {
     let mut failed = FailedRollbacks::default();
     for host in hosts.iter().rev() {
@@ -250,16 +256,16 @@ fn roll_back<'a>(
 
 /// Repeats a command until the host replies. A refusal does not tell what became of an earlier,
 /// unconfirmed attempt.
-fn confirm(send: impl Fn() -> Result<()>) -> Result<()> {
+fn confirm(send: impl Fn() -> ApplyResult) -> ApplyResult {
     let mut result = send();
     for _ in 1..ATTEMPTS {
-        let Err(Failure::Unconfirmed(_)) = result else {
+        if !result.as_ref().is_err_and(ApplyError::is_unconfirmed) {
             break;
-        };
+        }
         result = match send() {
             Ok(()) => Ok(()),
-            Err(why @ Failure::Unconfirmed(_)) => Err(why),
-            Err(why) => return Err(Failure::Unconfirmed(why.to_string())),
+            Err(why) if why.is_unconfirmed() => Err(why),
+            Err(why) => return Err(Failure::Unconfirmed(why.to_string()).into()),
         };
     }
     result
@@ -350,8 +356,12 @@ mod tests {
                 'g' => Err(Failure::failed(Contention::GiveWay.reply())),
                 _ => Err(Failure::Unconfirmed("timeout".into())),
             }
+            .map_err(ApplyError::from_reply)
         });
-        (log.into_inner().join(" "), result)
+        (
+            log.into_inner().join(" "),
+            result.map_err(|error| error.failure),
+        )
     }
 
     #[test]
@@ -367,6 +377,19 @@ mod tests {
     fn only_the_command_with_precedence_waits_for_a_locked_host() {
         assert_eq!(run("wy").0, "+a +b +b +c");
         assert_eq!(run("g").0, "+a +b -a");
+    }
+
+    #[test]
+    fn only_the_reply_of_the_lock_counts_as_a_conflict() {
+        let lock_reply = Contention::GiveWay.reply();
+        let quoting_reply = format!("unknown key: {lock_reply}");
+
+        for (reply, is_conflict) in [(lock_reply, true), (quoting_reply.as_str(), false)] {
+            let result = distribute(&["a"], "text", false, |_, _| {
+                Err(ApplyError::from_reply(Failure::failed(reply)))
+            });
+            assert_eq!(result.unwrap_err().conflict.is_some(), is_conflict);
+        }
     }
 
     #[test]
