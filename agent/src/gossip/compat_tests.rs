@@ -1,11 +1,17 @@
-//! Tests that this version can read messages recorded from release 0.1.0.
+//! Tests that this version can read messages recorded from releases 0.1.0 and 0.6.0.
+//!
+//! The files in `released` hold what that release's agents sent in a lab, in hexadecimal, with one
+//! frame or message on each line.
 
 use std::time::Duration;
 
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
+use super::peer_message::PeerMessage;
 use crate::config::secret::Secrets;
+use onemac_core::unhealthy::Unhealthy;
+use onemac_decisions::configs::Contention;
 use onemac_decisions::exchange::{Exchange, Via};
 use onemac_decisions::message::Message;
 
@@ -26,6 +32,9 @@ const FRAMES: [&str; 2] = [
     02683100143157bef5f564030002002105",
 ];
 
+/// Secret of the cluster in which 0.6.0 was recorded.
+const SECRET_0_6_0: &str = "f74b3688fe6ec62ec029bad5083a924f44fdfde6573eb50d4131eae24b91c71d";
+
 fn bytes(digits: &str) -> Vec<u8> {
     let digits: Vec<u8> = digits
         .bytes()
@@ -38,9 +47,11 @@ fn bytes(digits: &str) -> Vec<u8> {
         .collect()
 }
 
-#[test]
-fn verifies_and_decodes_frames_from_first_release() {
-    let keys = Secrets::parse(SECRET).unwrap().keys();
+/// Decodes two heartbeats that h1 sent to h2 while it served. The first one has a body.
+fn check_frames(secret: &str, frames: &[&str], sequence: [u64; 2], protocol: u8) {
+    assert_eq!(frames.len(), sequence.len());
+
+    let keys = Secrets::parse(secret).unwrap().keys();
     let key = blake3::derive_key(
         "onemac 2026-11 reports on the service wire",
         &keys[0].gossip,
@@ -50,7 +61,8 @@ fn verifies_and_decodes_frames_from_first_release() {
         lease: Duration::from_millis(800),
     };
     let mut exchange = Exchange::new("h2", [7; 8], timing, Time::from_millis(1));
-    for (frame, seq) in FRAMES.into_iter().zip([12, 17]) {
+
+    for (frame, seq) in frames.iter().zip(sequence) {
         let frame = bytes(frame);
         let length = usize::from(u16::from_be_bytes([frame[14], frame[15]]));
         let content = &frame[32..32 + length];
@@ -68,10 +80,94 @@ fn verifies_and_decodes_frames_from_first_release() {
         assert_eq!(heard.report.state, HostState::Serving);
         assert!(heard.report.view.is_some());
         assert!(heard.acknowledged.is_some());
-        // Reports from 0.1.0 have no extension fields, and the core is notified of that only once.
+        // The core is told the details only once.
         assert_eq!(
             received.details.map(|it| it.protocol),
-            (seq == 12).then_some(7)
+            (seq == sequence[0]).then_some(protocol)
         );
+    }
+}
+
+#[test]
+fn verifies_and_decodes_frames_from_first_release() {
+    check_frames(SECRET, &FRAMES, [12, 17], 7);
+}
+
+#[test]
+fn verifies_and_decodes_frames_from_0_6_0() {
+    let frames: Vec<&str> = include_str!("released/0.6.0/frames.txt").lines().collect();
+    check_frames(SECRET_0_6_0, &frames, [126, 127], 12);
+}
+
+#[test]
+fn peer_messages_from_0_6_0_keep_their_encoding() {
+    let lines: Vec<&str> = include_str!("released/0.6.0/peer-messages.txt")
+        .lines()
+        .collect();
+    assert_eq!(lines.len(), 7);
+
+    for line in lines {
+        let (variant, digits) = line.split_once(' ').unwrap();
+        let message = PeerMessage::decode(&bytes(digits)).expect(variant);
+
+        assert!(format!("{message:?}").starts_with(variant), "{message:?}");
+        assert_eq!(message.encode(), bytes(digits), "{variant}");
+    }
+}
+
+#[test]
+fn decrypts_commands_and_replies_from_0_6_0() {
+    let key = Secrets::parse(SECRET_0_6_0).unwrap().frame_keys()[0];
+
+    let mut commands = Vec::new();
+    let mut replies = Vec::new();
+    for digits in include_str!("released/0.6.0/sealed.txt").lines() {
+        let Some(PeerMessage::Sealed(sealed)) = PeerMessage::decode(&bytes(digits)) else {
+            panic!("not an encrypted message: {digits}");
+        };
+        match sealed.open(&key) {
+            Some(PeerMessage::Command { command, .. }) => commands.push(command.to_string()),
+            Some(PeerMessage::Reply { result, .. }) => replies.push(result.unwrap()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    assert_eq!(commands, ["drain --persist", "resume", "weight 2"]);
+    assert_eq!(replies[2], "h2 now has weight 2");
+}
+
+#[test]
+fn replies_of_the_apply_lock_keep_their_text() {
+    for (contention, text) in [
+        (Contention::Wait, "another `onemac apply` is in progress"),
+        (
+            Contention::GiveWay,
+            "another `onemac apply` is in progress and takes precedence",
+        ),
+    ] {
+        assert_eq!(contention.reply(), text);
+        assert_eq!(Contention::from_reply(text), Some(contention));
+    }
+}
+
+#[test]
+fn unhealthy_states_keep_their_encoding() {
+    for (state, text) in [
+        (Unhealthy::Pending, "its check has no result yet"),
+        (
+            Unhealthy::PreemptDelay,
+            "it is well, and waits for `preempt_delay`",
+        ),
+        (
+            Unhealthy::Flapping,
+            "it answers again, but fails often: held out for a while",
+        ),
+        (Unhealthy::Standby("replica".into()), "standby: replica"),
+        (Unhealthy::Failed("SERVFAIL".into()), "SERVFAIL"),
+    ] {
+        let encoded = [&[text.len() as u8], text.as_bytes()].concat();
+
+        assert_eq!(postcard::to_stdvec(&state).unwrap(), encoded);
+        assert_eq!(postcard::from_bytes(&encoded), Ok(state));
     }
 }

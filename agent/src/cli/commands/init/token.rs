@@ -146,6 +146,14 @@ mod tests {
                 "onemac2_BG1haW4BAMAAAlABGJE-AgFhAMAAAgsEZXRoMAFiAMAAAgwEZXRoMAABB3VuaWNhc3TQkjIo9fi-jbTbVUpKs4IwyaDaUXVtHm-k-adRY1kInhGP0zw",
                 include_str!("released/0.5.0-plain.yaml"),
             ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAwUGAhkBB3VuaWNhc3QRZhwJSQpZx2nfdvw6OWvViRLKaDBBiOxzndJ4AoZO197DG5A",
+                include_str!("released/0.6.0-services.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAQcLZXhhbXBsZS5vcmcBB3VuaWNhc3Qyq_erxJtyLJAvhom2egc9etzkXcEzAhOTOPpNoMTPBpNiuPo",
+                include_str!("released/0.6.0-zone.yaml"),
+            ),
         ];
         for (token, file) in released {
             assert_eq!(decode(token).unwrap().0.to_yaml("secret.key"), file);
