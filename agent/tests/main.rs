@@ -18,17 +18,28 @@ fn every_test_file_is_a_module() -> std::io::Result<()> {
         "../test-env/tests/lab",
     ] {
         let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
-        let main = std::fs::read_to_string(folder.join("main.rs"))?;
-        for entry in std::fs::read_dir(&folder)? {
-            if let Some(name) = entry?.file_name().to_string_lossy().strip_suffix(".rs") {
-                let line = format!("mod {name};");
-                assert!(
-                    name == "main" || main.contains(&line),
-                    "{}/main.rs lacks `{line}`",
-                    folder.display()
-                );
-            }
+        assert_declares_its_modules(&folder, "main.rs")?;
+    }
+    Ok(())
+}
+
+fn assert_declares_its_modules(folder: &std::path::Path, root: &str) -> std::io::Result<()> {
+    let declarations = std::fs::read_to_string(folder.join(root))?;
+
+    for entry in std::fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.join("mod.rs").exists() {
+            assert_declares_its_modules(&path, "mod.rs")?;
+        } else if path.ends_with(root) || path.extension() != Some("rs".as_ref()) {
+            continue;
         }
+
+        let line = format!("mod {};", path.file_stem().unwrap_or_default().display());
+        assert!(
+            declarations.contains(&line),
+            "{}/{root} lacks `{line}`",
+            folder.display()
+        );
     }
     Ok(())
 }
