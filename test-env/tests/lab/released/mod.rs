@@ -2,10 +2,13 @@
 //! every release must still work.
 //!
 //! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324,
-//! 0.2.0 by 103584ba, 0.3.0 by 9df27780, 0.4.0 by 1733909d and 0.5.0 by ddc7aaa8. For a new
-//! release, add it to [`RELEASES`], create its directory, update
+//! 0.2.0 by 103584ba, 0.3.0 by 9df27780, 0.4.0 by 1733909d, 0.5.0 by ddc7aaa8 and 0.6.0 by
+//! f1b84ae3. For a new release, add it to [`RELEASES`], create its directory, update
 //! `test-env/release-tests/released.txt`, and run `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION
 //! test-env/test released::`. Then delete any keys that do not appear in every run.
+//!
+//! `replayed.txt` lists the changes to the kernel that a recording replays to. For the releases
+//! before 0.6.0, that release has written it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +20,7 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, binary};
 use serde_json::Value;
 
-const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
+const RELEASES: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
 
 /// One line for each command, flag, key or metric.
 type Contract = BTreeSet<String>;
@@ -271,6 +274,7 @@ fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
 /// Name of the file with a three-second recording, in which a host joins a cluster and serves
 /// alongside another host.
 const RECORDING: &str = "recording";
+const REPLAYED: &str = "replayed.txt";
 
 #[test]
 #[ignore = "needs root"]
@@ -299,10 +303,29 @@ fn recordings_still_replay() -> Result<()> {
             "{release}: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        ensure!(
-            text.contains("host h1 of cluster lab") && text.contains("kernel, change"),
-            "{release}: {text}"
-        );
+        ensure!(text.contains("host h1 of cluster lab"), "{release}: {text}");
+
+        let changes = kernel_changes(&text);
+        let pinned = snapshot(release, REPLAYED);
+        if snapshot_to_write(REPLAYED).as_ref() == Some(&pinned) {
+            fs::write(&pinned, &changes)?;
+        }
+        ensure!(!changes.is_empty(), "{release}: {text}");
+        assert_eq!(changes, fs::read_to_string(pinned)?, "{release}");
     }
     Ok(())
+}
+
+/// Returns the changes to the kernel in the output of `onemac replay`, each with its time.
+fn kernel_changes(replay: &str) -> String {
+    let mut changes = String::new();
+    let mut time = "";
+    for line in replay.lines().map(str::trim) {
+        if let Some(change) = line.strip_prefix("-> kernel, ") {
+            changes += &format!("{time} {change}\n");
+        } else if let Some((seconds, _)) = line.split_once(" s  ") {
+            time = seconds;
+        }
+    }
+    changes
 }
