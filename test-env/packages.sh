@@ -245,6 +245,7 @@ coexistence::routing::                 wireguard-tools wireguard-go
 director::unhealthy_servers::imported  keepalived ipvsadm
 harness::dnsperf::                     dnsperf
 health::dashboard::                    prometheus
+long_lived::real_servers::             haproxy redis-server redis-tools mariadb-server-core mariadb-client-core nfs-ganesha mosquitto
 migration::                            keepalived ipvsadm
 network::anycast::                     bird2
 network::link_modes::                  openvswitch-switch openvswitch-common

@@ -102,8 +102,8 @@ pub enum Command {
     /// when it is ready. SIGHUP reloads the configuration.
     ///
     /// On SIGTERM the agent shuts down gracefully: it hands its clients to the other hosts, waits
-    /// for its connections to close (at most for `timing.stop_timeout`, 30 seconds by default), and
-    /// removes its rules and interfaces. A second SIGTERM ends the wait.
+    /// for its connections to close (at most for `timing.stop_timeout`, 30 seconds by default),
+    /// closes the rest, and removes its rules and interfaces. A second SIGTERM ends the wait.
     ///
     /// If the agent is killed, the kernel keeps accepting traffic until the lease expires. An agent
     /// that starts before then continues without interruption; a later one rejoins the cluster.
@@ -319,7 +319,8 @@ pub enum Command {
         /// /etc/onemac/cluster.yaml.drain.json.
         #[arg(long)]
         persist: bool,
-        /// Wait until the host has no connections left, showing progress.
+        /// Wait until the host has no connections left, showing progress. At `timing.drain_timeout`
+        /// the host closes the rest, and this prints their number.
         #[arg(long)]
         wait: bool,
         /// A bare name, accepted only to tell the user to choose --host or --service.

@@ -12,6 +12,7 @@ use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Agent;
 use onemac_rules::MAX_REMOTE_CONNECTIONS;
 
+use super::closing::Closer;
 use super::conntrack_scan::{Clients, ConntrackScanner};
 use super::context::Context;
 use crate::gossip::peer_message::{ConnectionList, PeerMessage};
@@ -28,6 +29,7 @@ const CLIENTS_MAX: usize = 3000;
 /// This host's connections, and the connection lists received from other hosts.
 pub struct Connections {
     pub scanner: ConntrackScanner,
+    pub closer: Closer,
     /// Lists of clients with their TCP ports.
     pub lists: ConnectionLists<(IpAddr, u16)>,
 }
@@ -36,6 +38,7 @@ impl Connections {
     pub fn new() -> Result<Self> {
         Ok(Connections {
             scanner: ConntrackScanner::new()?,
+            closer: Closer::new()?,
             lists: ConnectionLists::new(MAX_REMOTE_CONNECTIONS),
         })
     }

@@ -3,6 +3,7 @@
 
 mod announcements;
 mod checks;
+mod closing;
 mod connection_lists;
 mod conntrack_scan;
 mod context;
@@ -48,6 +49,7 @@ use onemac_rules::DesiredState;
 use tokio::sync::mpsc;
 
 use self::checks::Checks;
+pub use self::closing::close_remaining_sockets;
 use self::connection_lists::Connections;
 use self::context::Context;
 use self::drain_file::DrainFile;
@@ -98,6 +100,7 @@ struct Resources {
     needs_reload: bool,
     control_requests: mpsc::Receiver<server::ControlRequest>,
     signals: Signals,
+    connections: Connections,
     files: RunFiles,
     real_servers: RealServers,
     checkpoint: Option<Box<Checkpoint>>,
@@ -152,6 +155,7 @@ pub async fn run(
     let control_requests = server::open(run_dir, events)?;
     let signals = Signals::open()?;
     let mut restart = RestartWatch::open()?;
+    let connections = Connections::new()?;
 
     let mut checkpoint_file =
         CheckpointFile::new(run_dir, &context.host.name, config_id, warnings.clone());
@@ -193,6 +197,7 @@ pub async fn run(
                 needs_reload,
                 control_requests,
                 signals,
+                connections,
                 files,
                 real_servers,
                 checkpoint: previous_run.and_then(|run| run.core),
@@ -206,6 +211,9 @@ pub async fn run(
                 && restart.is_restart()
             {
                 run_files::save_shares(run_dir, shares.clone());
+            }
+            if served.is_ok() && !restart.is_restart() {
+                close_remaining_sockets(run_dir);
             }
             let torn_down = tear_down(&kernel).await;
             served.and(torn_down)
@@ -351,6 +359,7 @@ async fn serve(
         needs_reload,
         control_requests,
         signals,
+        connections,
         mut files,
         real_servers,
         checkpoint,
@@ -429,7 +438,7 @@ async fn serve(
         checks: Checks::default(),
         links: LinkWatch::default(),
         real_servers,
-        connections: Connections::new()?,
+        connections,
         files,
         requests: Requests::default(),
         activation: Activation::default(),

@@ -38,20 +38,30 @@ fn watch(kind: SignalKind) -> Result<Signal> {
 
 /// Detects that systemd is stopping the agent in order to start it again. The unit's
 /// `RestartKillSignal` is SIGINT, because older agents handle that like SIGTERM.
-pub struct RestartWatch(Option<Signal>);
+#[derive(Default)]
+pub struct RestartWatch {
+    interrupts: Option<Signal>,
+    is_restart: bool,
+}
 
 impl RestartWatch {
     pub fn open() -> Result<Self> {
         if std::env::var_os("NOTIFY_SOCKET").is_none() {
-            return Ok(RestartWatch(None));
+            return Ok(RestartWatch::default());
         }
-        Ok(RestartWatch(Some(watch(SignalKind::interrupt())?)))
+        Ok(RestartWatch {
+            interrupts: Some(watch(SignalKind::interrupt())?),
+            is_restart: false,
+        })
     }
 
     pub fn is_restart(&mut self) -> bool {
-        self.0
-            .as_mut()
-            .is_some_and(|interrupts| interrupts.recv().now_or_never().is_some())
+        if let Some(interrupts) = &mut self.interrupts {
+            // The runtime would hide the signal from a task that has been busy.
+            let received = tokio::task::unconstrained(interrupts.recv()).now_or_never();
+            self.is_restart |= received.is_some();
+        }
+        self.is_restart
     }
 }
 

@@ -21,13 +21,15 @@ use tokio::sync::{Mutex, mpsc};
 
 use super::auth::Kind;
 use super::socket::{Datagram, GossipSocket};
-use crate::observe::status::PacketRates;
+use crate::observe::status::{GivenUp, PacketRates};
 
 /// Key under which chitchat stores each host's report body.
 const BODY_KEY: &str = "body";
 /// Key of the measured traffic, as JSON. Every release takes any key that starts with [`BODY_KEY`]
 /// for a report body.
 const TRAFFIC_KEY: &str = "traffic";
+/// Key of the counts of given-up connections, as JSON.
+const GIVEN_UP_KEY: &str = "given_up";
 
 /// Interval between chitchat rounds. A host requests lost messages at the next heartbeat, so the
 /// rounds only repair losses that it cannot detect.
@@ -124,6 +126,36 @@ impl AntiEntropy {
         let latest_run = runs.max_by_key(|id| id.generation_id)?;
         let state = chitchat.node_state(latest_run)?;
         serde_json::from_str(state.get(TRAFFIC_KEY)?).ok()
+    }
+
+    /// Publishes the counts of given-up connections. They are sent at once, because
+    /// `onemac drain --wait` may be running on any of the `peers`.
+    pub async fn publish_given_up(
+        &self,
+        totals: &GivenUp,
+        peers: impl Iterator<Item = SocketAddr>,
+    ) {
+        let value = serde_json::json!(totals);
+        self.handle
+            .with_chitchat(|chitchat| chitchat.self_node_state().set(GIVEN_UP_KEY, &value))
+            .await;
+
+        for peer in peers {
+            let _ = self.handle.gossip(peer);
+        }
+    }
+
+    /// Returns the counts of given-up connections that a host's latest agent has published, if any.
+    pub fn given_up_by(&self, host: &str) -> Option<GivenUp> {
+        let chitchat = self.handle.chitchat();
+        let chitchat = chitchat.try_lock().ok()?;
+
+        let runs = chitchat
+            .node_states()
+            .iter()
+            .filter(|(id, _)| *id.node_id == *host);
+        let (_, state) = runs.max_by_key(|(id, _)| id.generation_id)?;
+        serde_json::from_str(state.get(GIVEN_UP_KEY)?).ok()
     }
 
     /// Returns a future that completes if the gossip task terminates unexpectedly.

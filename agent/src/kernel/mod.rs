@@ -63,6 +63,8 @@ pub struct Kernel {
     has_service_routes: AtomicBool,
     /// The interfaces and addresses that an internal interface must not be connected to.
     external: watch::Sender<internal::ExternalNetwork>,
+    /// The networks behind the internal interfaces, whose clients need no slice.
+    pub guest_networks: watch::Sender<Vec<ipnet::IpNet>>,
     reverse_path: ReversePath,
     pub return_path: ReturnPath,
     /// Whether there is an IPv6 VIP but the service interface cannot use IPv6.
@@ -180,6 +182,7 @@ impl Kernel {
             service_routes: tokio::sync::Mutex::new(service_routes),
             has_service_routes: AtomicBool::new(false),
             external: watch::Sender::new(external),
+            guest_networks: watch::Sender::default(),
             reverse_path: ReversePath::default(),
             return_path: ReturnPath::default(),
             lacks_ipv6: AtomicBool::new(false),

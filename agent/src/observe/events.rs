@@ -117,6 +117,8 @@ pub enum Kind {
     #[serde(rename = "warning_over")]
     #[value(name = "warning_over")]
     WarningResolved,
+    /// This host has given up connections at `drain_timeout` or `stop_timeout`.
+    ConnectionsClosed,
 }
 
 impl Kind {

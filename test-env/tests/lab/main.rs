@@ -12,6 +12,7 @@ mod faults;
 mod harness;
 mod health;
 mod host_setup;
+mod long_lived;
 mod migration;
 mod network;
 mod operation;

@@ -12,7 +12,7 @@ use super::inspect;
 use super::progress::Progress;
 use crate::control::client;
 use crate::control::messages::{
-    AdminCommand, CommandRequest, CommandResponse, Host, MovingSlice, Status,
+    AdminCommand, CommandRequest, CommandResponse, GivenUpCount, Host, MovingSlice, Status,
 };
 use crate::util::error::{Failure, Result};
 use crate::util::names::{NAMED_CONNECTIONS, format_age, format_clients, pluralize};
@@ -63,6 +63,7 @@ pub fn drain(
             service: service.clone(),
         }
     };
+    let before = wait.then(|| inspect::status(run_dir)).transpose()?;
     send_admin_command(run_dir, host.clone(), command)?;
 
     if persist {
@@ -71,8 +72,9 @@ pub fn drain(
         println!("a drain ends when the host reboots, unless you use `onemac drain --persist`");
     }
 
-    if wait {
-        wait_until_empty(run_dir, host, service.as_deref())?;
+    if let Some(before) = before {
+        let name = host.as_deref().unwrap_or(&before.host);
+        wait_until_empty(run_dir, &before, name, service.as_deref())?;
     }
     Ok(())
 }
@@ -179,18 +181,27 @@ pub fn send(run_dir: &Path, url_path: &str, body: &impl serde::Serialize) -> Res
 }
 
 /// Waits until a host has handed over all slices of a service and has no connections to it left.
-fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>) -> Result<()> {
+/// `before` is the status from before the drain.
+fn wait_until_empty(
+    run_dir: &Path,
+    before: &Status,
+    name: &str,
+    service: Option<&str>,
+) -> Result<()> {
     let mut progress = Progress::new();
+    let mut last_total = total_given_up(before, name, service);
+    let mut given_up = GivenUpCount::default();
+    let mut expects_counts = false;
+
     loop {
         sleep(POLL);
         let status = inspect::status(run_dir)?;
-        let name = host.as_deref().unwrap_or(&status.host);
 
-        let drained_host = status
-            .hosts
-            .iter()
-            .find(|host| host.name.eq_ignore_ascii_case(name));
-        let Some(drained_host) = drained_host.filter(|host| host.alive) else {
+        let total = total_given_up(&status, name, service);
+        given_up += total.since(last_total);
+        last_total = total;
+
+        let Some(drained_host) = find_host(&status, name).filter(|host| host.alive) else {
             // The host was removed from the configuration, and exits once its connections have
             // closed.
             if name == status.host && !status.moving.is_empty() {
@@ -206,13 +217,40 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
         }
 
         let Some(remaining) = describe_remaining(&status, drained_host, name, service) else {
+            // Another host's counts may arrive just after its report.
+            if std::mem::take(&mut expects_counts) {
+                continue;
+            }
             drop(progress);
-            let to_service = service.map_or(String::new(), |service| format!(" to {service}"));
-            println!("{name} has no connections{to_service} left");
+            println!("{}", describe_outcome(name, service, given_up));
             return Ok(());
         };
+        expects_counts = drained_host.name != status.host;
         progress.update(remaining);
     }
+}
+
+fn find_host<'a>(status: &'a Status, name: &str) -> Option<&'a Host> {
+    status
+        .hosts
+        .iter()
+        .find(|host| host.name.eq_ignore_ascii_case(name))
+}
+
+fn total_given_up(status: &Status, name: &str, service: Option<&str>) -> GivenUpCount {
+    let totals = find_host(status, name).and_then(|host| host.given_up.as_ref());
+    totals
+        .map(|totals| totals.total(service))
+        .unwrap_or_default()
+}
+
+fn describe_outcome(name: &str, service: Option<&str>, given_up: GivenUpCount) -> String {
+    if given_up != GivenUpCount::default() {
+        return format!("`timing.drain_timeout` has passed, so {name} {given_up}");
+    }
+
+    let to_service = service.map_or(String::new(), |service| format!(" to {service}"));
+    format!("{name} has no connections{to_service} left")
 }
 
 /// Returns whether a host is drained for `service`, or for any service if that is `None`.
@@ -239,6 +277,14 @@ fn describe_remaining(
         return Some(format!(
             "waiting for other hosts to take over the clients of {name}"
         ));
+    }
+
+    if host
+        .given_up
+        .as_ref()
+        .is_some_and(|totals| totals.in_progress)
+    {
+        return Some(format!("closing the remaining connections on {name}"));
     }
 
     // These slices have a new owner, but may still have connections on the host. An older agent

@@ -278,7 +278,7 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
 /// Removes the rules and interfaces that the last host of a cluster left in the kernel when it was
 /// stopped, unless a new agent has started in the meantime. Changes made by the operator are kept.
 fn clean_leftovers(run_dir: &Path) -> Result<()> {
-    runtime()?.block_on(wait_for_restart_grace())?;
+    let has_grace_passed = runtime()?.block_on(wait_for_restart_grace())?;
 
     let Ok(_lock) = Lock::acquire() else {
         return Ok(());
@@ -287,20 +287,23 @@ fn clean_leftovers(run_dir: &Path) -> Result<()> {
         return Ok(());
     };
 
+    if has_grace_passed {
+        daemon::close_remaining_sockets(run_dir);
+    }
     runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
     crate::director::ipvs::clean(run_dir)?;
     daemon::run_files::remove(run_dir, false);
     Ok(())
 }
 
-async fn wait_for_restart_grace() -> Result<()> {
+/// Returns `false` if the wait was cut short, in which case a new agent may still start.
+async fn wait_for_restart_grace() -> Result<bool> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::failed)?;
     tokio::select! {
-        () = tokio::time::sleep(RESTART_GRACE) => {}
+        () = tokio::time::sleep(RESTART_GRACE) => Ok(true),
         // systemd terminates any processes left behind by a stopped unit.
-        _ = terminate.recv() => {}
+        _ = terminate.recv() => Ok(false),
     }
-    Ok(())
 }
 
 fn clean(run_dir: &Path) -> Result<()> {

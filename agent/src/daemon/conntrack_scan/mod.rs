@@ -1,7 +1,7 @@
 //! Conntrack scans. All tracked connections are listed periodically for as long as handed-over
 //! slices may still have connections on this host.
 
-mod replication;
+pub(super) mod replication;
 mod stranded;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use crate::util::error::Result;
 use crate::util::names::NAMED_CONNECTIONS;
 
 /// Delay between a handover and the first scan, minimum interval between scans, and minimum pause
-/// as a multiple of the last scan's duration. Each scan has to list all of the host's connections.
+/// as a multiple of the last scan's CPU time. Each scan has to list all of the host's connections.
 const FIRST_SCAN_DELAY: Duration = Duration::from_millis(50);
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_FACTOR: u32 = 10;
@@ -77,8 +77,13 @@ pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 /// What a scan has found. Clients are included only if they were requested.
 type Findings = (LiveConnectionsBySlice, Option<(ConfigId, Clients)>);
 
-/// Start time of a scan and its findings, which are `None` if the scan failed.
-type ScanResult = (Time, Option<Findings>);
+struct ScanResult {
+    started_at: Time,
+    /// On a busy host, this is far less than the time that the scan has taken.
+    cpu_time: Duration,
+    /// `None` if the scan failed.
+    findings: Option<Findings>,
+}
 
 /// Parameters of a scan.
 struct Scan {
@@ -179,13 +184,14 @@ impl ConntrackScanner {
         &mut self,
         node: &Node,
     ) -> Option<(ConntrackScan, Option<(ConfigId, Clients)>)> {
-        let Some((at, found)) = self.results.recv().await else {
+        let Some(result) = self.results.recv().await else {
             // The scanner thread has exited, so no result will ever arrive.
             return std::future::pending().await;
         };
         self.running = false;
-        self.schedule_next(at, node);
+        self.schedule_next(result.started_at, result.cpu_time, node);
 
+        let found = result.findings;
         if found.is_none() && !self.failed {
             tracing::warn!(
                 "cannot list this host's connections (is the nf_conntrack_netlink module \
@@ -195,15 +201,13 @@ impl ConntrackScanner {
         self.failed = found.is_none();
 
         let (live, clients) = found?;
-        let scan = for_core(at, &live, node);
+        let scan = for_core(result.started_at, &live, node);
         self.live = Some(live);
         Some((scan, clients))
     }
 
     /// Schedules the scan after the one that has just finished.
-    fn schedule_next(&mut self, started_at: Time, node: &Node) {
-        let took = clock::now().since(started_at);
-
+    fn schedule_next(&mut self, started_at: Time, cpu_time: Duration, node: &Node) {
         // The scan does not cover slices that were handed over after it started.
         let mut handovers = node.moving_slices().values().flat_map(BTreeMap::values);
         let has_missed_slices = handovers.any(|&since| since >= started_at);
@@ -213,22 +217,31 @@ impl ConntrackScanner {
             SCAN_INTERVAL
         };
 
-        self.not_before = clock::now() + took * PAUSE_FACTOR;
+        self.not_before = clock::now() + cpu_time * PAUSE_FACTOR;
         self.due = Some(self.not_before.max(clock::now() + pause));
     }
 }
 
 /// Deletes the conntrack entries of the TCP connections to the VIPs in these slices, which a
 /// stopping agent has given up. Their clients' resets go to other hosts, so the entries would stay
-/// for days and hold up every later stop and drain. The sockets are left open, because an idle
-/// client can still continue if its slice returns.
+/// for days and hold up every later stop and drain.
 pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
+    // conntrackd would delete the entries on the other host too.
+    if replication::is_running() {
+        return;
+    }
+
     let config = &context.config;
     let seed = context.secrets.hash_seed();
 
     let result = Rules::open().and_then(|mut rules| {
         rules.delete_connections(&config.vips, &|connection| {
+            // Without its entry, such a socket would seem to belong to another port's service.
+            let (server, server_port) = connection.server;
+            let is_redirected = server == connection.vip && server_port != connection.port;
+
             connection.protocol == Protocol::Tcp
+                && !is_redirected
                 && config.vips.contains(&connection.vip)
                 && !config.vips.contains(&connection.client)
                 && slices.contains(&service_and_slice(config, seed, connection))
@@ -243,15 +256,24 @@ pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
 /// netfilter socket makes the kernel finish cleaning up earlier transactions, which blocks new
 /// transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
+    // A large table takes longer to list than a short lease lasts.
+    let _ = onemac_checks::drop_realtime_priority();
+
     let mut socket = None;
     while let Ok(scan) = inbox.recv() {
         let started_at = clock::now();
+        let cpu_time_before = clock::thread_cpu_time();
         let findings = scan
             .run(&mut socket)
             .inspect_err(|error| tracing::debug!("{error}"))
             .ok();
 
-        if done.send((started_at, findings)).is_err() {
+        let result = ScanResult {
+            started_at,
+            cpu_time: clock::thread_cpu_time().saturating_sub(cpu_time_before),
+            findings,
+        };
+        if done.send(result).is_err() {
             return;
         }
     }
@@ -319,7 +341,7 @@ impl Scan {
 }
 
 /// Selects the connections that work only while this host accepts their slice.
-struct ConnectionFilter<'a> {
+pub(super) struct ConnectionFilter<'a> {
     config: &'a ClusterConfig,
     /// This host's addresses, if it is a router.
     own_addresses: BTreeSet<IpAddr>,
@@ -328,7 +350,7 @@ struct ConnectionFilter<'a> {
 }
 
 impl<'a> ConnectionFilter<'a> {
-    fn new(config: &'a ClusterConfig) -> Self {
+    pub(super) fn new(config: &'a ClusterConfig) -> Self {
         let own_addresses = if config.router {
             addresses::list(None).collect()
         } else {
@@ -342,7 +364,7 @@ impl<'a> ConnectionFilter<'a> {
         }
     }
 
-    fn needs_slice(&self, connection: &Connection) -> bool {
+    pub(super) fn needs_slice(&self, connection: &Connection) -> bool {
         let config = self.config;
         let is_served = config.router || config.vips.contains(&connection.vip);
         let endpoints = (connection.client, connection.vip);
@@ -408,7 +430,11 @@ fn service_of<'a>(config: &'a ClusterConfig, connection: &Connection) -> &'a str
 }
 
 /// Returns the service and slice of a connection.
-fn service_and_slice(config: &ClusterConfig, seed: u32, connection: &Connection) -> (String, u32) {
+pub(super) fn service_and_slice(
+    config: &ClusterConfig,
+    seed: u32,
+    connection: &Connection,
+) -> (String, u32) {
     let service = service_of(config, connection);
     let affinity = setup::affinity(config, service);
     let port = Some(connection.client_port);
@@ -480,17 +506,21 @@ mod tests {
         assert_eq!(all.clients(), [40, 30, 20].map(client));
     }
 
-    /// A scan that took one second is followed by a ten-second pause, even if the next scan is
-    /// urgent.
+    /// A scan that used one second of CPU time is followed by a ten-second pause, however long it
+    /// had to wait for the CPU, and even if the next scan is urgent.
     #[tokio::test]
     async fn urgent_request_respects_pause_after_long_scan() {
         let mut scanner = ConntrackScanner::new().unwrap();
-        let began = clock::now() - Duration::from_secs(1);
+        let began = clock::now() - Duration::from_secs(5);
         scanner.running = true;
         let (done, results) = mpsc::unbounded_channel();
         scanner.results = results;
-        done.send((began, Some((LiveConnectionsBySlice::new(), None))))
-            .unwrap();
+        done.send(ScanResult {
+            started_at: began,
+            cpu_time: Duration::from_secs(1),
+            findings: Some((LiveConnectionsBySlice::new(), None)),
+        })
+        .unwrap();
         let cluster = onemac_core::view::Cluster {
             name: "t".into(),
             config: onemac_core::view::ConfigId([1; 16]),
@@ -506,6 +536,7 @@ mod tests {
         scanner.result(&node).await.unwrap();
         let due = scanner.due().unwrap();
         assert!(due.since(clock::now()) > Duration::from_secs(9));
+        assert!(due.since(clock::now()) <= Duration::from_secs(1) * PAUSE_FACTOR);
         scanner.expedite();
         assert!(
             scanner.due().unwrap().since(clock::now()) > Duration::from_secs(1),

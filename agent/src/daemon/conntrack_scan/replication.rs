@@ -7,7 +7,7 @@ use nix::libc::{NETLINK_NETFILTER, NFNLGRP_CONNTRACK_DESTROY, NFNLGRP_CONNTRACK_
 const GROUPS: u32 = (1 << (NFNLGRP_CONNTRACK_NEW - 1)) | (1 << (NFNLGRP_CONNTRACK_DESTROY - 1));
 
 /// Whether any socket in this network namespace receives conntrack's events.
-pub(super) fn is_running() -> bool {
+pub fn is_running() -> bool {
     let sockets = std::fs::read_to_string("/proc/net/netlink").unwrap_or_default();
     sockets.lines().any(is_subscriber)
 }

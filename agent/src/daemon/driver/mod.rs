@@ -2,6 +2,7 @@
 //! decisions.
 
 mod activation;
+mod closing;
 mod config;
 mod config_jobs;
 mod inputs;
@@ -113,6 +114,9 @@ impl Driver {
     /// Runs the event loop until the agent exits or a fatal error occurs.
     pub async fn drive(mut self, inputs: Inputs) -> Result<ExitState> {
         let result = self.run(inputs).await;
+        if result.is_ok() {
+            self.give_up_connections().await;
+        }
         self.stop_roles().await;
         self.files.recorder.finish(RECORDER_FLUSH_TIMEOUT);
         result?;

@@ -9,7 +9,6 @@ use onemac_decisions::exchange::Outgoing;
 use super::Driver;
 use super::activation::Ordered;
 use crate::daemon::conntrack_scan::LiveConnections;
-use crate::daemon::conntrack_scan::forget_connections;
 use crate::daemon::stop_wait::StopWait;
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
@@ -27,6 +26,7 @@ impl Driver {
         self.run_relay();
 
         self.connections.scanner.schedule_if_needed(&self.agent);
+        self.close_expired_connections().await;
         self.store_persistent_drain();
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
@@ -281,7 +281,6 @@ impl Driver {
             if !is_interrupted {
                 self.housekeeping.wait_log.give_up(now);
             }
-            forget_connections(&self.context, self.agent.abandoned_slices());
         }
 
         is_late || is_forced || has_left

@@ -3,7 +3,7 @@
 mod hook_routes;
 mod hook_thread;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use onemac_config::Role;
@@ -43,6 +43,11 @@ impl RoleReporter {
 
     pub fn reconfigure(&self, context: &Context) {
         self.addresses.reconfigure(&context.config);
+    }
+
+    /// See [`AddressKeeper::retain_routes`].
+    pub fn retain_routes(&self, services: BTreeSet<String>) {
+        self.addresses.retain_routes(services);
     }
 
     pub fn get(&self, service: &str) -> Option<Role> {

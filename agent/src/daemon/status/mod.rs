@@ -278,6 +278,7 @@ impl Snapshot<'_> {
             moving: live.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
             connections: remaining.connections,
             oldest_s: remaining.oldest_s,
+            given_up: self.transports.anti_entropy.given_up_by(&host.name),
             drained: host.report.drained.iter().cloned().collect(),
             services: self.eligibility_by_service(host),
             secret: secrets_in_use

@@ -1,5 +1,5 @@
 //! The task that gives this host the addresses and routes of exactly those services for which the
-//! rules make it active.
+//! rules make it active. Routes stay for longer if established connections may need them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -42,6 +42,7 @@ pub struct AddressKeeper {
     requests: mpsc::UnboundedSender<Request>,
     fenced: watch::Receiver<Fenced>,
     routes: watch::Sender<ConfiguredRoutes>,
+    retained: watch::Sender<BTreeSet<String>>,
 }
 
 enum Request {
@@ -68,10 +69,13 @@ impl AddressKeeper {
         let (requests, inbox) = mpsc::unbounded_channel();
         let fenced = kernel.netfilter.fenced.clone();
         let routes = watch::Sender::new(ConfiguredRoutes::new(config));
+        // The previous agent may have left connections of any service.
+        let retained = watch::Sender::new(routes.borrow().by_service.keys().cloned().collect());
         let task = Task {
             kernel: Arc::clone(kernel),
             fenced: fenced.borrow().clone(),
             routes: routes.subscribe(),
+            retained: retained.subscribe(),
             has_had_default_route: false,
             held: Vec::new(),
             withheld: BTreeSet::new(),
@@ -86,6 +90,15 @@ impl AddressKeeper {
             requests,
             fenced,
             routes,
+            retained,
+        }
+    }
+
+    /// Sets the services whose routes are not removed when this host steps down.
+    pub fn retain_routes(&self, services: BTreeSet<String>) {
+        if *self.retained.borrow() != services {
+            self.retained.send_replace(services);
+            let _ = self.requests.send(Request::Check);
         }
     }
 
@@ -136,6 +149,8 @@ struct Task {
     kernel: Arc<Kernel>,
     fenced: Fenced,
     routes: watch::Receiver<ConfiguredRoutes>,
+    /// The services whose routes stay, but are not restored, while this host is not active.
+    retained: watch::Receiver<BTreeSet<String>>,
     /// Whether `routes` has ever had a default route. A reload that removes it is not a fault.
     has_had_default_route: bool,
     /// The addresses that the interfaces had after the last check.
@@ -317,8 +332,10 @@ impl Task {
             .routes
             .borrow()
             .of_services(&self.fenced.active_services);
+        let retained = self.routes.borrow().of_services(&self.retained.borrow());
+        let kept = &wanted | &retained;
 
-        let removed = routes.remove_except(&kernel.links, &wanted).await;
+        let removed = routes.remove_except(&kernel.links, &kept).await;
         for route in removed.iter().flatten() {
             tracing::info!("removed the {route}");
         }

@@ -6,12 +6,14 @@
 
 mod address;
 mod fault;
+mod given_up;
 mod reason;
 mod standing;
 mod state;
 
 pub use self::address::ServiceAddress;
 pub use self::fault::{Problem, Subject, Warning};
+pub use self::given_up::{GivenUp, GivenUpByService, GivenUpCount};
 pub use self::standing::{CheckState, Exclusion, ReducedShare, ShareReason};
 pub use self::state::{ServiceMode, State};
 
@@ -305,6 +307,9 @@ pub struct Host {
     pub connections: u32,
     /// Age of the oldest of those connections in seconds, or 0 if unknown.
     pub oldest_s: u32,
+    /// `None` until the host's current agent has reached `drain_timeout`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub given_up: Option<GivenUp>,
     /// Services that an operator has drained on the host.
     pub drained: Vec<String>,
     /// For each service, whether the host may serve it and, if not, why.

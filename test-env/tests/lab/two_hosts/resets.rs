@@ -131,6 +131,11 @@ fn host_that_has_left_is_not_waited_for() -> Result<()> {
     with_sessions_on_h1(
         &plan("unicast", &format!("{LONG_WAIT}, drain_timeout: 1s")),
         |lab, sessions| {
+            // Only the new owner's resets may reach the clients.
+            let rules = "table inet test { chain out { type filter hook output priority 0; \
+                         tcp flags rst drop; }; }";
+            lab.host(1).netns().run("nft", &[rules])?;
+
             let status = lab.host(1).stop_agent()?;
             ensure!(status.success(), "{status}");
             lab.wait_settled()?;

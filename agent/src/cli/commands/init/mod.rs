@@ -37,6 +37,12 @@ const DNS_CHECK_LIMITS: &str = "The DNS check only tests that the server replies
                                 upstream (see `random_label`). docs/how-to/nameservers.md has \
                                 both checks.";
 
+const MYSQL_PORT: u16 = 3306;
+const MYSQL_CHECK_RISK: &str = "The check for port 3306 connects without logging in. MariaDB and \
+                                MySQL count that as an error, even through a proxy, and block the \
+                                host after `max_connect_errors`. Set `skip_name_resolve` on the \
+                                database, or use the check in docs/reference/applications.md.";
+
 /// Describes the new cluster.
 #[derive(Args, Debug)]
 pub struct InitArgs {
@@ -228,11 +234,13 @@ fn write_and_check(
         println!("{}\n", wrap_words(reason.split(' '), WIDTH, 0).join("\n"));
     }
 
-    if settings.services.contains(&Preset::Dns) {
-        println!(
-            "{}\n",
-            wrap_words(DNS_CHECK_LIMITS.split(' '), WIDTH, 0).join("\n")
-        );
+    for service in &settings.services {
+        let note = match service {
+            Preset::Dns => DNS_CHECK_LIMITS,
+            Preset::Tcp(MYSQL_PORT) => MYSQL_CHECK_RISK,
+            _ => continue,
+        };
+        println!("{}\n", wrap_words(note.split(' '), WIDTH, 0).join("\n"));
     }
 
     let verdict = doctor::summarise(file, &me.name);

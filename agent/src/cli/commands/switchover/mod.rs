@@ -11,8 +11,9 @@ use self::plan::Plan;
 use super::progress::Progress;
 use super::{admin, inspect};
 use crate::control::config_drift;
-use crate::control::messages::{AdminCommand, CommandRequest, Host};
+use crate::control::messages::{AdminCommand, CommandRequest, Host, Status};
 use crate::util::error::Result;
+use crate::util::names::{format_age, pluralize};
 use crate::util::runtime::runtime;
 
 const POLL: Duration = Duration::from_millis(200);
@@ -40,6 +41,12 @@ pub fn switchover(run_dir: &Path, host: &str, service: Option<&str>) -> Result<(
 
     wait_until_active(run_dir, &plan, status.slices)?;
     println!("{target} is active for {service}");
+    report_remaining_connections(
+        &inspect::status(run_dir)?,
+        &plan,
+        config.timing.drain_timeout,
+    );
+
     for host in kept {
         println!(
             "{service} stays drained on {host}, which would otherwise take it back (`preempt`); \
@@ -48,6 +55,32 @@ pub fn switchover(run_dir: &Path, host: &str, service: Option<&str>) -> Result<(
         );
     }
     Ok(())
+}
+
+/// Points out the hosts that still have established connections of the service.
+fn report_remaining_connections(status: &Status, plan: &Plan, drain_timeout: Duration) {
+    for host in &status.hosts {
+        let service = host.services.get(&plan.service);
+        let moving = service.and_then(|service| service.moving).unwrap_or(0);
+        if moving == 0 || host.connections == 0 {
+            continue;
+        }
+
+        // The host's count covers all services.
+        let connections = if moving == host.moving {
+            pluralize(host.connections, "open connection")
+        } else {
+            "open connections".into()
+        };
+        println!(
+            "{} still has {connections}, which may stay there for up to {} \
+             (`timing.drain_timeout`). If all clients of {} must be on one host, give it \
+             `cut_connections: true`",
+            host.name,
+            format_age(drain_timeout.as_secs()),
+            plan.service
+        );
+    }
 }
 
 /// Carries out the plan, and adds each host that may have been drained to `drained`.

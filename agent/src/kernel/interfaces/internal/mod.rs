@@ -157,6 +157,14 @@ impl NetworkSnapshot {
             .map(|(_, network)| network)
     }
 
+    fn guest_networks(&self, external: &ExternalNetwork) -> Vec<IpNet> {
+        let interfaces = classify(self, external).into_iter();
+        interfaces
+            .flat_map(|index| self.networks_on(index))
+            .copied()
+            .collect()
+    }
+
     fn is_internal(&self, device: &Interface, external: &ExternalNetwork) -> bool {
         let is_candidate = device.index != external.service
             && !self.used_by_other_instances.contains(&device.index)
@@ -230,6 +238,7 @@ pub(crate) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<u32>) -> Result<()>
         handle,
         external: kernel.external.subscribe(),
         known,
+        guest_networks: kernel.guest_networks.clone(),
         reverse_path: kernel.reverse_path.clone(),
         return_path: kernel.return_path.clone(),
         warnings: kernel.warnings.clone(),
@@ -245,6 +254,7 @@ struct Monitor {
     external: watch::Receiver<ExternalNetwork>,
     /// The internal interfaces that the ruleset lists.
     known: BTreeSet<u32>,
+    guest_networks: watch::Sender<Vec<IpNet>>,
     reverse_path: ReversePath,
     return_path: ReturnPath,
     warnings: Warnings,
@@ -282,6 +292,8 @@ impl Monitor {
                 drain_during(&mut notifications, read_snapshot(&self.handle)).await;
             let scan_failed = snapshot.is_err();
             if let Ok(snapshot) = &snapshot {
+                self.guest_networks
+                    .send_replace(snapshot.guest_networks(&external));
                 self.update_route_monitoring(snapshot, &external, &mut baseline)
                     .await;
             }

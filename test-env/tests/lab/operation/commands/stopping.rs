@@ -1,6 +1,7 @@
 //! Tests how long a stopping agent waits, and which drains outlast a reboot.
 
 use std::fs;
+use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, TcpStream};
 
 use anyhow::{Result, ensure};
@@ -96,11 +97,14 @@ fn stop_timeout_ends_the_wait_for_an_idle_connection() -> Result<()> {
         "{}",
         host.agent_log(20)
     );
-    ensure_next_drain_finishes(&lab, host)?;
-    // Its client was idle all the time, so it can continue.
-    ensure_output(host, 0, &["resume"], &[])?;
-    lab.wait_settled()?;
-    echo(&mut stream)
+
+    // Both ends learn of it, although the client sends nothing.
+    let outcome = stream
+        .read_to_end(&mut Vec::new())
+        .map_err(|error| error.kind());
+    ensure!(outcome == Err(ErrorKind::ConnectionReset), "{outcome:?}");
+    wait_for(&lab, "the server", || Ok(host.echo_connections() == 0))?;
+    ensure_next_drain_finishes(&lab, host)
 }
 
 #[test]
