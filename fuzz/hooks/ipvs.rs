@@ -1,13 +1,13 @@
 //! Entry point for fuzzing the IPVS parser. Compiled into `onemac-ipvs` with `--cfg fuzzing` only.
 
+use onemac_linux::netlink::messages;
+
 use crate::codec::{read_daemon, read_destination, read_service, read_timeouts};
-use crate::socket::split;
 
 /// Parses `data` as a series of netlink messages.
-pub fn reply(mut data: &[u8]) {
-    while let Some((header, rest)) = split(data) {
-        data = rest;
-        let attributes = header.body.get(4..).unwrap_or_default();
+pub fn reply(data: &[u8]) {
+    for message in messages(data) {
+        let attributes = message.payload.get(4..).unwrap_or_default();
         let _ = (
             read_service(attributes),
             read_daemon(attributes),

@@ -17,7 +17,6 @@
     )
 )]
 
-mod attributes;
 mod codec;
 pub mod command;
 mod difference;

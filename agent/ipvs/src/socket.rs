@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use netlink_sys::protocols::NETLINK_GENERIC;
-use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
+use nix::libc::NETLINK_GENERIC;
+use onemac_linux::netlink::attributes::{Reader, Writer};
+use onemac_linux::netlink::{self, Expect, Socket};
 
-use crate::attributes::{Reader, Writer};
 use crate::codec::{self, Message, command};
 use crate::difference::Change;
 use crate::table::{Key, ServiceState, SyncDaemon, Timeouts};
@@ -40,24 +40,16 @@ pub enum Error {
     Socket(&'static str, io::Error),
 }
 
-/// Constants from include/uapi/linux/netlink.h and genetlink.h.
-const REQUEST: u16 = 0x01;
-const ACK: u16 = 0x04;
-const DUMP: u16 = 0x300;
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
+/// Constants from include/uapi/linux/genetlink.h.
 const CONTROL: u16 = 0x10;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
-/// Combined length in bytes of the netlink and generic netlink headers that precede the attributes.
-const HEADERS: usize = 16 + 4;
 
 /// A connection to IPVS in the network namespace where it was opened.
 pub struct Ipvs {
     socket: Socket,
     family: u16,
-    sequence: u32,
 }
 
 impl Ipvs {
@@ -67,17 +59,22 @@ impl Ipvs {
     ///
     /// Returns [`Error::NoIpvs`] if the IPVS module is not loaded.
     pub fn open() -> Result<Self, Error> {
-        let socket = connect().map_err(|e| Error::Socket("open a generic netlink socket", e))?;
+        let socket = Socket::open(NETLINK_GENERIC)
+            .map_err(|e| Error::Socket("open a generic netlink socket", e))?;
         let mut ipvs = Ipvs {
             socket,
             family: CONTROL,
-            sequence: 0,
         };
 
         let family_request = Message::new(GET_FAMILY, |w: &mut Writer| w.text(FAMILY_NAME, "IPVS"));
-        let replies = match ipvs.request(&family_request, 0) {
-            Err(Failure::Kernel(Errno::ENOENT)) => return Err(Error::NoIpvs),
-            Err(failure) => return Err(failure.into_error("look up the IPVS netlink family")),
+        let replies = match ipvs.request(&family_request, Expect::Object) {
+            Err(netlink::Error::Kernel(Errno::ENOENT)) => return Err(Error::NoIpvs),
+            Err(failure) => {
+                return Err(Error::Socket(
+                    "look up the IPVS netlink family",
+                    failure.into(),
+                ));
+            }
             Ok(replies) => replies,
         };
 
@@ -91,11 +88,11 @@ impl Ipvs {
     /// Reads the whole table, including traffic counters.
     pub fn table(&mut self) -> Result<Vec<ServiceState>, Error> {
         self.dump_table()
-            .map_err(|failure| failure.into_error("list the virtual services"))
+            .map_err(|failure| Error::Socket("list the virtual services", failure.into()))
     }
 
-    fn dump_table(&mut self) -> Result<Vec<ServiceState>, Failure> {
-        let services = self.request(&Message::new(command::GET_SERVICE, |_| {}), DUMP)?;
+    fn dump_table(&mut self) -> Result<Vec<ServiceState>, netlink::Error> {
+        let services = self.request(&Message::new(command::GET_SERVICE, |_| {}), Expect::Dump)?;
 
         let mut table = Vec::new();
         for attributes in services {
@@ -104,7 +101,7 @@ impl Ipvs {
             };
 
             let key = service.key;
-            let servers = self.request(&codec::get_destinations(&key), DUMP)?;
+            let servers = self.request(&codec::get_destinations(&key), Expect::Dump)?;
             let servers = servers
                 .iter()
                 .filter_map(|a| codec::read_destination(a, key.is_ipv6()));
@@ -159,9 +156,9 @@ impl Ipvs {
 
     /// Lists the running synchronisation daemons.
     pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, Error> {
-        let replies = self.request(&Message::new(command::GET_DAEMON, |_| {}), DUMP);
-        let replies =
-            replies.map_err(|failure| failure.into_error("list the synchronisation daemons"))?;
+        let replies = self.request(&Message::new(command::GET_DAEMON, |_| {}), Expect::Dump);
+        let replies = replies
+            .map_err(|failure| Error::Socket("list the synchronisation daemons", failure.into()))?;
         Ok(replies
             .iter()
             .filter_map(|attributes| codec::read_daemon(attributes))
@@ -182,8 +179,9 @@ impl Ipvs {
 
     /// Reads the connection timeouts.
     pub fn timeouts(&mut self) -> Result<Timeouts, Error> {
-        let replies = self.request(&Message::new(command::GET_CONFIG, |_| {}), 0);
-        let replies = replies.map_err(|failure| failure.into_error("read the timeouts"))?;
+        let replies = self.request(&Message::new(command::GET_CONFIG, |_| {}), Expect::Object);
+        let replies =
+            replies.map_err(|failure| Error::Socket("read the timeouts", failure.into()))?;
         Ok(replies
             .first()
             .map(|attributes| codec::read_timeouts(attributes))
@@ -196,112 +194,30 @@ impl Ipvs {
     }
 
     fn execute(&mut self, message: &Message, what: impl FnOnce() -> String) -> Result<(), Error> {
-        match self.request(message, ACK) {
+        match self.request(message, Expect::Acknowledgement) {
             Ok(_) => Ok(()),
-            Err(Failure::Kernel(errno)) => Err(Error::Refused {
+            Err(netlink::Error::Kernel(errno)) => Err(Error::Refused {
                 what: what(),
                 errno,
             }),
-            Err(Failure::Socket(e)) => Err(Error::Socket("communicate with IPVS", e)),
+            Err(netlink::Error::Socket(e)) => Err(Error::Socket("communicate with IPVS", e)),
         }
     }
 
     /// Sends a message and returns the attributes of all replies.
-    fn request(&mut self, message: &Message, flags: u16) -> Result<Vec<Vec<u8>>, Failure> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let bytes = self.encode(message, flags);
-        self.socket.send(&bytes, 0).map_err(Failure::Socket)?;
-
-        let mut replies = Vec::new();
-        loop {
-            let (datagram, _) = self.socket.recv_from_full().map_err(Failure::Socket)?;
-            let mut rest = datagram.as_slice();
-            while let Some((header, tail)) = split(rest) {
-                rest = tail;
-                if header.sequence != self.sequence {
-                    continue;
-                }
-                if matches!(header.kind, ERROR | DONE) {
-                    check_status(header.body)?;
-                    return Ok(replies);
-                }
-
-                // The attributes follow the generic netlink header.
-                replies.push(header.body.get(4..).unwrap_or_default().to_vec());
-
-                // A request for a single object gets one reply and no terminating message.
-                if flags == 0 {
-                    return Ok(replies);
-                }
-            }
-        }
-    }
-
-    fn encode(&self, message: &Message, flags: u16) -> Vec<u8> {
-        let length = HEADERS + message.attributes.len();
-        let mut bytes = Vec::with_capacity(length);
-
-        // The netlink header, which ends with a port ID of 0.
-        bytes.extend(u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
-        bytes.extend(self.family.to_ne_bytes());
-        bytes.extend((REQUEST | flags).to_ne_bytes());
-        bytes.extend(self.sequence.to_ne_bytes());
-        bytes.extend([0; 4]);
-
+    fn request(
+        &mut self,
+        message: &Message,
+        expect: Expect,
+    ) -> Result<Vec<Vec<u8>>, netlink::Error> {
         // The generic netlink header: the command, version 1 and two reserved bytes.
-        bytes.extend([message.command, 1, 0, 0]);
-        bytes.extend(&message.attributes);
-        bytes
+        let header = [message.command, 1, 0, 0];
+        let payload = [&header[..], &message.attributes].concat();
+
+        let replies = self.socket.request(self.family, expect, &payload)?;
+        let attributes = replies
+            .iter()
+            .map(|reply| reply.get(header.len()..).unwrap_or_default().to_vec());
+        Ok(attributes.collect())
     }
-}
-
-fn connect() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_GENERIC)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    Ok(socket)
-}
-
-/// Fails if the message that ends a reply has an error code.
-fn check_status(body: &[u8]) -> Result<(), Failure> {
-    match body.first_chunk().copied().map(i32::from_ne_bytes) {
-        Some(code) if code < 0 => Err(Failure::Kernel(Errno::from_raw(-code))),
-        _ => Ok(()),
-    }
-}
-
-enum Failure {
-    Kernel(Errno),
-    Socket(io::Error),
-}
-
-impl Failure {
-    fn into_error(self, what: &'static str) -> Error {
-        match self {
-            Failure::Kernel(errno) => Error::Socket(what, errno.into()),
-            Failure::Socket(error) => Error::Socket(what, error),
-        }
-    }
-}
-
-pub(crate) struct Header<'a> {
-    kind: u16,
-    sequence: u32,
-    pub(crate) body: &'a [u8],
-}
-
-/// Splits off the first message, and returns it with the rest.
-pub(crate) fn split(bytes: &[u8]) -> Option<(Header<'_>, &[u8])> {
-    let length = usize::try_from(u32::from_ne_bytes(*bytes.first_chunk()?)).ok()?;
-    let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
-    let sequence = u32::from_ne_bytes(*bytes.get(8..)?.first_chunk()?);
-    let body = bytes.get(16..length)?;
-    let header = Header {
-        kind,
-        sequence,
-        body,
-    };
-
-    let rest = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    Some((header, rest))
 }

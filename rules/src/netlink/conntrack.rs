@@ -11,6 +11,7 @@ use std::{
 };
 
 use nftnl::nftnl_sys::libc;
+use onemac_linux::netlink::attributes::{Reader, Writer};
 
 use super::{Error, error::Object, socket::Socket};
 use crate::{Protocol, model::Label};
@@ -111,8 +112,6 @@ impl From<u8> for TcpState {
 const GET: u16 = 1 << 8 | 1;
 /// IPCTNL_MSG_CT_DELETE.
 const DELETE: u16 = 1 << 8 | 2;
-/// NLA_F_NESTED.
-const NESTED: u16 = 1 << 15;
 
 /// Attributes of a conntrack entry.
 const CTA_TUPLE_ORIG: u16 = 1;
@@ -233,16 +232,15 @@ fn delete_entries(
     })?;
 
     for (family, original) in &found {
-        let len = (4 + original.len()) as u16;
-        let header = [len.to_ne_bytes(), (CTA_TUPLE_ORIG | NESTED).to_ne_bytes()].concat();
-        let message = [&[*family, 0, 0, 0], &header[..], original].concat();
+        let mut message = Writer(vec![*family, 0, 0, 0]);
+        message.nested(CTA_TUPLE_ORIG, |tuple| tuple.0.extend(original));
 
         // It is not an error if the entry has expired in the meantime.
         socket.send_command(
             "delete a client's conntrack entry",
             Object::Conntrack,
             DELETE,
-            &message,
+            &message.0,
         )?;
     }
     Ok(found.len())
@@ -339,23 +337,8 @@ fn port(tuple: &[u8], kind: u16) -> Option<u16> {
     ))
 }
 
-/// Returns the value of the first attribute of the given type. Each attribute consists of a length
-/// (which includes the 4-byte header), a type and a value, padded to a multiple of four bytes.
-fn attribute(mut list: &[u8], kind: u16) -> Option<&[u8]> {
-    const HEADER: usize = 4;
-    // Masks out NLA_F_NESTED and NLA_F_NET_BYTEORDER, which share the type field.
-    const TYPE: u16 = 0x3fff;
-
-    loop {
-        let (head, _) = list.split_first_chunk::<HEADER>()?;
-        let len = usize::from(u16::from_ne_bytes([head[0], head[1]]));
-        let value = list.get(HEADER..len)?;
-
-        if u16::from_ne_bytes([head[2], head[3]]) & TYPE == kind {
-            return Some(value);
-        }
-        list = list.get(len.next_multiple_of(4)..)?;
-    }
+fn attribute(list: &[u8], kind: u16) -> Option<&[u8]> {
+    Reader(list).get(kind)
 }
 
 #[cfg(test)]

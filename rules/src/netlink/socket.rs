@@ -16,6 +16,7 @@ use nix::{
     fcntl::{FcntlArg, FdFlag, OFlag, fcntl},
     sys::socket::{getsockopt, setsockopt, sockopt},
 };
+use onemac_linux::netlink::{self, Message};
 
 use super::{
     Error,
@@ -178,15 +179,14 @@ impl Socket {
         loop {
             let outcome = receive(&self.socket, &mut self.buffer, |message| {
                 let sequence = message.sequence;
-                // An acknowledgement is an error message with the code 0.
-                let is_status = i32::from(message.kind) == libc::NLMSG_ERROR;
-                if !is_status || !transaction.sequences().contains(&sequence) {
+                if !transaction.sequences().contains(&sequence) {
                     return;
                 }
 
-                match error_in(message.payload) {
-                    None => acknowledged |= sequence == transaction.acknowledged,
-                    Some(errno) => rejected.push((sequence, errno)),
+                match message.status() {
+                    Some(Ok(())) => acknowledged |= sequence == transaction.acknowledged,
+                    Some(Err(errno)) => rejected.push((sequence, errno)),
+                    None => {}
                 }
             });
 
@@ -232,7 +232,7 @@ impl Socket {
         };
         let mut readable = true;
         let exists = self.read_replies(what, Object::Batch, replies, &mut |message| {
-            readable &= each(message.start);
+            readable &= each(message.bytes.as_ptr().cast());
         })?;
         if readable {
             Ok(exists)
@@ -278,18 +278,7 @@ impl Socket {
         payload: &[u8],
     ) -> Result<(), Error> {
         self.sequence = self.next_sequence();
-        let flags = (libc::NLM_F_REQUEST | flags) as u16;
-        let len = (size_of::<libc::nlmsghdr>() + payload.len()) as u32;
-        let message = [
-            &len.to_ne_bytes()[..],
-            &kind.to_ne_bytes(),
-            &flags.to_ne_bytes(),
-            &self.sequence.to_ne_bytes(),
-            // Port ID 0 addresses the kernel.
-            &[0; 4],
-            payload,
-        ]
-        .concat();
+        let message = netlink::encode_request(kind, flags, self.sequence, payload);
         self.send(&message, what)
     }
 
@@ -317,12 +306,12 @@ impl Socket {
                     state = Dump::Interrupted;
                 }
 
-                match i32::from(message.kind) {
-                    libc::NLMSG_DONE | libc::NLMSG_ERROR => {
+                match message.status() {
+                    Some(status) => {
                         done = true;
-                        rejected = error_in(message.payload);
+                        rejected = status.err();
                     }
-                    _ => {
+                    None => {
                         each(&message);
                         done |= replies == Replies::One;
                     }
@@ -371,17 +360,8 @@ impl Socket {
 /// From linux/netlink.h. libc does not define it for all targets.
 const NLM_F_DUMP_INTR: u16 = 0x10;
 
-/// A received message.
-struct Message<'a> {
-    kind: u16,
-    flags: u16,
-    sequence: u32,
-    /// Pointer to the header, which is followed by the payload.
-    start: *const libc::nlmsghdr,
-    payload: &'a [u8],
-}
-
-/// Performs one read and calls `each` for every message received.
+/// Performs one read and calls `each` for every message received. The buffer's type aligns the
+/// messages for libnftnl.
 fn receive(
     socket: &mnl::Socket,
     buffer: &mut [u32],
@@ -391,35 +371,16 @@ fn receive(
     let (_, bytes, _) = unsafe { buffer.align_to_mut::<u8>() };
     let messages = loop {
         match socket.recv_raw(bytes) {
-            Ok(len) => break mnl::NlMessages::new(&bytes[..len]),
+            Ok(len) => break netlink::messages(&bytes[..len]),
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             Err(e) => return Err(errno_of(e)),
         }
     };
 
     for message in messages {
-        let message = message.map_err(errno_of)?;
-        let start = message.as_ptr().cast::<libc::nlmsghdr>();
-        // SAFETY: the iterator has checked the length and the alignment of the header.
-        let header = unsafe { start.read() };
-        each(Message {
-            kind: header.nlmsg_type,
-            flags: header.nlmsg_flags,
-            sequence: header.nlmsg_seq,
-            start,
-            payload: &message[size_of::<libc::nlmsghdr>()..],
-        });
+        each(message);
     }
     Ok(())
-}
-
-/// Parses the status code at the start of an NLMSG_ERROR or NLMSG_DONE payload. Zero means success,
-/// and errors are negative.
-fn error_in(payload: &[u8]) -> Option<Errno> {
-    let number = payload
-        .first_chunk()
-        .map_or(-libc::EBADMSG, |bytes| i32::from_ne_bytes(*bytes));
-    (number < 0).then(|| Errno::from_raw(-number))
 }
 
 fn errno_of(error: io::Error) -> Errno {

@@ -3,7 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::attributes::{Reader, Writer};
+use onemac_linux::netlink::attributes::{Reader, Writer};
+
 use crate::difference::Change;
 use crate::table::{
     Destination, Flags, Key, Method, Protocol, Service, SyncDaemon, SyncRole, Timeouts, Traffic,

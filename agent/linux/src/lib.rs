@@ -1,0 +1,16 @@
+//! Kernel interfaces that several crates use. Nothing here knows about clusters or services.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
+
+pub mod bpf;
+pub mod netlink;
+pub mod sock_diag;
