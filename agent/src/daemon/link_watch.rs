@@ -15,7 +15,7 @@ use onemac_config::ClusterConfig;
 use tokio::sync::watch;
 
 use crate::util::error::{Failure, Result};
-use crate::util::runtime::thread;
+use crate::util::runtime::realtime_thread;
 
 /// Minimum interval between two listings, which limits the cost on a host where containers come and
 /// go.
@@ -42,7 +42,7 @@ impl LinkWatch {
         let up = interfaces_up().map_err(cannot!("list the interfaces"))?;
 
         let (sender, receiver) = watch::channel(up.clone());
-        thread("links", move || report_changes(&socket, &sender))?;
+        realtime_thread("links", move || report_changes(&socket, &sender))?;
         self.0 = Some(receiver);
         Ok(Some(up))
     }

@@ -20,6 +20,7 @@ use super::context::Context;
 use crate::control::messages::{VERSION, is_compatible_version};
 use crate::control::server::ReplySender;
 use crate::util::error::{Failure, Result};
+use crate::util::priority::without_realtime;
 
 /// Maximum time that a restart waits for handovers to finish.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -182,7 +183,7 @@ fn validate_binary(program: &Path, file: &Path) -> Result<()> {
 }
 
 fn run(program: &Path, arguments: &[&OsStr]) -> Result<Output> {
-    let output = Command::new(program).args(arguments).output();
+    let output = without_realtime(|| Command::new(program).args(arguments).output());
     output.map_err(cannot!("run {}", program.display()))
 }
 

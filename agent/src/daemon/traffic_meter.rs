@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use onemac_checks::drop_realtime_priority;
 use onemac_rules::PacketCounts;
 use onemac_rules::netlink::Netfilter;
 use tokio::sync::mpsc;
@@ -28,7 +27,6 @@ pub fn start() -> Result<mpsc::Receiver<Option<PacketRates>>> {
 }
 
 fn measure(sender: &mpsc::Sender<Option<PacketRates>>) {
-    let _ = drop_realtime_priority();
     let mut socket = None;
     let mut previous = None;
 

@@ -3,15 +3,17 @@
 use std::net::{IpAddr, SocketAddr};
 
 use nix::libc;
+use onemac_linux::bpf::Size::Byte;
+use onemac_linux::bpf::{
+    Instruction, NETWORK_HEADER, and, capture, jump, jump_if_equal, load, load_indexed,
+    load_ipv4_header_length, reject,
+};
 use onemac_rules::MacAddr;
 use pnet::packet::Packet;
 use pnet::packet::ip::IpNextHeaderProtocols;
 use pnet::packet::ipv4::{self, Ipv4Packet, MutableIpv4Packet};
 use pnet::packet::ipv6::{Ipv6Packet, MutableIpv6Packet};
 use pnet::packet::tcp::{self, MutableTcpPacket, TcpFlags, TcpPacket};
-use socket2::SockFilter;
-
-use crate::kernel::frames::filter::{capture, jump_if_equal};
 
 /// Length of an Ethernet header.
 pub const ETHERNET: usize = 14;
@@ -135,42 +137,29 @@ pub fn parse_syn_ack(packet: &[u8]) -> Option<SynAck> {
 
 /// Returns a socket filter that passes only the packets that [`parse_syn_ack`] can use, since a
 /// director's interface carries a lot of other traffic. It works on any type of interface.
-pub fn syn_ack_filter() -> [SockFilter; 16] {
-    let header_length = (libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH) as u16;
-
+pub fn syn_ack_filter() -> [Instruction; 16] {
     [
         // Load the IP version.
-        load(libc::BPF_ABS, 0),
+        load(Byte, NETWORK_HEADER),
         and(0xf0),
         // IPv4: require TCP, and load the flags from behind the variable-length header.
         jump_if_equal(0x40, 0, 5),
-        load(libc::BPF_ABS, 9),
+        load(Byte, NETWORK_HEADER + 9),
         jump_if_equal(libc::IPPROTO_TCP as u32, 0, 9),
-        SockFilter::new(header_length, 0, 0, libc::SKF_NET_OFF as u32),
-        load(libc::BPF_IND, 13),
-        SockFilter::new((libc::BPF_JMP | libc::BPF_JA) as u16, 0, 0, 4),
+        load_ipv4_header_length(NETWORK_HEADER),
+        load_indexed(Byte, NETWORK_HEADER + 13),
+        jump(4),
         // IPv6: require TCP, and load the flags.
         jump_if_equal(0x60, 0, 5),
-        load(libc::BPF_ABS, 6),
+        load(Byte, NETWORK_HEADER + 6),
         jump_if_equal(libc::IPPROTO_TCP as u32, 0, 3),
-        load(libc::BPF_ABS, (IPV6_HEADER_LEN + 13) as i32),
+        load(Byte, NETWORK_HEADER + IPV6_HEADER_LEN as u32 + 13),
         // Require SYN and ACK.
         and(SYN_ACK.into()),
         jump_if_equal(SYN_ACK.into(), 1, 0),
-        capture(0),
+        reject(),
         capture(u32::MAX),
     ]
-}
-
-/// Loads one byte. The offset is relative to the IP header.
-fn load(mode: u32, offset: i32) -> SockFilter {
-    let opcode = libc::BPF_LD | libc::BPF_B | mode;
-    SockFilter::new(opcode as u16, 0, 0, (libc::SKF_NET_OFF + offset) as u32)
-}
-
-fn and(mask: u32) -> SockFilter {
-    let opcode = libc::BPF_ALU | libc::BPF_AND | libc::BPF_K;
-    SockFilter::new(opcode as u16, 0, 0, mask)
 }
 
 #[cfg(test)]

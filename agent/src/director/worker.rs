@@ -196,11 +196,6 @@ pub fn start(
     let (instructions, instruction_receiver) = unbounded_channel();
     let (updates, update_receiver) = channel(UPDATES);
     crate::util::runtime::thread("director", move || {
-        if let Err(error) = onemac_checks::drop_realtime_priority() {
-            tracing::warn!(
-                "cannot lower the priority of the real server monitoring thread: {error}"
-            );
-        }
         runtime.block_on(worker.serve(instruction_receiver, outcomes, updates));
     })?;
     Ok((instructions, update_receiver))

@@ -13,8 +13,19 @@ pub fn runtime() -> Result<tokio::runtime::Runtime> {
         .map_err(cannot!("start the async runtime"))
 }
 
-/// Spawns a detached thread with the given name.
-pub fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<Thread> {
+/// Spawns a detached thread with normal priority, which cannot take the CPU from lease renewal.
+pub fn thread(name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<Thread> {
+    realtime_thread(name, move || {
+        if let Err(error) = onemac_checks::drop_realtime_priority() {
+            tracing::warn!("cannot lower the priority of the thread `{name}`: {error}");
+        }
+        run();
+    })
+}
+
+/// Spawns a detached thread that inherits the caller's priority. Use it only for work that serving
+/// or failover waits for, and that does not grow with the number of clients.
+pub fn realtime_thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<Thread> {
     let spawned = std::thread::Builder::new().name(name.into()).spawn(run);
     let handle = spawned.map_err(cannot!("start the thread `{name}`"))?;
     Ok(handle.thread().clone())

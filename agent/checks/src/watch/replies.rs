@@ -6,13 +6,16 @@ use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::libc::{
-    self, BPF_ABS, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JA, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_JMP,
-    BPF_JSET, BPF_LD, BPF_LDX, BPF_MEM, BPF_MSH, BPF_RET, BPF_ST, BPF_W,
-};
+use nix::libc;
 use onemac_config::Protocol;
 use onemac_core::attempt::SEVERAL;
-use socket2::{Domain, SockFilter, Socket, Type};
+use onemac_linux::bpf::Size::{Byte, Half, Word};
+use onemac_linux::bpf::{
+    self, Instruction, capture, jump, jump_if_any_bit, jump_if_at_least, jump_if_equal,
+    jump_if_greater, load, load_indexed, load_ipv4_header_length, load_metadata, load_stored,
+    reject, set_index, store,
+};
+use socket2::{Domain, Socket, Type};
 
 use crate::sockets::ServicePorts;
 
@@ -36,7 +39,7 @@ impl ReplyTap {
     pub(super) fn open(service: &ServicePorts, window: Duration) -> io::Result<Self> {
         let all_protocols = i32::from((libc::ETH_P_ALL as u16).to_be());
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(all_protocols.into()))?;
-        socket.attach_filter(&filter(service))?;
+        bpf::attach(&socket, &filter(service))?;
         Ok(Self::start(socket, window))
     }
 
@@ -72,19 +75,19 @@ impl ReplyTap {
 }
 
 /// Builds a classic BPF program. Each part rejects the packet or continues with the next part.
-fn filter(service: &ServicePorts) -> Vec<SockFilter> {
+fn filter(service: &ServicePorts) -> Vec<Instruction> {
     let mut program = Vec::from(leaves_host());
     program.extend(parse_ip_header());
     program.extend(is_from_vip(&service.vips));
     program.extend(carries_data(&service.protocols));
 
     // The source port.
-    program.push(statement(BPF_LD | BPF_H | BPF_IND, 0));
+    program.push(load_indexed(Half, 0));
     for range in service.ports.iter().take(MAX_COMPARED) {
         program.extend([
-            jump(BPF_JGE, range.first.into(), 0, 2),
-            jump(BPF_JGT, range.last.into(), 1, 0),
-            statement(BPF_RET, CAPTURED_BYTES as u32),
+            jump_if_at_least(range.first.into(), 0, 2),
+            jump_if_greater(range.last.into(), 1, 0),
+            capture(CAPTURED_BYTES as u32),
         ]);
     }
     program.push(reject());
@@ -92,39 +95,39 @@ fn filter(service: &ServicePorts) -> Vec<SockFilter> {
 }
 
 /// Replies to the health checks pass the loopback interface, and do not count.
-fn leaves_host() -> [SockFilter; 5] {
+fn leaves_host() -> [Instruction; 5] {
     [
         load_metadata(libc::SKF_AD_PKTTYPE),
-        jump(BPF_JEQ, libc::PACKET_OUTGOING.into(), 0, 2),
+        jump_if_equal(libc::PACKET_OUTGOING.into(), 0, 2),
         load_metadata(libc::SKF_AD_IFINDEX),
-        jump(BPF_JEQ, LOOPBACK_INDEX, 0, 1),
+        jump_if_equal(LOOPBACK_INDEX, 0, 1),
         reject(),
     ]
 }
 
 /// Leaves the header's length in X, the protocol in memory, and the last four bytes of the source
 /// address in A.
-fn parse_ip_header() -> [SockFilter; 13] {
+fn parse_ip_header() -> [Instruction; 13] {
     [
         load_metadata(libc::SKF_AD_PROTOCOL),
-        jump(BPF_JEQ, libc::ETH_P_IP as u32, 2, 0),
-        jump(BPF_JEQ, libc::ETH_P_IPV6 as u32, 6, 0),
+        jump_if_equal(libc::ETH_P_IP as u32, 2, 0),
+        jump_if_equal(libc::ETH_P_IPV6 as u32, 6, 0),
         reject(),
         // IPv4.
-        statement(BPF_LDX | BPF_B | BPF_MSH, 0),
-        statement(BPF_LD | BPF_B | BPF_ABS, 9),
-        statement(BPF_ST, 0),
-        statement(BPF_LD | BPF_W | BPF_ABS, 12),
-        statement(BPF_JMP | BPF_JA, 4),
+        load_ipv4_header_length(0),
+        load(Byte, 9),
+        store(0),
+        load(Word, 12),
+        jump(4),
         // IPv6.
-        statement(BPF_LDX | BPF_IMM, 40),
-        statement(BPF_LD | BPF_B | BPF_ABS, 6),
-        statement(BPF_ST, 0),
-        statement(BPF_LD | BPF_W | BPF_ABS, 20),
+        set_index(40),
+        load(Byte, 6),
+        store(0),
+        load(Word, 20),
     ]
 }
 
-fn is_from_vip(vips: &[IpAddr]) -> Vec<SockFilter> {
+fn is_from_vip(vips: &[IpAddr]) -> Vec<Instruction> {
     if vips.len() > MAX_COMPARED {
         return Vec::new();
     }
@@ -135,50 +138,30 @@ fn is_from_vip(vips: &[IpAddr]) -> Vec<SockFilter> {
             IpAddr::V4(vip) => vip.to_bits(),
             IpAddr::V6(vip) => vip.to_bits() as u32,
         };
-        program.push(jump(BPF_JEQ, last_bytes, (vips.len() - index) as u8, 0));
+        program.push(jump_if_equal(last_bytes, (vips.len() - index) as u8, 0));
     }
     program.push(reject());
     program
 }
 
 /// The kernel sends handshakes and acknowledgements for a hung server too, but without PSH.
-fn carries_data(protocols: &[Protocol]) -> Vec<SockFilter> {
+fn carries_data(protocols: &[Protocol]) -> Vec<Instruction> {
     let mut tcp = Vec::new();
     if protocols.contains(&Protocol::Tcp) {
         tcp.extend([
-            jump(BPF_JEQ, libc::IPPROTO_TCP as u32, 0, 2),
-            statement(BPF_LD | BPF_B | BPF_IND, 13),
-            jump(BPF_JSET, TCP_PUSH, 1, 0),
+            jump_if_equal(libc::IPPROTO_TCP as u32, 0, 2),
+            load_indexed(Byte, 13),
+            jump_if_any_bit(TCP_PUSH, 1, 0),
         ]);
     }
     tcp.push(reject());
 
-    let mut program = vec![statement(BPF_LD | BPF_MEM, 0)];
+    let mut program = vec![load_stored(0)];
     if protocols.contains(&Protocol::Udp) {
-        program.push(jump(BPF_JEQ, libc::IPPROTO_UDP as u32, tcp.len() as u8, 0));
+        program.push(jump_if_equal(libc::IPPROTO_UDP as u32, tcp.len() as u8, 0));
     }
     program.extend(tcp);
     program
-}
-
-fn load_metadata(field: i32) -> SockFilter {
-    statement(
-        BPF_LD | BPF_W | BPF_ABS,
-        (libc::SKF_AD_OFF + field).cast_unsigned(),
-    )
-}
-
-/// Skips `yes` instructions if the test holds for A and `value`, and `no` instructions otherwise.
-fn jump(test: u32, value: u32, yes: u8, no: u8) -> SockFilter {
-    SockFilter::new((BPF_JMP | test) as u16, yes, no, value)
-}
-
-fn reject() -> SockFilter {
-    statement(BPF_RET, 0)
-}
-
-fn statement(code: u32, value: u32) -> SockFilter {
-    SockFilter::new(code as u16, 0, 0, value)
 }
 
 #[cfg(test)]

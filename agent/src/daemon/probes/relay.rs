@@ -8,13 +8,15 @@ use std::time::Duration;
 use nix::libc;
 use onemac_config::{ClusterConfig, Protocol};
 use onemac_core::time::Time;
+use onemac_linux::bpf::Size::Word;
+use onemac_linux::bpf::{capture, jump_if_equal, load, reject};
 use parking_lot::Mutex;
 
 use crate::config::instance::names;
 use crate::gossip::relay_probe::{self, Received};
 use crate::kernel::connection_reset;
-use crate::kernel::frames::filter::{capture, jump_if_equal, load};
 use crate::kernel::frames::socket::PacketSocket;
+use crate::util::priority::without_realtime;
 
 /// Interval at which the listening ports are read.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,7 +53,8 @@ impl RelayTestIo {
         let vips = vips.to_vec();
         tokio::task::spawn_blocking(move || {
             let index = nix::net::if_::if_nametoindex(names().vip_interface.as_str()).ok();
-            let ports = connection_reset::listening_ports(&vips).unwrap_or_default();
+            let ports =
+                without_realtime(|| connection_reset::listening_ports(&vips)).unwrap_or_default();
             *info.lock() = KernelInfo {
                 macvlan_index: index,
                 listening_ports: Vec::from_iter(ports),
@@ -90,12 +93,12 @@ impl RelayTestIo {
 /// their address.
 fn open(index: u32) -> std::io::Result<PacketSocket> {
     let program = [
-        load(4, 14 + 12),
+        load(Word, 14 + 12),
         jump_if_equal(onemac_rules::TEST_CLIENT4.into(), 2, 0),
-        load(4, 14 + 8),
+        load(Word, 14 + 8),
         jump_if_equal((onemac_rules::TEST_CLIENT6.to_bits() >> 96) as u32, 0, 1),
         capture(relay_probe::LENGTH as u32),
-        capture(0),
+        reject(),
     ];
     PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)
 }

@@ -6,16 +6,15 @@ use std::net::IpAddr;
 use nix::libc;
 use onemac_config::{ClusterConfig, Link};
 use onemac_core::delivery::PerVersion;
-use socket2::SockFilter;
+use onemac_linux::bpf::Size::{Half, Word};
+use onemac_linux::bpf::{Instruction, capture, jump_if_equal, load, load_metadata, reject};
 
 use super::resolution::sockets::LENGTH;
 pub(super) use super::resolution::sockets::frames;
 use super::sockets::LocalAddresses;
 use crate::gossip::probe;
 use crate::kernel::PathState;
-use crate::kernel::frames::filter::{
-    REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load,
-};
+use crate::kernel::frames::filter::{REQUEST, SOLICITATION, arp_or_icmpv6};
 use crate::kernel::frames::socket::PacketSocket;
 
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
@@ -124,17 +123,17 @@ pub(super) fn open_with_requests(index: u32, mac: [u8; 6]) -> std::io::Result<Pa
 }
 
 /// Returns a filter that captures the start of every incoming frame addressed to `mac`.
-fn frames_to(mac: [u8; 6]) -> [SockFilter; 8] {
+fn frames_to(mac: [u8; 6]) -> [Instruction; 8] {
     let [a, b, c, d, e, f] = mac;
     [
-        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
+        load_metadata(libc::SKF_AD_PKTTYPE),
         jump_if_equal(libc::PACKET_OUTGOING.into(), 5, 0),
-        load(4, 0),
+        load(Word, 0),
         jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 3),
-        load(2, 4),
+        load(Half, 4),
         jump_if_equal(u16::from_be_bytes([e, f]).into(), 0, 1),
         capture(LENGTH as u32),
-        capture(0),
+        reject(),
     ]
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use onemac_checks::{drop_realtime_priority, run_role_hook};
+use onemac_checks::run_role_hook;
 use onemac_config::{Keyword, Role, RoleHook, Service};
 use onemac_decisions::roles::Transition;
 
@@ -137,10 +137,6 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, jobs: &Receiver<Job>) {
-        if let Err(error) = drop_realtime_priority() {
-            tracing::warn!("role hooks will run at the agent's real-time priority: {error}");
-        }
-
         loop {
             let timeout = if self.routes.is_watching() {
                 ROUTE_CHECK_INTERVAL

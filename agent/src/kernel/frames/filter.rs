@@ -2,7 +2,8 @@
 //! Ethernet header.
 
 use nix::libc;
-use socket2::SockFilter;
+use onemac_linux::bpf::Size::{Byte, Half};
+use onemac_linux::bpf::{Instruction, capture, jump_if_equal, load, reject};
 
 /// ARP operation codes.
 pub const REQUEST: u32 = 1;
@@ -14,7 +15,7 @@ pub const ADVERTISEMENT: u32 = 136;
 
 /// Builds a filter that captures the first `bytes` bytes of ARP frames with the given operation
 /// (any if `None`) and of ICMPv6 messages of the given type.
-pub fn arp_or_icmpv6(operation: Option<u32>, kind: u32, bytes: u32) -> [SockFilter; 11] {
+pub fn arp_or_icmpv6(operation: Option<u32>, kind: u32, bytes: u32) -> [Instruction; 11] {
     let match_operation = match operation {
         Some(operation) => jump_if_equal(operation, 5, 6),
         // Both branches lead to the capture.
@@ -23,44 +24,18 @@ pub fn arp_or_icmpv6(operation: Option<u32>, kind: u32, bytes: u32) -> [SockFilt
 
     [
         // The ethertype.
-        load(2, 12),
+        load(Half, 12),
         jump_if_equal(libc::ETH_P_ARP as u32, 0, 2),
         // ARP: the operation.
-        load(2, 20),
+        load(Half, 20),
         match_operation,
         // IPv6: the next header, then the ICMPv6 type.
         jump_if_equal(libc::ETH_P_IPV6 as u32, 0, 5),
-        load(1, 20),
+        load(Byte, 20),
         jump_if_equal(ICMPV6, 0, 3),
-        load(1, 54),
+        load(Byte, 54),
         jump_if_equal(kind, 0, 1),
         capture(bytes),
-        capture(0),
+        reject(),
     ]
-}
-
-/// Loads one, two or four bytes.
-pub fn load(bytes: u32, from: u32) -> SockFilter {
-    let size = match bytes {
-        1 => libc::BPF_B,
-        2 => libc::BPF_H,
-        _ => libc::BPF_W,
-    };
-    SockFilter::new((libc::BPF_LD | size | libc::BPF_ABS) as u16, 0, 0, from)
-}
-
-/// Skips `yes` instructions if the loaded value equals `value`, and `no` instructions otherwise.
-pub fn jump_if_equal(value: u32, yes: u8, no: u8) -> SockFilter {
-    SockFilter::new(
-        (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16,
-        yes,
-        no,
-        value,
-    )
-}
-
-/// Returns from the program, capturing this many bytes of the frame. A value of 0 rejects the
-/// frame.
-pub fn capture(bytes: u32) -> SockFilter {
-    SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes)
 }

@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use nix::libc;
 use onemac_core::time::Time;
+use onemac_linux::bpf::{jump_if_equal, load_metadata, reject};
 use onemac_rules::MacAddr;
 use parking_lot::Mutex;
 
 use super::arp_ndp::{announcement, parse_request, reply, with_router_flag};
-use super::filter::{REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load};
+use super::filter::{REQUEST, SOLICITATION, arp_or_icmpv6};
 use super::socket::PacketSocket;
 use crate::util::error::Result;
 use crate::util::{clock, runtime};
@@ -114,11 +115,11 @@ impl Answers {
 /// filter rejects.
 fn open(index: u32, ethertype: libc::c_int) -> io::Result<PacketSocket> {
     let on_this_network = [
-        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32),
+        load_metadata(libc::SKF_AD_IFINDEX),
         jump_if_equal(index, 0, 2),
-        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
+        load_metadata(libc::SKF_AD_PKTTYPE),
         jump_if_equal(libc::PACKET_OTHERHOST.into(), 0, 1),
-        capture(0),
+        reject(),
     ];
     let requests = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
 
@@ -127,7 +128,6 @@ fn open(index: u32, ethertype: libc::c_int) -> io::Result<PacketSocket> {
 }
 
 fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>) {
-    let _ = onemac_checks::drop_realtime_priority();
     let mut buffer = [0; LENGTH];
 
     loop {

@@ -9,7 +9,8 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrLike, recv, sendto, setsockopt};
-use socket2::{Domain, SockFilter, Socket, Type};
+use onemac_linux::bpf::{self, Instruction};
+use socket2::{Domain, Socket, Type};
 
 /// A socket that receives incoming frames of one ethertype on one interface.
 pub struct PacketSocket {
@@ -30,7 +31,7 @@ impl PacketSocket {
     pub fn open_with_filter(
         index: u32,
         ethertype: u16,
-        program: &[SockFilter],
+        program: &[Instruction],
     ) -> io::Result<Self> {
         // With no protocol, the socket receives nothing until it is bound. With one, it would start
         // out listening on all interfaces, and rebinding it would cost a kernel grace period, which
@@ -38,7 +39,7 @@ impl PacketSocket {
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
         ignore_outgoing(&socket);
         if !program.is_empty() {
-            socket.attach_filter(program)?;
+            bpf::attach(&socket, program)?;
         }
 
         nix::sys::socket::bind(socket.as_raw_fd(), &link_address(index, ethertype.to_be()))?;

@@ -20,6 +20,8 @@ use netlink_packet_route::tc::{
 };
 use nix::errno::Errno;
 use nix::libc;
+use onemac_linux::bpf::Size::{Byte, Half, Word};
+use onemac_linux::bpf::{self, Instruction, end, jump_if_at_least, jump_if_equal, load};
 use onemac_rules::MacAddr;
 use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 
@@ -161,7 +163,7 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
             TCA_BPF_OPS_LEN,
             (program.len() as u16).to_ne_bytes().into(),
         )),
-        TcFilterBpfOption::Other(DefaultNla::new(TCA_BPF_OPS, program.concat())),
+        TcFilterBpfOption::Other(DefaultNla::new(TCA_BPF_OPS, bpf::encode(program))),
         TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
     ];
     filter.attributes.push(TcAttribute::Kind("bpf".into()));
@@ -191,36 +193,36 @@ fn egress(mac: MacAddr) -> Vec<Instruction> {
 fn ingress(mac: MacAddr) -> Vec<Instruction> {
     let ipv4 = [
         // First byte of the destination, then the protocol.
-        load(libc::BPF_B, 30),
-        jump(libc::BPF_JGE, 224, 0, 3),
-        load(libc::BPF_B, 23),
-        jump(libc::BPF_JEQ, libc::IPPROTO_UDP as u32, 1, 0),
+        load(Byte, 30),
+        jump_if_at_least(224, 0, 3),
+        load(Byte, 23),
+        jump_if_equal(libc::IPPROTO_UDP as u32, 1, 0),
         end(PASS),
         end(DROP),
     ];
 
     let ipv6 = [
         // First byte of the destination.
-        load(libc::BPF_B, 38),
-        jump(libc::BPF_JEQ, 0xff, 0, 3),
+        load(Byte, 38),
+        jump_if_equal(0xff, 0, 3),
         // Multicast: the next header.
-        load(libc::BPF_B, 20),
-        jump(libc::BPF_JEQ, libc::IPPROTO_UDP as u32, 7, 0),
-        jump(libc::BPF_JEQ, libc::IPPROTO_FRAGMENT as u32, 6, 5),
+        load(Byte, 20),
+        jump_if_equal(libc::IPPROTO_UDP as u32, 7, 0),
+        jump_if_equal(libc::IPPROTO_FRAGMENT as u32, 6, 5),
         // Unicast: the next header, then the ICMPv6 type.
-        load(libc::BPF_B, 20),
-        jump(libc::BPF_JEQ, ICMPV6, 0, 4),
-        load(libc::BPF_B, 54),
-        jump(libc::BPF_JEQ, SOLICITATION, 1, 0),
-        jump(libc::BPF_JEQ, ADVERTISEMENT, 0, 1),
+        load(Byte, 20),
+        jump_if_equal(ICMPV6, 0, 4),
+        load(Byte, 54),
+        jump_if_equal(SOLICITATION, 1, 0),
+        jump_if_equal(ADVERTISEMENT, 0, 1),
         end(PASS),
         end(DROP),
     ];
 
     let mut program = Vec::from(if_mac(SOURCE, mac, PASS));
-    program.push(load(libc::BPF_H, 12));
+    program.push(load(Half, 12));
     for (ethertype, block) in [(libc::ETH_P_IP, &ipv4[..]), (libc::ETH_P_IPV6, &ipv6)] {
-        program.push(jump(libc::BPF_JEQ, ethertype as u32, 0, block.len() as u8));
+        program.push(jump_if_equal(ethertype as u32, 0, block.len() as u8));
         program.extend(block);
     }
     program.push(end(PASS));
@@ -230,33 +232,10 @@ fn ingress(mac: MacAddr) -> Vec<Instruction> {
 /// Builds instructions that return `action` for frames with this MAC address at `offset`.
 fn if_mac(offset: u32, MacAddr([a, b, c, d, e, f]): MacAddr, action: u32) -> [Instruction; 5] {
     [
-        load(libc::BPF_W, offset),
-        jump(libc::BPF_JEQ, u32::from_be_bytes([a, b, c, d]), 0, 3),
-        load(libc::BPF_H, offset + 4),
-        jump(libc::BPF_JEQ, u16::from_be_bytes([e, f]).into(), 0, 1),
+        load(Word, offset),
+        jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 3),
+        load(Half, offset + 4),
+        jump_if_equal(u16::from_be_bytes([e, f]).into(), 0, 1),
         end(action),
     ]
-}
-
-/// The bytes of a `struct sock_filter`.
-type Instruction = [u8; 8];
-
-fn load(size: u32, offset: u32) -> Instruction {
-    instruction(libc::BPF_LD | size | libc::BPF_ABS, 0, 0, offset)
-}
-
-/// Builds a conditional jump that skips `yes` instructions if the loaded value passes the test, and
-/// `no` instructions otherwise.
-fn jump(test: u32, value: u32, yes: u8, no: u8) -> Instruction {
-    instruction(libc::BPF_JMP | test | libc::BPF_K, yes, no, value)
-}
-
-fn end(action: u32) -> Instruction {
-    instruction(libc::BPF_RET | libc::BPF_K, 0, 0, action)
-}
-
-fn instruction(code: u32, yes: u8, no: u8, value: u32) -> Instruction {
-    let [a, b] = (code as u16).to_ne_bytes();
-    let [c, d, e, f] = value.to_ne_bytes();
-    [a, b, yes, no, c, d, e, f]
 }

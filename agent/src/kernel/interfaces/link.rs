@@ -197,7 +197,9 @@ impl Links {
     pub fn open() -> Result<Self> {
         let own = crate::util::runtime::runtime()?;
         let runtime = own.handle().clone();
-        crate::util::runtime::thread("devices", move || own.block_on(std::future::pending()))?;
+        crate::util::runtime::realtime_thread("devices", move || {
+            own.block_on(std::future::pending())
+        })?;
 
         let _runtime = runtime.enter();
         Ok(Links {

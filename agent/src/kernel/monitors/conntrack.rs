@@ -11,6 +11,7 @@ use crate::observe::conditions::codes::host::{CONNTRACK_FULL, RULES_SAVED_FOR_BO
 use crate::observe::conditions::{ClientFault, KernelFault};
 use crate::observe::status::Conntrack;
 use crate::observe::warnings::Warnings;
+use crate::util::priority::without_realtime;
 
 /// Interval between reads of the boot file, and the maximum number of bytes read from it.
 const BOOT_FILE_INTERVAL: Duration = Duration::from_secs(60);
@@ -53,7 +54,8 @@ pub fn log_tracked_services(services: &[String]) {
 
 /// Checks the boot file periodically, without blocking the event loop on disk I/O.
 pub async fn watch_boot_file(warnings: Warnings) {
-    while let Ok(saved) = tokio::task::spawn_blocking(|| find_saved_rules(Path::new("/"))).await {
+    let search = || without_realtime(|| find_saved_rules(Path::new("/")));
+    while let Ok(saved) = tokio::task::spawn_blocking(search).await {
         update_boot_file_warning(saved, &warnings);
         tokio::time::sleep(BOOT_FILE_INTERVAL).await;
     }

@@ -16,11 +16,13 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::libc;
 use onemac_core::time::Time;
-use socket2::SockFilter;
+use onemac_linux::bpf::Size::{Half, Word};
+use onemac_linux::bpf::{
+    Instruction, capture, jump_if_any_bit, jump_if_equal, load, load_metadata, reject,
+};
 use tokio::sync::{mpsc, watch};
 
 use crate::kernel::PathState;
-use crate::kernel::frames::filter::{capture, jump_if_equal, load};
 use crate::kernel::frames::socket::PacketSocket;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::LINK_MONITOR_FAILED;
@@ -116,7 +118,7 @@ pub fn open(
         notify,
         warnings: warnings.clone(),
     };
-    let listener = crate::util::runtime::thread("frame-watch", move || listener.listen())?;
+    let listener = crate::util::runtime::realtime_thread("frame-watch", move || listener.listen())?;
 
     let watch = FrameWatch {
         heartbeat,
@@ -206,26 +208,21 @@ fn is_interface_down(error: &io::Error) -> bool {
 
 /// Builds a filter that captures the Ethernet header of each untagged incoming frame. It excludes
 /// frames with this host's own source address, which a switch may send back.
-fn incoming_frame_filter(mac: [u8; 6]) -> [SockFilter; 10] {
+fn incoming_frame_filter(mac: [u8; 6]) -> [Instruction; 10] {
     let [a, b, c, d, e, f] = mac;
     [
         // Reject outgoing frames.
-        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
+        load_metadata(libc::SKF_AD_PKTTYPE),
         jump_if_equal(libc::PACKET_OUTGOING.into(), 7, 0),
         // Reject frames with a VLAN ID.
-        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG) as u32),
-        SockFilter::new(
-            (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16,
-            5,
-            0,
-            0x0fff,
-        ),
+        load_metadata(libc::SKF_AD_VLAN_TAG),
+        jump_if_any_bit(0x0fff, 5, 0),
         // Reject frames from this host's MAC address.
-        load(4, 6),
+        load(Word, 6),
         jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 2),
-        load(2, 10),
+        load(Half, 10),
         jump_if_equal(u16::from_be_bytes([e, f]).into(), 1, 0),
         capture(14),
-        capture(0),
+        reject(),
     ]
 }

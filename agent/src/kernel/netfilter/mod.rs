@@ -186,7 +186,7 @@ impl Netfilter {
         let (outcome_sender, installed) = oneshot::channel();
         let own_requests = requests.clone();
 
-        crate::util::runtime::thread("netfilter", move || {
+        crate::util::runtime::realtime_thread("netfilter", move || {
             let opened = State::open(wanted, take_over, shared, xdp_filter, own_requests.clone());
             let (mut state, leftover) = match opened {
                 Ok(opened) => opened,

@@ -33,7 +33,7 @@ impl Watch {
         };
 
         let listener = watch.clone();
-        crate::util::runtime::thread("netfilter-watch", move || listener.listen())
+        crate::util::runtime::realtime_thread("netfilter-watch", move || listener.listen())
             .map_err(warn)
             .ok()?;
         Some(watch)

@@ -3,10 +3,11 @@
 use std::io;
 
 use nix::libc;
+use onemac_linux::bpf::Size::{Byte, Half};
+use onemac_linux::bpf::{capture, jump_if_equal, load, load_metadata, reject};
 
 use crate::kernel::frames::filter::{
-    ADVERTISEMENT, ICMPV6, REPLY, REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal,
-    load,
+    ADVERTISEMENT, ICMPV6, REPLY, REQUEST, SOLICITATION, arp_or_icmpv6,
 };
 use crate::kernel::frames::socket::PacketSocket;
 
@@ -31,18 +32,18 @@ pub struct ReplySockets {
 impl ReplySockets {
     pub fn open(index: u32, has_ipv6: bool) -> io::Result<Self> {
         let arp_replies = [
-            load(2, ARP_OPERATION),
+            load(Half, ARP_OPERATION),
             jump_if_equal(REPLY, 0, 1),
             capture(LENGTH as u32),
-            capture(0),
+            reject(),
         ];
         let advertisements = [
-            load(1, IPV6_NEXT_HEADER),
+            load(Byte, IPV6_NEXT_HEADER),
             jump_if_equal(ICMPV6, 0, 3),
-            load(1, ICMPV6_TYPE),
+            load(Byte, ICMPV6_TYPE),
             jump_if_equal(ADVERTISEMENT, 0, 1),
             capture(LENGTH as u32),
-            capture(0),
+            reject(),
         ];
 
         let arp = PacketSocket::open_with_filter(index, libc::ETH_P_ARP as u16, &arp_replies)?;
@@ -84,9 +85,9 @@ impl ReplySockets {
 /// they belong to another host. The socket adds overhead to every frame.
 pub fn open_request_socket(index: u32) -> io::Result<PacketSocket> {
     let untagged = [
-        load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG_PRESENT) as u32),
+        load_metadata(libc::SKF_AD_VLAN_TAG_PRESENT),
         jump_if_equal(0, 1, 0),
-        capture(0),
+        reject(),
     ];
     let request_filter = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
     let program: Vec<_> = untagged.into_iter().chain(request_filter).collect();
