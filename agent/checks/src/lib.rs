@@ -51,7 +51,7 @@ pub use launch::{Account, Launch, command_environment, command_path, look_up_use
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
 pub use runner::{Job, Outcome, Runner, drop_realtime_priority};
 pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};
-pub use sockets::{ServicePorts, SocketInfo, listeners};
+pub use sockets::{Overflow, OverflowMeter, ServicePorts};
 
 #[cfg(fuzzing)]
 pub use dns::fuzz::reply as fuzz_dns;

@@ -1,49 +1,22 @@
 //! Finds the sockets of a service's server on this host. These calls block.
 
-mod diag;
+mod counters;
+mod overflows;
+#[cfg(test)]
+mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::ops::ControlFlow;
+use std::net::IpAddr;
 
 use onemac_config::{ClusterConfig, PortRange, Protocol, Service};
+use onemac_linux::sock_diag::{self, SocketInfo, States, Transport};
 
-pub use self::diag::SocketInfo;
+pub use self::overflows::{Overflow, OverflowMeter};
 
 /// Queues of this length are long, however much room they have left.
 const LONG_QUEUE_CONNECTIONS: u32 = 8;
 const LONG_QUEUE_BYTES: u32 = 32 * 1024;
-
-/// Lists the sockets on which any program waits for new clients.
-///
-/// # Errors
-/// Fails if the kernel has no sock_diag support for the protocol.
-pub fn listeners(protocol: Protocol) -> io::Result<Vec<SocketInfo>> {
-    let states = match protocol {
-        Protocol::Tcp => diag::LISTENING,
-        Protocol::Udp => diag::UNCONNECTED,
-    };
-
-    let mut sockets = Vec::new();
-    diag::dump(protocol, states, |socket| {
-        sockets.push(socket);
-        ControlFlow::Continue(())
-    })?;
-    Ok(sockets)
-}
-
-impl SocketInfo {
-    /// Returns whether many requests wait for the server to read or accept them.
-    #[must_use]
-    pub fn has_long_queue(&self) -> bool {
-        let long = match self.protocol {
-            Protocol::Tcp => LONG_QUEUE_CONNECTIONS,
-            Protocol::Udp => LONG_QUEUE_BYTES,
-        };
-        self.queued >= long || self.queued > self.queue_limit / 2
-    }
-}
 
 /// Where the clients of a service reach its server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,19 +55,34 @@ impl ServicePorts {
         })
     }
 
-    /// Returns those of the [`listeners`] that receive the service's requests.
-    #[must_use]
-    pub fn select(&self, listeners: &[SocketInfo]) -> Vec<SocketInfo> {
-        listeners
-            .iter()
-            .filter(|socket| self.has_port_of(socket))
-            .filter(|socket| {
-                self.vips
-                    .iter()
-                    .any(|vip| receives(socket, *vip, listeners))
-            })
-            .copied()
-            .collect()
+    /// Returns those of one protocol's [`listeners`] that receive the service's requests.
+    fn select(&self, listeners: &[SocketInfo]) -> Vec<SocketInfo> {
+        let candidates = listeners.iter().filter(|socket| self.has_port_of(socket));
+        let vips = BTreeSet::from_iter(self.vips.iter().copied());
+
+        // A socket that is bound to a VIP takes precedence over one on the wildcard address.
+        let mut bound_vips: BTreeMap<u16, BTreeSet<IpAddr>> = BTreeMap::new();
+        for SocketInfo { local, .. } in candidates.clone() {
+            if vips.contains(&local.ip()) {
+                bound_vips
+                    .entry(local.port())
+                    .or_default()
+                    .insert(local.ip());
+            }
+        }
+
+        let receives_requests = |socket: &&SocketInfo| {
+            let address = socket.local.ip();
+            if !address.is_unspecified() {
+                return vips.contains(&address);
+            }
+
+            let bound = bound_vips.get(&socket.local.port());
+            vips.iter()
+                .filter(|vip| address.is_ipv6() || vip.is_ipv4())
+                .any(|vip| bound.is_none_or(|bound| !bound.contains(vip)))
+        };
+        candidates.filter(receives_requests).copied().collect()
     }
 
     pub(crate) fn listeners(&self) -> io::Result<Vec<SocketInfo>> {
@@ -107,22 +95,14 @@ impl ServicePorts {
 
     /// Returns the cookies of up to `limit` connections of clients, whether accepted or not.
     pub(crate) fn connections(&self, limit: usize) -> io::Result<BTreeSet<u64>> {
-        let mut cookies = BTreeSet::new();
-        diag::dump(Protocol::Tcp, diag::OPEN, |socket| {
+        let sockets = sock_diag::list_up_to(limit, Transport::Tcp, States::OPEN, |socket| {
             // Health checks connect from the VIP.
             let address = socket.local.ip();
-            if self.has_port_of(&socket) && self.vips.contains(&address) && socket.remote != address
-            {
-                cookies.insert(socket.cookie);
-            }
-
-            if cookies.len() < limit {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
+            self.has_port_of(socket)
+                && self.vips.contains(&address)
+                && socket.remote.ip() != address
         })?;
-        Ok(cookies)
+        Ok(sockets.iter().map(|socket| socket.cookie).collect())
     }
 
     /// Keeps only the protocol and port of one socket.
@@ -130,65 +110,41 @@ impl ServicePorts {
         ServicePorts {
             vips: self.vips.clone(),
             ports: vec![PortRange::single(socket.local.port())],
-            protocols: vec![socket.protocol],
+            protocols: vec![protocol_of(socket)],
         }
     }
 
     fn has_port_of(&self, socket: &SocketInfo) -> bool {
         let port = socket.local.port();
-        self.protocols.contains(&socket.protocol)
+        self.protocols.contains(&protocol_of(socket))
             && self.ports.iter().any(|range| range.contains(port))
     }
 }
 
-/// Returns whether a socket gets packets for a VIP. A socket that is bound to the VIP takes
-/// precedence over one on the wildcard address.
-fn receives(socket: &SocketInfo, vip: IpAddr, listeners: &[SocketInfo]) -> bool {
-    let address = socket.local.ip();
-    if !address.is_unspecified() {
-        return address == vip;
+/// Lists the sockets on which any program waits for new clients.
+fn listeners(protocol: Protocol) -> io::Result<Vec<SocketInfo>> {
+    match protocol {
+        Protocol::Tcp => sock_diag::list(Transport::Tcp, States::LISTENING, |_| true),
+        Protocol::Udp => sock_diag::list(Transport::Udp, States::UNCONNECTED, |_| true),
     }
-
-    let exact = SocketAddr::new(vip, socket.local.port());
-    let is_shadowed = listeners
-        .iter()
-        .any(|other| other.protocol == socket.protocol && other.local == exact);
-    !is_shadowed && (address.is_ipv6() || vip.is_ipv4())
 }
 
-#[cfg(test)]
-mod tests {
-    use std::net::UdpSocket;
-
-    use super::*;
-
-    #[test]
-    fn sees_drops_only_at_the_sockets_of_the_service() {
-        let server = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let address = server.local_addr().unwrap();
-        let other = UdpSocket::bind(("127.0.0.2", address.port())).unwrap();
-        socket2::SockRef::from(&server)
-            .set_recv_buffer_size(8192)
-            .unwrap();
-        let sockets_at = |socket: &UdpSocket| {
-            let service = ServicePorts {
-                vips: vec![socket.local_addr().unwrap().ip()],
-                ports: vec![PortRange::single(address.port())],
-                protocols: vec![Protocol::Udp],
-            };
-            let sockets = service.listeners().unwrap();
-            Vec::from_iter(
-                sockets
-                    .iter()
-                    .map(|socket| (socket.drops > 0, socket.has_long_queue())),
-            )
-        };
-
-        for _ in 0..200 {
-            other.send_to(b"request", address).unwrap();
-        }
-
-        assert_eq!(sockets_at(&server), [(true, true)]);
-        assert_eq!(sockets_at(&other), [(false, false)]);
+pub(crate) fn protocol_of(socket: &SocketInfo) -> Protocol {
+    match socket.transport {
+        Transport::Tcp => Protocol::Tcp,
+        Transport::Udp => Protocol::Udp,
     }
+}
+
+/// Returns whether many requests wait for the server to read or accept them.
+pub(crate) fn has_long_queue(socket: &SocketInfo) -> bool {
+    let long = match socket.transport {
+        Transport::Tcp => LONG_QUEUE_CONNECTIONS,
+        Transport::Udp => LONG_QUEUE_BYTES,
+    };
+    socket.queued >= long || is_half_full(socket)
+}
+
+fn is_half_full(socket: &SocketInfo) -> bool {
+    socket.queued > socket.queue_limit / 2
 }

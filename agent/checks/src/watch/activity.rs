@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use onemac_config::Protocol;
 use onemac_core::attempt::{Activity, SEVERAL};
+use onemac_linux::sock_diag::SocketInfo;
 
 use super::replies::ReplyTap;
-use crate::sockets::{ServicePorts, SocketInfo};
+use crate::sockets::{ServicePorts, has_long_queue, protocol_of};
 
 /// Bounds the time that listing the connections takes on a host that is already overloaded.
 const MAX_LISTED_CONNECTIONS: usize = 20_000;
@@ -52,15 +53,15 @@ pub(super) fn observe(
     // A hung server has a long queue too, so replies from other ports must not count for it.
     let congested = listeners
         .iter()
-        .filter(|socket| socket.has_long_queue())
+        .filter(|socket| has_long_queue(socket))
         .max_by_key(|socket| {
             (
                 socket.local.port() == checked_port,
-                socket.protocol == Protocol::Udp,
+                protocol_of(socket) == Protocol::Udp,
             )
         });
     if let Some(socket) = congested {
-        return observe_queue(&service.narrowed_to(socket), socket.protocol, window);
+        return observe_queue(&service.narrowed_to(socket), protocol_of(socket), window);
     }
 
     let mut observation = Observation {
@@ -70,7 +71,7 @@ pub(super) fn observe(
     if observation.replies > 0
         && listeners
             .iter()
-            .any(|socket| socket.protocol == Protocol::Tcp)
+            .any(|socket| protocol_of(socket) == Protocol::Tcp)
     {
         observation.connections = Some(service.connections(SEVERAL.into())?.len() as u8);
     }
@@ -113,10 +114,7 @@ fn observe_queue(
         replies,
         connections: (protocol == Protocol::Tcp)
             .then_some(connections.len().min(SEVERAL.into()) as u8),
-        backlog: listeners
-            .iter()
-            .any(SocketInfo::has_long_queue)
-            .then_some(protocol),
+        backlog: listeners.iter().any(has_long_queue).then_some(protocol),
     })
 }
 

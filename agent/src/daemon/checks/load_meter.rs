@@ -1,12 +1,11 @@
-//! Reads how many packets the kernel drops at each service's sockets, on a thread with normal
-//! priority.
+//! Reads how many packets each service loses at its full sockets, on a thread with normal priority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use onemac_checks::{ServicePorts, SocketInfo, drop_realtime_priority, listeners};
+use onemac_checks::{OverflowMeter, ServicePorts};
 use onemac_config::{Balance, ClusterConfig, Protocol};
 use onemac_decisions::overload::{READING_INTERVAL, SignalError, SocketReading};
 use onemac_rules::PacketCounts;
@@ -38,7 +37,6 @@ pub fn start(config: &ClusterConfig) -> error::Result<Option<mpsc::Receiver<Read
 
     let (sender, readings) = mpsc::channel(1);
     thread("load", move || {
-        let _ = drop_realtime_priority();
         let mut meter = Meter {
             services,
             ..Meter::default()
@@ -55,8 +53,7 @@ pub fn start(config: &ClusterConfig) -> error::Result<Option<mpsc::Receiver<Read
 #[derive(Default)]
 struct Meter {
     services: BTreeMap<String, Option<ServicePorts>>,
-    /// The drop counters at the previous reading, by socket cookie.
-    drops: BTreeMap<u64, u32>,
+    sockets: BTreeMap<Protocol, OverflowMeter>,
     last_drop: Option<Instant>,
     /// The packet counters at the previous reading, if they were read.
     packets: BTreeMap<String, PacketCounts>,
@@ -65,21 +62,16 @@ struct Meter {
 
 impl Meter {
     fn read(&mut self) -> Readings {
-        let sockets = self.list_sockets();
+        let result = self.read_sockets();
         let mut readings = Readings::new();
         for (service, ports) in &self.services {
-            let reading = match (ports, &sockets) {
+            let reading = match (ports, &result) {
                 (None, _) => Err(SignalError::NoPorts),
                 (_, Err(error)) => Err(SignalError::Unreadable(error.to_string())),
-                (Some(ports), Ok(sockets)) => self.count_drops(&ports.select(sockets)),
+                (Some(ports), Ok(())) => self.count_drops(ports),
             };
             readings.insert(service.clone(), reading);
         }
-        self.drops = sockets
-            .iter()
-            .flatten()
-            .map(|socket| (socket.cookie, socket.drops))
-            .collect();
 
         if readings
             .values()
@@ -92,32 +84,29 @@ impl Meter {
         readings
     }
 
-    fn list_sockets(&self) -> io::Result<Vec<SocketInfo>> {
+    fn read_sockets(&mut self) -> io::Result<()> {
         let services = self.services.values().flatten();
         let protocols: BTreeSet<&Protocol> = services.flat_map(|ports| &ports.protocols).collect();
 
-        let mut sockets = Vec::new();
-        for protocol in protocols {
-            sockets.extend(listeners(*protocol)?);
+        for &protocol in protocols {
+            let meter = self.sockets.entry(protocol);
+            meter
+                .or_insert_with(|| OverflowMeter::new(protocol))
+                .read()?;
         }
-        Ok(sockets)
+        Ok(())
     }
 
-    fn count_drops(&self, sockets: &[SocketInfo]) -> Result<SocketReading, SignalError> {
-        if sockets.is_empty() {
-            return Err(SignalError::NoSockets);
+    fn count_drops(&self, ports: &ServicePorts) -> Result<SocketReading, SignalError> {
+        let overflow = |protocol| self.sockets.get(&protocol)?.overflow_of(ports);
+        match (overflow(Protocol::Udp), overflow(Protocol::Tcp)) {
+            (None, None) => Err(SignalError::NoSockets),
+            (udp, tcp) => Ok(SocketReading {
+                dropped: udp.map_or(0, |udp| udp.packets),
+                accepted: None,
+                has_listen_overflow: tcp.is_some_and(|tcp| tcp.has_backlog),
+            }),
         }
-
-        let mut reading = SocketReading::default();
-        for socket in sockets {
-            let before = self.drops.get(&socket.cookie).unwrap_or(&socket.drops);
-            let dropped = socket.drops.wrapping_sub(*before);
-
-            reading.dropped += u64::from(dropped);
-            reading.has_listen_overflow |=
-                socket.protocol == Protocol::Tcp && dropped > 0 && socket.has_long_queue();
-        }
-        Ok(reading)
     }
 
     fn add_accepted_packets(&mut self, readings: &mut Readings) {
