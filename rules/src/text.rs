@@ -376,6 +376,7 @@ impl Expr {
             Self::Priority => "meta priority".into(),
             Self::ReversePath => "fib saddr . iif oif".into(),
             Self::DestinationType => "fib daddr type".into(),
+            Self::SourceType => "fib saddr type".into(),
             Self::L4Proto => "meta l4proto".into(),
             Self::PacketType => "meta pkttype".into(),
             Self::Mark => "meta mark".into(),

@@ -292,15 +292,14 @@ pub(super) fn reverse_path_check() -> Bytecode {
     }
 }
 
-pub(super) fn destination_type() -> Bytecode {
+pub(super) fn address_type(address_flag: u32) -> Bytecode {
     const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
-    const NFTA_FIB_F_DADDR: u32 = 1 << 1;
     Bytecode {
         name: c"fib",
         attributes: vec![
             (sys::NFTNL_EXPR_FIB_DREG, U32(REG)),
             (sys::NFTNL_EXPR_FIB_RESULT, U32(NFT_FIB_RESULT_ADDRTYPE)),
-            (sys::NFTNL_EXPR_FIB_FLAGS, U32(NFTA_FIB_F_DADDR)),
+            (sys::NFTNL_EXPR_FIB_FLAGS, U32(address_flag)),
         ],
     }
 }

@@ -361,7 +361,8 @@ impl Expr {
             Self::OutputName => code.push(meta(libc::NFT_META_OIFNAME)),
             Self::Priority => code.push(meta(libc::NFT_META_PRIORITY)),
             Self::ReversePath => code.push(reverse_path_check()),
-            Self::DestinationType => code.push(destination_type()),
+            Self::DestinationType => code.push(address_type(NFTA_FIB_F_DADDR)),
+            Self::SourceType => code.push(address_type(NFTA_FIB_F_SADDR)),
             Self::L4Proto => code.push(meta(libc::NFT_META_L4PROTO)),
             Self::PacketType => code.push(meta(libc::NFT_META_PKTTYPE)),
             Self::Mark => code.push(meta(libc::NFT_META_MARK)),
@@ -425,6 +426,7 @@ const NFT_LIMIT_PKTS: u32 = 0;
 const NFT_BITWISE_BOOL: u32 = 0;
 const NFT_FIB_RESULT_OIF: u32 = 1;
 const NFTA_FIB_F_SADDR: u32 = 1 << 0;
+const NFTA_FIB_F_DADDR: u32 = 1 << 1;
 const NFTA_FIB_F_IIF: u32 = 1 << 3;
 const NFTA_FIB_F_PRESENT: u32 = 1 << 5;
 const NFT_EXTHDR_F_PRESENT: u32 = 1;

@@ -19,6 +19,7 @@ pub(crate) mod local;
 mod multicast;
 mod other_interfaces;
 mod own_traffic;
+mod priority_tags;
 mod probes;
 mod relay;
 mod routed;

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use super::egress::EGRESS_PRIORITY;
 use super::other_interfaces::ND_ADVERT;
+use super::priority_tags::drop_stacked_tags_first;
 use super::slices::lookup::INGRESS_PRIORITY;
 use super::slices::ports::verdicts;
 use super::terms::fields::{ARP, ND_TARGET};
@@ -166,7 +167,7 @@ impl Plan<'_> {
         }
 
         let mut chains = Vec::new();
-        let mut incoming = Vec::new();
+        let mut incoming = vec![drop_stacked_tags_first()];
         let mut outgoing = Vec::new();
         if addresses.iter().any(|entry| entry.address.is_ipv4()) {
             chains.push(self.service_address_arp_chain());

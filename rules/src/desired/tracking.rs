@@ -18,6 +18,9 @@ use crate::{jhash::jhash, model::*};
 /// use. It is removed before any other mangle chain (-150) can see it.
 const MARK: u32 = u32::from_be_bytes(*b"onem");
 
+/// `RTN_LOCAL` (linux/rtnetlink.h).
+const OWN_ADDRESS: Value = Value::Named4(2, "local");
+
 const KNOWN: &str = "known";
 const LOCAL: &str = "untracked_local";
 /// Set of the service ports that are exempt from conntrack, used if the protocol alone does not
@@ -101,16 +104,40 @@ impl Plan<'_> {
         }
 
         let is_marked = is(Expr::Mark, Value::Number(self.conntrack_check_mark()));
+        let mut rules = Vec::from_iter(self.drop_returned_segments());
+        rules.push(rule(
+            "Table netdev sets this mark only for slices that are moving.",
+            "marked during a handover",
+            vec![is_marked, goto(KNOWN)],
+        ));
+
         Some(hooked(
             "connections",
             HookPoint::Prerouting.with_priority(AFTER_CONNTRACK),
             "checks the packets that were marked during a handover",
             "Directly after conntrack, which has looked up the connection.",
-            vec![rule(
-                "Table netdev sets this mark only for slices that are moving.",
-                "marked during a handover",
-                vec![is_marked, goto(KNOWN)],
-            )],
+            rules,
+        ))
+    }
+
+    /// Returns the rule for a local client's segments that a peer relays back, because their slice
+    /// is moving here. The IPv4 stack rejects its own source address by itself.
+    fn drop_returned_segments(&self) -> Option<Rule> {
+        if self.vips6.is_empty() {
+            return None;
+        }
+
+        Some(rule(
+            "Conntrack knows this connection, but only its client is here, so this host would \
+             reset it.",
+            "a local client's segment, relayed back",
+            vec![
+                V6.match_vip(),
+                is(Expr::L4Proto, TCP),
+                is(Expr::InputName, Value::Name(self.wanted.interface.clone())),
+                is(Expr::SourceType, OWN_ADDRESS),
+                drop(),
+            ],
         ))
     }
 
@@ -124,6 +151,11 @@ impl Plan<'_> {
                  connection from the same port.",
                 "opened on the new owner",
                 vec![Statement::TcpSyn, Statement::Counter, drop()],
+            ),
+            rule(
+                "Conntrack also knows the connections of this host's guests to other hosts.",
+                "a guest's packet, relayed back",
+                vec![Statement::HasLabel(Label::ServedElsewhere), drop()],
             ),
             rule(
                 "An established connection, or an ICMP error about one. A connection that is only \

@@ -214,6 +214,8 @@ pub enum Expr {
     /// `fib daddr type`: whether the packet's destination is local, a broadcast address or another
     /// machine.
     DestinationType,
+    /// `fib saddr type`: the same for its source.
+    SourceType,
     /// `meta l4proto`: the protocol after IPv6's extension headers.
     L4Proto,
     /// `meta pkttype`: whether the frame was addressed to this host, to broadcast, to a multicast

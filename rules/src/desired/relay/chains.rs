@@ -4,8 +4,10 @@
 //! It sends the packet to the slice's owner. If the packet may belong to an existing connection, it
 //! also sends a copy to each host that may still have connections in the slice. The chains for the
 //! slice states then decide as usual. A frame from another host's MAC address has already been
-//! distributed, and is not distributed again.
+//! distributed, and is not distributed again. Neither is a multicast or broadcast frame, which the
+//! switch has sent to every host.
 
+use crate::desired::priority_tags::drop_stacked_tags_first;
 use crate::desired::slices::ports::has;
 use crate::desired::slices::states::later_fragment;
 use crate::desired::terms::fields::*;
@@ -118,7 +120,7 @@ impl Plan<'_> {
             return Vec::new();
         }
 
-        let mut rules = Vec::new();
+        let mut rules = vec![drop_stacked_tags_first()];
         if !self.vips6.is_empty() {
             let solicitation = vec![
                 is(Field::Icmpv6Type, ND_SOLICIT),
@@ -177,7 +179,7 @@ impl Plan<'_> {
     fn other_mac_chain(&self) -> Chain {
         let is_own = is(Field::EtherSaddr, Value::Mac(self.wanted.interface_mac));
         let is_broadcast = is(Expr::PacketType, PACKET_BROADCAST);
-        let rules = vec![
+        let mut rules = vec![
             rule("A local client's packet.", "", vec![is_own, back()]),
             rule(
                 "A copy for many previous owners.",
@@ -185,12 +187,21 @@ impl Plan<'_> {
                 vec![is_broadcast, from_peer(), back()],
             ),
             rule("ARP.", "", vec![is(Expr::Protocol, ARP), back()]),
-            rule(
-                "Every host may have received this frame, so none relays or delivers it.",
-                "",
-                vec![accept()],
-            ),
         ];
+
+        for version in self.versions() {
+            rules.push(rule(
+                "The IP stack would accept this frame on every host, so its slice must decide.",
+                "multicast or broadcast frame for a VIP",
+                join(is_group_frame(), [version.match_vip(), back()]),
+            ));
+        }
+
+        rules.push(rule(
+            "Not for a VIP, or a unicast frame for another machine, which the IP stack ignores.",
+            "",
+            vec![accept()],
+        ));
 
         let why = "Frames that are not addressed to this host's MAC address.";
         chain(OTHER_MAC, "flooded frames are not relayed", why, rules)
@@ -415,7 +426,7 @@ impl Plan<'_> {
         how: &Statement,
         last: &Statement,
     ) -> Vec<Rule> {
-        let mut rules = Vec::new();
+        let mut rules = vec![skip_group_frames(last.clone())];
         if self.wanted.is_network_routed {
             rules.push(rule(
                 "The network has routed the packet here, and would do so again. Only local \
@@ -510,6 +521,23 @@ fn skip_if_distributed() -> Rule {
         "Another host has already sent the copies.",
         "",
         vec![from_peer(), back()],
+    )
+}
+
+/// Matches multicast and broadcast frames. The packet type outlasts changes to the MAC addresses.
+fn is_group_frame() -> [Statement; 2] {
+    [
+        is_not(Expr::PacketType, PACKET_HOST),
+        is_not(Expr::PacketType, PACKET_OTHER),
+    ]
+}
+
+/// Returns the rule that applies `verdict` to a multicast or broadcast frame instead of relaying it.
+pub(in crate::desired) fn skip_group_frames(verdict: Statement) -> Rule {
+    rule(
+        "The other hosts have received this multicast or broadcast frame too.",
+        "",
+        join(is_group_frame(), [verdict]),
     )
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::chains::{back, from_peer};
 use crate::desired::director::peer_directors::from_director;
+use crate::desired::priority_tags::drop_stacked_tags_first;
 use crate::desired::{
     PACKET_HOST, PACKET_OTHER, Plan, chain, drop, goto, is, is_in, is_not, join, jump, rule,
 };
@@ -69,6 +70,10 @@ impl Plan<'_> {
             let statements = join(prefilter, [version.match_vip(), goto(RELAY)]);
             rule("For a VIP.", "", statements)
         });
+        let mut other_mac = vec![drop_stacked_tags_first()];
+        other_mac.extend(self.own_traffic_shortcuts());
+        other_mac.extend(for_vip);
+
         let relay = if self.wanted.probes.is_some() {
             self.relay_misdirected()
         } else {
@@ -78,15 +83,7 @@ impl Plan<'_> {
         let why =
             "Frames that are not addressed to the cluster MAC. Most are the host's own traffic.";
         vec![
-            chain(
-                OTHER_MAC,
-                "finds misdirected VIP traffic",
-                why,
-                self.own_traffic_shortcuts()
-                    .into_iter()
-                    .chain(for_vip)
-                    .collect(),
-            ),
+            chain(OTHER_MAC, "finds misdirected VIP traffic", why, other_mac),
             chain(
                 RELAY,
                 "sends misdirected packets on to the cluster MAC",

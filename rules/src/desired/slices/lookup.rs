@@ -1,6 +1,7 @@
 //! The slice lookup, which hashes an incoming frame to its slice and gets the verdict from the
 //! slice map.
 
+use crate::desired::priority_tags::drop_stacked_tags;
 use crate::desired::terms::fields::*;
 use crate::desired::terms::ip::{IpTerms, V4, V6};
 use crate::desired::{
@@ -40,6 +41,11 @@ impl Plan<'_> {
         rules.extend(self.for_router());
         rules.extend(self.note_transit());
         rules.push(self.drop_rest_for_cluster_mac());
+
+        // A multicast address that ends like the cluster MAC has skipped the earlier test.
+        if !self.wanted.is_relay_mode() {
+            rules.push(drop_stacked_tags());
+        }
 
         Chain {
             name: "ingress".into(),

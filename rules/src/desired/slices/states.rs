@@ -1,6 +1,7 @@
 //! The chains that the slice map jumps to, one for each slice state.
 
 use crate::desired::director::direct::LOCAL;
+use crate::desired::relay::chains::skip_group_frames;
 use crate::desired::terms::fields::ARP;
 use crate::desired::terms::ip::{IpTerms, TCP, UDP, V4, V6};
 use crate::desired::terms::quick::set_destination_mac;
@@ -518,6 +519,9 @@ impl Plan<'_> {
     fn relaying(&self, service: &Service) -> Chain {
         let mut rules = self.neighbour_request_rules(service);
         rules.extend(self.unrelayed_packet_rules(service));
+        if self.wanted.is_relay_mode() {
+            rules.push(skip_group_frames(drop()));
+        }
 
         // In relay mode, every packet is sent to this host's own MAC address. A routed network
         // would return all of them.

@@ -128,7 +128,7 @@ fn source_end(version: &IpTerms) -> RawField {
     version.pick([IP4_SADDR, IP6_SADDR_END])
 }
 
-const fn word(base: Base, offset: u32) -> RawField {
+pub(in crate::desired) const fn word(base: Base, offset: u32) -> RawField {
     RawField {
         base,
         offset,
@@ -136,6 +136,6 @@ const fn word(base: Base, offset: u32) -> RawField {
     }
 }
 
-fn value(word: u32) -> Value {
+pub(in crate::desired) fn value(word: u32) -> Value {
     Value::Raw(word.to_be_bytes().to_vec())
 }

@@ -1,0 +1,142 @@
+//! Tests relay mode with multicast and broadcast frames, and with segments that return to their
+//! sender. Requires root.
+
+use onemac_rules::{DesiredState, MacAddr, Route, SliceState, ruleset};
+
+use crate::common::{frame::*, outcome::*, *};
+
+pub const MULTICAST_MAC: Mac = [0x03, 0xbf, 192, 0, 2, 53];
+
+/// Switches to relay mode, with the peer as every slice's other host.
+pub fn use_relay_mode(wanted: &mut DesiredState) {
+    let route = Route {
+        owner: Some(PEER),
+        holders: vec![PEER],
+    };
+    let routes = (0..wanted.slices).map(|slice| (slice, route.clone()));
+    wanted.services[0].routes = Some(routes.collect());
+}
+
+fn relay_host(state: SliceState, adjust: impl FnOnce(&mut DesiredState)) -> Host {
+    let mut host = Host::new(state, true);
+    use_relay_mode(&mut host.wanted);
+    adjust(&mut host.wanted);
+
+    run("nft", &["delete", "table", "netdev", "onemac"]);
+    host.netfilter.install(&ruleset(&host.wanted)).unwrap();
+    add_known_connections();
+    host
+}
+
+fn assert_outcome(host: &mut Host, to: Mac, packet_name: &str, expected: Outcome) {
+    let state = host.wanted.services[0].state(0);
+    for (name, kind, packet) in packets() {
+        if name == packet_name {
+            let outcome = host.outcome(&ethernet(to, PROBE_MAC, kind, &packet));
+            assert_eq!(
+                outcome, expected,
+                "{name} ({kind:x}) to {to:02x?} in {state:?}"
+            );
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn group_frames_follow_the_slice_and_are_never_relayed() {
+    for (state, new, known) in [
+        (SliceState::Foreign, Dropped, Dropped),
+        (SliceState::Own, Accepted, Accepted),
+        (SliceState::Shared, Accepted, Accepted),
+        (SliceState::Taking, Accepted, Accepted),
+        (SliceState::Moving, Dropped, Accepted),
+        (SliceState::Relaying(PEER), Dropped, Accepted),
+        (SliceState::Incoming, Dropped, Accepted),
+    ] {
+        in_namespace(|| {
+            let mut host = relay_host(state, |_| {});
+            for group in [MULTICAST_MAC, BROADCAST] {
+                assert_outcome(&mut host, group, "datagram", new);
+                assert_outcome(&mut host, group, "opening", new);
+                assert_outcome(&mut host, group, "known", known);
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn group_frames_need_the_lease_only_for_a_vip() {
+    in_namespace(|| {
+        let mut host = relay_host(SliceState::Own, |wanted| wanted.lease = None);
+        assert_outcome(&mut host, MULTICAST_MAC, "datagram", Dropped);
+        assert_outcome(&mut host, BROADCAST, "datagram", Dropped);
+
+        let discovery = udp_packet((CLIENT4, 68).into(), ([255; 4], 67).into(), &[]);
+        for frame in [
+            arp_request(PROBE_MAC, CLIENT4, VIP4),
+            neighbour_solicitation(PROBE_MAC, CLIENT6, VIP6),
+            ethernet_ip(BROADCAST, PROBE_MAC, &discovery),
+        ] {
+            assert_eq!(host.passes(&frame), Accepted, "{frame:02x?}");
+        }
+    });
+}
+
+fn receive_from_peer(wanted: &mut DesiredState) {
+    wanted
+        .probes
+        .as_mut()
+        .unwrap()
+        .hosts
+        .insert(MacAddr(PROBE_MAC));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn broadcast_copy_reaches_a_previous_owner() {
+    in_namespace(|| {
+        let mut host = relay_host(SliceState::Moving, receive_from_peer);
+        assert_outcome(&mut host, BROADCAST, "known", Accepted);
+        assert_outcome(&mut host, BROADCAST, "strange", Dropped);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn local_clients_segment_is_dropped_when_it_comes_back() {
+    in_namespace(|| {
+        let mut host = relay_host(SliceState::Taking, receive_from_peer);
+        let segment = direct(ETH_IP6, &tcp6(CLIENT6, KNOWN, ACK, &[]));
+        assert_eq!(host.outcome(&segment), Accepted);
+
+        run(
+            "ip",
+            &[
+                "route",
+                "add",
+                "local",
+                &CLIENT6.to_string(),
+                "dev",
+                INTERFACE,
+            ],
+        );
+        assert_eq!(host.outcome(&segment), Dropped);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn guests_segment_is_dropped_when_it_comes_back() {
+    in_namespace(|| {
+        let mut host = relay_host(SliceState::Taking, receive_from_peer);
+        let label_as_guest = "table inet guest { chain label { \
+                              type filter hook prerouting priority -100; ct label set 111; }; }";
+        nft_load(label_as_guest, &[]).unwrap();
+
+        // The first segment stands for the one on its way out, which gets the label.
+        let segment = direct(ETH_IP, &tcp4(CLIENT4, KNOWN, ACK, &[]));
+        assert_eq!(host.outcome(&segment), Accepted);
+        assert_eq!(host.outcome(&segment), Dropped);
+    });
+}
