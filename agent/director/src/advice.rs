@@ -2,11 +2,15 @@
 
 use std::net::IpAddr;
 
-use onemac_config::{Affinity, Backends, ClusterConfig, Engine, Service};
+use onemac_config::{
+    Affinity, Backends, ClusterConfig, Engine, Method, Protocol, Scheduler, Service,
+};
 use onemac_core::delivery::IpVersion;
 use onemac_decisions::health::check_applies_to_host;
 
 use super::{pool, slots};
+
+const RADIUS_PORT: u16 = 1812;
 
 /// Returns notes about a configuration, shown to the operator when it is checked.
 pub fn notes(config: &ClusterConfig) -> Vec<String> {
@@ -50,7 +54,81 @@ fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
     }
 
     notes.extend(companion_note(config, service, backends));
+    notes.extend(fragment_note(config, service, backends));
+    notes.extend(dual_stack_hosts_note(config, service, backends));
+    notes.extend(slow_start_note(service, backends));
     notes
+}
+
+/// Fragments belong to `default`, so they can reach another director than the rest of their flow.
+fn fragment_note(config: &ClusterConfig, service: &Service, backends: &Backends) -> Option<String> {
+    if !service.protocols.contains(&Protocol::Udp) || service.matches_all_traffic() {
+        return None;
+    }
+
+    let name = &service.name;
+    let is_radius = service
+        .ports
+        .iter()
+        .any(|range| range.contains(RADIUS_PORT));
+    let drops_fragments =
+        backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
+    if is_radius && drops_fragments {
+        return Some(format!(
+            "service {name}: RADIUS certificate logins need IP fragments, which `direct` does not \
+             forward; use `method: nat` and `follows: default`"
+        ));
+    }
+
+    let is_split = config.hosts.len() > 1 && !config.is_colocated_with_default(service);
+    let needs_one_director = is_radius || backends.gateway.is_some();
+    let leader = service.follows.as_ref().unwrap_or(name);
+    let precondition = match service.affinity {
+        Affinity::ClientPort => "use `affinity: client` and ",
+        Affinity::Client | Affinity::Network => "",
+    };
+    (is_split && needs_one_director).then(|| {
+        format!(
+            "service {name}: UDP requests that arrive as IP fragments belong to the service \
+         `default`, so they may reach another director and fail; if clients send such long \
+         requests, {precondition}add `- {{ name: default, follows: {leader} }}` to `services`"
+        )
+    })
+}
+
+/// A host is recognised only by its gossip address, and those all have the same IP version.
+fn dual_stack_hosts_note(
+    config: &ClusterConfig,
+    service: &Service,
+    backends: &Backends,
+) -> Option<String> {
+    if backends.method != Method::Direct {
+        return None;
+    }
+
+    let addresses: Vec<IpAddr> = pool::addresses(backends).filter_map(pool::ip).collect();
+    let host = addresses.iter().find(|address| config.is_host(**address))?;
+    let other = addresses
+        .iter()
+        .find(|address| address.is_ipv4() != host.is_ipv4())?;
+    Some(format!(
+        "service {}: `direct` can use a cluster host only by its `gossip` address, so the agent \
+         will not start if {other} belongs to one; in that case, replace the hosts with \
+         `address: local`",
+        service.name
+    ))
+}
+
+fn slow_start_note(service: &Service, backends: &Backends) -> Option<String> {
+    let uses_ipvs_sh =
+        backends.scheduler == Scheduler::Sh && backends.effective_engine() == Engine::Ipvs;
+    (uses_ipvs_sh && backends.slow_start.is_some()).then(|| {
+        format!(
+            "service {}: with the IPVS scheduler `sh`, every step of `slow_start` sends many \
+         clients to another real server; use `scheduler: mh`",
+            service.name
+        )
+    })
 }
 
 /// Explains why `follows` does not keep a client on one real server, if that is the case.
@@ -108,7 +186,7 @@ fn weights(backends: &Backends) -> Vec<(Option<IpAddr>, u16)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::example::config;
+    use crate::example::{config, forwarding};
 
     #[test]
     fn notes_vips_without_real_servers() {
@@ -145,6 +223,44 @@ mod tests {
         assert!(with("", 2).contains("servers or weights differ"));
         assert!(with("scheduler: wrr,", 1).contains("`scheduler: mh`"));
         assert!(with("engine: ipvs,", 1).contains("`engine: nft`"));
+    }
+
+    #[test]
+    fn notes_fragments_unless_they_stay_with_the_service() {
+        let has_note = |keys: &str, method: &str| {
+            let config = config(&format!(
+                "{keys}, protocols: [udp], \
+                 backends: {{ method: {method}, servers: [{{ address: 10.0.0.1 }}] }}"
+            ));
+            notes(&config).concat().contains("IP fragments")
+        };
+        let gateway = "nat, gateway: { address: 10.0.0.254, interface: eth1 }";
+        assert!(has_note("ports: [53]", gateway));
+        assert!(!has_note("ports: [53], follows: default", gateway));
+        assert!(!has_note("ports: [53]", "nat, snat: true"));
+        assert!(has_note("ports: [1812]", "nat, snat: true"));
+        assert!(has_note("ports: [1812], follows: default", "direct"));
+    }
+
+    #[test]
+    fn notes_hosts_as_servers_in_both_ip_versions() {
+        for (first, is_noted) in [("192.0.2.11", true), ("192.0.2.21", false)] {
+            let config = forwarding(&format!(
+                "method: direct, servers: [{{ address: {first} }}, {{ address: '2001:db8::11' }}]"
+            ));
+            assert_eq!(notes(&config).concat().contains("`gossip`"), is_noted);
+        }
+    }
+
+    #[test]
+    fn notes_slow_start_with_ipvs_source_hashing() {
+        for (engine, is_noted) in [("ipvs", true), ("nft", false)] {
+            let config = forwarding(&format!(
+                "method: direct, engine: {engine}, scheduler: sh, slow_start: 10s, \
+                 servers: [{{ address: 192.0.2.21 }}]"
+            ));
+            assert_eq!(notes(&config).concat().contains("`slow_start`"), is_noted);
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //!
 //! Directors send each other the runtime [`changes`] that operators make with a [`command`], the
 //! [`pinned`] connections that the slots do not predict, their [`shares`] of each server's traffic,
-//! and the [`remaining`] clients of drained servers.
+//! and the [`remaining`] clients and [`open_connections`] of drained servers.
 //!
 //! `agent/src/director` runs the checks and installs the result in the kernel.
 #![forbid(unsafe_code)]
@@ -33,6 +33,7 @@ pub mod hosts;
 mod maglev;
 pub mod meters;
 pub mod names;
+pub mod open_connections;
 pub mod overflow;
 pub mod pinned;
 pub mod pool;

@@ -36,6 +36,21 @@ pub struct PinnedConnections {
     pub connections: Vec<Entry>,
 }
 
+impl PinnedConnections {
+    /// Moves one server's connections, but not its persistent clients, into a report of their own.
+    pub fn take_connections_of(&mut self, server: u32) -> Self {
+        let taken = self
+            .connections
+            .extract_if(.., |((_, client_port), _, id)| {
+                *id == server && *client_port != 0
+            });
+        PinnedConnections {
+            service: self.service.clone(),
+            connections: taken.collect(),
+        }
+    }
+}
+
 /// How many times each connection has been reported, and when it was last reported.
 #[derive(Debug, Default)]
 pub struct ReportSchedule(BTreeMap<(String, Entry), Reported>);

@@ -59,14 +59,14 @@ impl RemainingClients {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct ServerId {
+pub(crate) struct ServerId {
     service: String,
     address: String,
     port: Option<u16>,
 }
 
 impl ServerId {
-    fn new(service: &str, backend: &Backend) -> Self {
+    pub(crate) fn new(service: &str, backend: &Backend) -> Self {
         ServerId {
             service: service.to_owned(),
             address: backend.address.clone(),

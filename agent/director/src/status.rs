@@ -4,6 +4,7 @@
 use onemac_core::unhealthy::Unhealthy;
 use serde::{Deserialize, Serialize};
 
+use crate::open_connections::OpenConnections;
 use crate::pool::{self, Server};
 use crate::remaining::RemainingClients;
 
@@ -92,6 +93,9 @@ pub struct Backend {
     /// The UDP and persistent clients of a drained server, once they have been counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_clients: Option<RemainingClients>,
+    /// The most recently used TCP connections of a drained server.
+    #[serde(default, skip_serializing_if = "OpenConnections::is_empty")]
+    pub open_connections: OpenConnections,
 }
 
 /// Connections and traffic of a real server, summed over all hosts in the cluster.

@@ -537,7 +537,8 @@ pub enum Backend {
     Resume {
         /// The server's name, its address (with its port if it has its own), or `local`.
         server: String,
-        /// Wait until the server passes its health checks on this director.
+        /// Wait until the server passes a fresh health check on this director, and resume it only
+        /// then.
         #[arg(long)]
         wait: bool,
         /// Stop waiting after this time, such as 90s or 5m, and exit with status 1.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
 use onemac_core::time::Time;
 use onemac_decisions::core_config::check_service;
+use onemac_director::open_connections::{self, OpenReport, PeerConnections};
 use onemac_director::pinned::PinnedConnections;
 use onemac_director::remaining::{self, PeerReports, RemainingReport};
 use onemac_director::shares::{self, PeerShares, Share};
@@ -21,7 +22,7 @@ use crate::control::messages::BackendRequest;
 use crate::director::changes::{self, Changes};
 use crate::director::command::BackendCommand;
 use crate::director::engine;
-use crate::director::forwards::Hosts;
+use crate::director::forwards::{Hosts, server_id};
 use crate::director::ipvs::Table;
 use crate::director::saved::SavedState;
 use crate::director::updates::{Instruction, Servers, Update, health_event};
@@ -56,6 +57,7 @@ pub struct RealServers {
     peer_shares: PeerShares,
     shares_sent_at: Time,
     peer_clients: PeerReports,
+    peer_connections: PeerConnections,
     /// The running hosts whose release can neither move clients nor scale weights. `None` until the
     /// worker thread has been told.
     older_hosts: Option<Vec<String>>,
@@ -78,6 +80,7 @@ impl RealServers {
             peer_shares: PeerShares::default(),
             shares_sent_at: Time::default(),
             peer_clients: PeerReports::default(),
+            peer_connections: PeerConnections::default(),
             older_hosts: None,
         }
     }
@@ -89,7 +92,7 @@ impl RealServers {
         &mut self,
         context: &Context,
         kernel: &Kernel,
-        device: &str,
+        interface: &str,
         continued: bool,
     ) -> Result<()> {
         let config = &context.config;
@@ -129,8 +132,8 @@ impl RealServers {
         self.instruct(Instruction::Reconfigure {
             config: Box::new(config.clone()),
             hosts: Hosts::new(config, &context.host),
-            base: context.file.parent().map(PathBuf::from).unwrap_or_default(),
-            device: device.to_owned(),
+            config_dir: context.file.parent().map(PathBuf::from).unwrap_or_default(),
+            interface: interface.to_owned(),
             seed: context.secrets.hash_seed(),
         });
         Ok(())
@@ -175,12 +178,9 @@ impl RealServers {
         }
         self.reported = update.servers;
 
-        self.outbox.extend(
-            update
-                .pinned
-                .into_iter()
-                .map(PeerMessage::PinnedConnections),
-        );
+        for report in update.pinned {
+            self.queue_pinned(report);
+        }
         if clock::now() >= self.shares_sent_at + shares::INTERVAL {
             self.shares_sent_at = clock::now();
             for batch in shares::local_shares(&self.reported) {
@@ -189,9 +189,22 @@ impl RealServers {
             for report in remaining::local_reports(&self.reported) {
                 self.outbox.push(PeerMessage::RemainingClients(report));
             }
+            for report in open_connections::local_reports(&self.reported) {
+                self.outbox.push(PeerMessage::OpenConnections(report));
+            }
         }
 
         Ok(update.unhealthy.into_iter().collect())
+    }
+
+    fn queue_pinned(&mut self, mut report: PinnedConnections) {
+        let local = report.take_connections_of(server_id(ServerAddress::Local, None));
+        if !local.connections.is_empty() {
+            self.outbox.push(PeerMessage::LocalConnections(local));
+        }
+        if !report.connections.is_empty() {
+            self.outbox.push(PeerMessage::PinnedConnections(report));
+        }
     }
 
     /// Returns the real servers of a service, as seen by this host.
@@ -211,6 +224,7 @@ impl RealServers {
         for server in &mut servers.listed {
             server.cluster = self.peer_shares.sum(now, service, server, hosts);
             server.remaining_clients = self.peer_clients.total(now, service, server, hosts);
+            self.peer_connections.add_to(server, now, service, hosts);
         }
         let uncounted = self.peer_shares.missing_hosts(now, hosts.iter().copied());
         (servers, uncounted)
@@ -224,6 +238,11 @@ impl RealServers {
     /// Records the clients that a drained server still has through another director.
     pub fn record_remaining(&mut self, from: &str, report: RemainingReport) {
         self.peer_clients.record(clock::now(), from, report);
+    }
+
+    /// Records the connections that a drained server still has through another director.
+    pub fn record_open(&mut self, from: &str, report: OpenReport) {
+        self.peer_connections.record(clock::now(), from, report);
     }
 
     /// Applies an operator command on this host. The change is then sent to the other hosts

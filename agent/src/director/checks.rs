@@ -10,9 +10,9 @@ use onemac_director::selector::Selector;
 
 use super::pool::Server;
 
-/// Returns the jobs for the selector's current servers. `base` is the directory for relative paths
-/// in health checks.
-pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) -> Vec<Job> {
+/// Returns the jobs for the selector's current servers. Relative paths in health checks start at
+/// `config_dir`.
+pub fn jobs(selector: &mut Selector, vips: &[IpAddr], config_dir: &Path, now: Time) -> Vec<Job> {
     let own_address = selector.hosts.own;
 
     let mut jobs = Vec::new();
@@ -26,7 +26,7 @@ pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) ->
                 listed => listed.to_vec(),
             },
             timeout: check.timeout,
-            base: base.to_owned(),
+            base: config_dir.to_owned(),
         };
 
         jobs.push(Job {

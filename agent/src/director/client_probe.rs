@@ -15,10 +15,10 @@ use super::handshake::{self, Probe, ProbePath};
 use super::pool::{Key, Server, health_check_for};
 
 /// Minimum time to wait for replies.
-const MIN_TIMEOUT: Duration = Duration::from_millis(500);
+pub const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time to wait for replies, regardless of the health check's timeout, so that one server
 /// that is down does not delay probing the others.
-const MAX_TIMEOUT: Duration = Duration::from_secs(3);
+pub const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the test client addresses. No machine has them, so servers' replies to them are consumed
 /// by this host.

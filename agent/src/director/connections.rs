@@ -3,14 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
+use onemac_director::open_connections::{OpenConnection, OpenConnections};
 use onemac_director::pinned::Entry;
 use onemac_director::remaining::RemainingClients;
 use onemac_rules::netlink::{Connection, Error, Netfilter};
 use onemac_rules::{Forward, ForwardedConnection, Protocol};
 
 use super::ipvs::ServerUsage;
+use super::moved_slices::MovedSlices;
 use super::pinned::{Slots, client_entry, connection_entry};
 use super::pool::{Key, Server};
 use super::snat_ports::PortUsage;
@@ -24,6 +27,8 @@ pub struct ConnectionCounts {
     pub live: BTreeMap<Key, u32>,
     /// The UDP and persistent clients of each drained server.
     pub remaining: BTreeMap<Key, RemainingClients>,
+    /// The TCP connections of each drained server.
+    pub open: BTreeMap<Key, OpenConnections>,
     pub snat_ports: PortUsage,
     /// Total traffic since the kernel started counting.
     pub traffic: BTreeMap<Key, Traffic>,
@@ -66,9 +71,10 @@ pub fn count(
     services: &[(Service, Vec<Server>)],
     tracked: &[Connection],
     slots: &Slots<'_>,
+    moved: &MovedSlices<'_>,
 ) -> Result<ConnectionCounts, Error> {
     let mut rules = crate::config::instance::open_netfilter()?;
-    let mut counter = Counter::new(services, slots);
+    let mut counter = Counter::new(services, slots, moved);
 
     if with_method(services, Method::Direct).next().is_some() {
         counter.count_direct(&mut rules)?;
@@ -87,12 +93,17 @@ pub fn count(
 struct Counter<'a> {
     services: &'a [(Service, Vec<Server>)],
     slots: &'a Slots<'a>,
+    moved: &'a MovedSlices<'a>,
     counts: ConnectionCounts,
 }
 
 impl<'a> Counter<'a> {
     /// Starts with a count of zero for every server.
-    fn new(services: &'a [(Service, Vec<Server>)], slots: &'a Slots<'a>) -> Self {
+    fn new(
+        services: &'a [(Service, Vec<Server>)],
+        slots: &'a Slots<'a>,
+        moved: &'a MovedSlices<'a>,
+    ) -> Self {
         let mut counts = ConnectionCounts::default();
         let direct = with_method(services, Method::Direct);
         let nat = with_method(services, Method::Nat);
@@ -116,6 +127,7 @@ impl<'a> Counter<'a> {
         Counter {
             services,
             slots,
+            moved,
             counts,
         }
     }
@@ -125,10 +137,9 @@ impl<'a> Counter<'a> {
         let forwarded = rules.forwarded_connections()?;
         self.counts.full_percent = forwarded.full_percent;
 
-        for connection in &forwarded.connections {
+        for (connection, idle) in &forwarded.connections {
             if let Some((service, server)) = self.direct_server(connection) {
-                *self.counts.live.entry(server.key(service)).or_default() += 1;
-                self.record_if_pinned(service, server, connection);
+                self.count_live(service, server, connection, *idle);
             }
         }
 
@@ -162,8 +173,23 @@ impl<'a> Counter<'a> {
                 at: (connection.vip, connection.port),
                 server: id_of(server),
             };
-            *self.counts.live.entry(server.key(service)).or_default() += 1;
-            self.record_if_pinned(service, server, &forwarded);
+            self.count_live(service, server, &forwarded, None);
+        }
+    }
+
+    fn count_live(
+        &mut self,
+        service: &Service,
+        server: &Server,
+        connection: &ForwardedConnection,
+        idle: Option<Duration>,
+    ) {
+        *self.counts.live.entry(server.key(service)).or_default() += 1;
+        self.record_if_pinned(service, server, connection);
+
+        if server.weight == 0 {
+            let open = self.counts.open.entry(server.key(service)).or_default();
+            open.insert(OpenConnection::new(connection.client, idle));
         }
     }
 
@@ -237,16 +263,32 @@ impl<'a> Counter<'a> {
         server: &Server,
         connection: &ForwardedConnection,
     ) {
-        // Only these connections can be continued through another director.
-        let has_return_path = service.backends.as_ref().is_some_and(|backends| {
-            backends.method == Method::Direct || backends.gateway.is_some()
-        });
-        let can_move = has_return_path && server.address != ServerAddress::Local;
+        let Some(backends) = &service.backends else {
+            return;
+        };
+        let is_direct = backends.method == Method::Direct;
+        let is_misdirected = || self.slots.misdirects_connection(service, connection);
 
-        if can_move && self.slots.misdirects_connection(service, connection) {
+        let is_pinned = if server.address == ServerAddress::Local {
+            // The slice's next owner must not forward it. Once the slice has moved, a report after
+            // a change of the slots would come too late.
+            is_direct && (is_misdirected() || self.may_have_moved(service, connection))
+        } else {
+            // Only these connections can be continued through another director.
+            (is_direct || backends.gateway.is_some()) && is_misdirected()
+        };
+
+        if is_pinned {
             let entry = connection_entry(connection);
             self.counts.pinned.push((service.name.clone(), entry));
         }
+    }
+
+    fn may_have_moved(&self, service: &Service, connection: &ForwardedConnection) -> bool {
+        // The connection maps hold too little of an IPv6 address to compute its slice.
+        let (client, _) = connection.client;
+        self.moved.has_connections_left(&service.name)
+            && (client.is_ipv6() || self.moved.is_elsewhere(&service.name, connection.client))
     }
 }
 

@@ -134,9 +134,10 @@ pub fn forward(
         servers,
         slots4,
         slots6,
+        vacated: indices(targets, |target| !keeps_clients(target)),
         persistence: backends.persistence.map(|time| Persistence {
             time,
-            keeping: persistent_server_indices(targets),
+            keeping: indices(targets, keeps_clients),
         }),
     })
 }
@@ -225,16 +226,21 @@ fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> O
         servers,
         slots4: Vec::new(),
         slots6: Vec::new(),
+        vacated: Vec::new(),
         persistence: None,
     })
 }
 
-/// Returns the indices of the servers that keep their persistent clients: those that accept new
-/// clients, and drained ones.
-fn persistent_server_indices(targets: &[Target]) -> Vec<u16> {
+/// Returns whether a server keeps its UDP and persistent clients, as one does that accepts new
+/// clients or is merely drained.
+fn keeps_clients(target: &Target) -> bool {
+    target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0
+}
+
+fn indices(targets: &[Target], is_selected: fn(&Target) -> bool) -> Vec<u16> {
     (0..)
         .zip(targets)
-        .filter(|(_, target)| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0)
+        .filter(|(_, target)| is_selected(target))
         .map(|(index, _)| index)
         .collect()
 }

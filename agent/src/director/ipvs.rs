@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use onemac_config::{ClusterConfig, ConnectionSync, IpvsTimeouts};
 use onemac_ipvs::table::{self, Destination, Method, Usage};
@@ -97,7 +98,7 @@ impl Table {
     /// Sets the idle connection timeouts. Services do not depend on them, so errors are only
     /// reported.
     fn apply_timeouts(&self, engine: &mut Engine, wanted: &DesiredState) {
-        let timeouts = wanted.general.timeouts.as_ref();
+        let timeouts = wanted.settings.timeouts.as_ref();
         let result = engine
             .managed
             .timeouts
@@ -115,7 +116,7 @@ impl Table {
     /// Configures connection synchronisation with other directors. Services do not depend on it, so
     /// errors are reported and the setup is retried later.
     fn synchronise(&self, engine: &mut Engine, wanted: &DesiredState) {
-        let sync = wanted.general.sync.as_ref();
+        let sync = wanted.settings.sync.as_ref();
         let result = engine
             .managed
             .synchronisation
@@ -178,6 +179,15 @@ impl Table {
         Ok(usages)
     }
 
+    /// Returns how long IPVS keeps an idle TCP connection, if that can be read.
+    pub fn tcp_timeout(&self) -> Option<Duration> {
+        let State::On(engine) = &mut *self.state.lock() else {
+            return None;
+        };
+        let timeouts = engine.ipvs.timeouts().ok()?;
+        Some(Duration::from_secs(timeouts.tcp.into()))
+    }
+
     /// Returns whether the table has entries that this agent owns.
     pub fn has_entries(&self) -> bool {
         matches!(&*self.state.lock(), State::On(engine) if !engine.managed.own.value.is_empty())
@@ -229,7 +239,7 @@ pub struct DesiredState {
     pub services: Vec<VirtualService>,
     /// Interfaces leading to the real servers whose replies return through this host.
     devices: BTreeSet<String>,
-    pub general: GlobalSettings,
+    pub settings: GlobalSettings,
 }
 
 /// Global IPVS settings from the configuration.
@@ -252,7 +262,7 @@ impl From<&ClusterConfig> for GlobalSettings {
 
 impl DesiredState {
     /// Creates the desired state, looking up the interfaces that the services need.
-    pub async fn new(services: Vec<VirtualService>, general: GlobalSettings) -> Result<Self> {
+    pub async fn new(services: Vec<VirtualService>, settings: GlobalSettings) -> Result<Self> {
         let nat_servers = services
             .iter()
             .flat_map(|service| &service.entry.destinations)
@@ -264,7 +274,7 @@ impl DesiredState {
         Ok(DesiredState {
             services,
             devices,
-            general,
+            settings,
         })
     }
 }
@@ -499,7 +509,7 @@ fn settings(wanted: &DesiredState, stranded: bool) -> Vec<Sysctl> {
         ));
     }
 
-    if wanted.general.sync.is_some() {
+    if wanted.settings.sync.is_some() {
         sysctls.push(ipvs_sysctl(
             "backup_only",
             0,

@@ -1,14 +1,17 @@
-//! Finds the UDP and persistent clients of drained servers in the IPVS connection table, which the
-//! kernel lists only in `/proc`.
+//! Finds the remaining clients of drained servers in the IPVS connection table, which the kernel
+//! lists only in `/proc`.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 use onemac_config::Service;
+use onemac_director::open_connections::OpenConnection;
 use onemac_ipvs::table::{Key, Protocol};
 
 use super::connections::{ConnectionCounts, ipvs_server};
+use super::ipvs::Table;
 use super::pool::Server;
 use super::virtual_services::VirtualService;
 
@@ -17,16 +20,18 @@ pub fn find_remaining(
     counts: &mut ConnectionCounts,
     services: &[(Service, Vec<Server>)],
     virtual_services: &[VirtualService],
+    table: &Table,
 ) -> io::Result<()> {
     let has_drained_server = counts.remaining.keys().any(|(name, _)| {
         virtual_services
             .iter()
-            .any(|service| service.service == *name && service.binds_clients())
+            .any(|service| service.service == *name)
     });
     if !has_drained_server {
         return Ok(());
     }
 
+    let tcp_timeout = table.tcp_timeout();
     for line in BufReader::new(File::open("/proc/net/ip_vs_conn")?).lines() {
         if let Some(entry) = Entry::parse(&line?)
             && let Some(owner) = virtual_services
@@ -41,6 +46,11 @@ pub fn find_remaining(
                 remaining.persistent.insert(entry.client);
             } else if !entry.is_template && entry.protocol == Some(Protocol::Udp) {
                 remaining.udp.insert(entry.client);
+            } else if entry.is_established {
+                let idle = tcp_timeout.map(|timeout| timeout.saturating_sub(entry.expires_in));
+                let connection = OpenConnection::new((entry.client, entry.client_port), idle);
+                let key = (owner.service.clone(), server.text());
+                counts.open.entry(key).or_default().insert(connection);
             }
         }
     }
@@ -53,7 +63,10 @@ struct Entry {
     protocol: Option<Protocol>,
     /// Whether this is a persistent client, as opposed to a connection.
     is_template: bool,
+    is_established: bool,
+    expires_in: Duration,
     client: IpAddr,
+    client_port: u16,
     vip: IpAddr,
     port: u16,
     server: (IpAddr, u16),
@@ -71,6 +84,8 @@ impl Entry {
         let (client, client_port) = endpoint(&mut fields)?;
         let (vip, port) = endpoint(&mut fields)?;
         let server = endpoint(&mut fields)?;
+        let is_established = fields.next()? == "ESTABLISHED";
+        let expires_in = Duration::from_secs(fields.next()?.parse().ok()?);
 
         // The kernel invalidates a template by overwriting its ports.
         let is_template = client_port == 0;
@@ -80,7 +95,10 @@ impl Entry {
         Some(Entry {
             protocol,
             is_template,
+            is_established,
+            expires_in,
             client,
+            client_port,
             vip,
             port,
             server,

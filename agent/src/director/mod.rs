@@ -14,12 +14,13 @@ pub mod client_probe;
 mod connections;
 #[cfg(test)]
 #[path = "../../director/src/example.rs"]
-mod example;
+pub mod example;
 pub mod forwards;
 mod handshake;
 mod initial_state;
 pub mod ipvs;
 mod ipvs_clients;
+mod moved_slices;
 mod nat_flows;
 pub mod neighbours;
 mod overflow;
@@ -33,6 +34,6 @@ pub mod updates;
 pub mod virtual_services;
 pub mod worker;
 
-pub use onemac_director::{advice, changes, command, engine, pool};
+pub use onemac_director::{changes, command, engine, pool};
 
 pub use self::initial_state::initial_state;

@@ -1,4 +1,4 @@
-//! Deletes the conntrack entries that would keep NAT clients on the wrong real server.
+//! Deletes the conntrack entries that would keep NAT clients on the wrong real server or director.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use onemac_rules::Protocol;
 use onemac_rules::netlink::{Connection, Error};
 use parking_lot::Mutex;
 
+use super::moved_slices::MovedSlices;
 use super::pool;
 use crate::config::setup;
 
@@ -17,7 +18,11 @@ use crate::config::setup;
 pub type SharedFates = Arc<Mutex<BTreeMap<String, Fates>>>;
 
 /// Deletes the stale entries, and returns the other connections to the VIPs.
-pub fn sweep(config: &ClusterConfig, fates: &SharedFates) -> Result<Vec<Connection>, Error> {
+pub fn sweep(
+    config: &ClusterConfig,
+    fates: &SharedFates,
+    moved: &MovedSlices<'_>,
+) -> Result<Vec<Connection>, Error> {
     if !config.services.iter().any(uses_conntrack) {
         return Ok(Vec::new());
     }
@@ -26,6 +31,10 @@ pub fn sweep(config: &ClusterConfig, fates: &SharedFates) -> Result<Vec<Connecti
         let Some(service) = service_of(config, connection) else {
             return false;
         };
+        if is_left_behind(connection, service, moved) {
+            return true;
+        }
+
         fates
             .lock()
             .get(&service.name)
@@ -55,6 +64,24 @@ fn uses_conntrack(service: &Service) -> bool {
     service.backends.as_ref().is_some_and(|backends| {
         backends.method == Method::Nat && backends.effective_engine() == Engine::Nft
     })
+}
+
+/// Returns whether another director now forwards a UDP flow whose replies use the shared gateway.
+/// The rules cannot tell the slice of every reply, such as a fragmented one, so each director with
+/// an entry would deliver a copy, and thereby refresh the entry.
+fn is_left_behind(connection: &Connection, service: &Service, moved: &MovedSlices<'_>) -> bool {
+    let client = (connection.client, connection.client_port);
+    let (server, _) = connection.server;
+    let has_gateway = service
+        .backends
+        .as_ref()
+        .is_some_and(|backends| backends.gateway.is_some());
+    let replies_via_gateway =
+        has_gateway && server != connection.vip && connection.reply_dst == client;
+
+    connection.protocol == Protocol::Udp
+        && replies_via_gateway
+        && moved.is_elsewhere(&service.name, client)
 }
 
 fn is_stale(connection: &Connection, fates: &Fates) -> bool {

@@ -317,6 +317,15 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
             Some(Route { device, .. }) if Some(device) == loopback && config.is_host(*server) => {
                 continue;
             }
+            Some(Route { device: route, .. })
+                if Some(route) == loopback || config.is_host(*server) =>
+            {
+                return Err(failed!(
+                    "real server {server} is a host of this cluster, which method `direct` can \
+                     only use by its `gossip` address, and only if that is on {device}; replace \
+                     the hosts with `address: local`, or use method `nat` with `snat: true`"
+                ));
+            }
             Some(Route {
                 by_gateway: true, ..
             }) => "behind a router",

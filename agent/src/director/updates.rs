@@ -16,13 +16,13 @@ use crate::observe::events::{self, Kind, Level};
 
 /// A message to the worker thread.
 pub enum Instruction {
-    /// Applies a new active configuration. `base` is the directory for relative paths in health
-    /// checks, `device` is the service interface, and `seed` is the seed of the slice hash.
+    /// Applies a new active configuration. Relative paths in health checks start at `config_dir`,
+    /// `interface` is the service interface, and `seed` is the seed of the slice hash.
     Reconfigure {
         config: Box<ClusterConfig>,
         hosts: Hosts,
-        base: PathBuf,
-        device: String,
+        config_dir: PathBuf,
+        interface: String,
         seed: u32,
     },
     /// Another director has pinned connections, whose servers cannot be derived from the slots.

@@ -51,11 +51,6 @@ impl VirtualService {
         matches!(self.entry.scheduler.as_str(), "mh" | "sh")
     }
 
-    /// Returns whether clients can stay on a server without having a TCP connection to it.
-    pub fn binds_clients(&self) -> bool {
-        self.carries(table::Protocol::Udp) || self.entry.persistence_s.is_some()
-    }
-
     fn carries(&self, wanted: table::Protocol) -> bool {
         match self.entry.key {
             Key::Address { protocol, .. } => protocol == wanted,

@@ -25,6 +25,7 @@ use tokio::sync::mpsc::{
 
 use super::connections::ConnectionCounts;
 use super::ipvs::{self, Table};
+use super::moved_slices::MovedSlices;
 use super::nat_flows::{self, SharedFates};
 use super::neighbours::{NeighbourMonitor, WatchedServers};
 use super::overflow::OverflowReader;
@@ -294,6 +295,7 @@ impl Worker {
         self.count_schedule.finish(clock::now(), result.cpu_time);
         self.selector.connections = counts.live;
         self.selector.remaining = counts.remaining;
+        self.selector.open_connections = counts.open;
     }
 
     fn record_probes(&mut self, results: &[(Key, bool)]) {
@@ -478,7 +480,7 @@ impl Worker {
     /// Returns whether the services or settings have changed.
     async fn update_desired_ipvs(&mut self) -> bool {
         if self.virtual_services == self.wanted.services
-            && self.ipvs_settings == self.wanted.general
+            && self.ipvs_settings == self.wanted.settings
         {
             return false;
         }
@@ -511,8 +513,8 @@ impl Worker {
             Instruction::Reconfigure {
                 config,
                 hosts,
-                base,
-                device,
+                config_dir,
+                interface,
                 seed,
             } => {
                 self.gateway = setup::gateway(&config).map(|gateway| gateway.mac);
@@ -527,9 +529,9 @@ impl Worker {
                 self.selector.reconfigure(services, now);
                 self.selector.hosts = hosts;
 
-                self.config_dir = base;
+                self.config_dir = config_dir;
                 self.vips = vips;
-                self.interface = device;
+                self.interface = interface;
                 self.seed = seed;
             }
             Instruction::Changes(changes) => self.selector.changes = changes,
@@ -760,8 +762,11 @@ impl CountJob {
             changed: &self.slots_changed,
         };
 
-        let mut counts = nat_flows::sweep(&self.config, &self.fates)
-            .and_then(|tracked| connections::count(&self.config, &self.servers, &tracked, &slots))
+        let moved = MovedSlices::new(&self.config, self.seed);
+        let mut counts = nat_flows::sweep(&self.config, &self.fates, &moved)
+            .and_then(|tracked| {
+                connections::count(&self.config, &self.servers, &tracked, &slots, &moved)
+            })
             .inspect_err(log_count_error)
             .unwrap_or_else(|_| ConnectionCounts {
                 live: self.previous_counts.clone(),
@@ -776,7 +781,7 @@ impl CountJob {
 
     fn add_ipvs_counts(&self, counts: &mut ConnectionCounts) {
         if let Err(error) =
-            ipvs_clients::find_remaining(counts, &self.servers, &self.virtual_services)
+            ipvs_clients::find_remaining(counts, &self.servers, &self.virtual_services, &self.table)
         {
             log_count_error(&error);
             counts.remaining.clear();

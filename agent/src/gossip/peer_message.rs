@@ -8,6 +8,7 @@ use onemac_core::slices::SliceSet;
 use onemac_decisions::commands::AdminCommand;
 use onemac_decisions::message::VERSION;
 use onemac_director::changes::{Changes, Drains};
+use onemac_director::open_connections::OpenReport;
 use onemac_director::pinned::PinnedConnections;
 use onemac_director::remaining::RemainingReport;
 use onemac_director::shares::Share;
@@ -71,6 +72,12 @@ pub enum PeerMessage {
     /// The clients that a drained server still has through the sender. Requires protocol version
     /// 12.
     RemainingClients(RemainingReport),
+    /// The TCP connections that a drained server still has through the sender. Requires protocol
+    /// version 13.
+    OpenConnections(OpenReport),
+    /// Like `PinnedConnections`, for those that end on the sender itself. Requires protocol version
+    /// 13, because the rules of earlier releases would reset them.
+    LocalConnections(PinnedConnections),
 }
 
 impl PeerMessage {

@@ -36,7 +36,7 @@ use std::{
 };
 
 pub use self::director::direct::ForwardedConnection;
-pub(crate) use self::director::direct::{connection, connection_key};
+pub(crate) use self::director::direct::{connection, connection_key, idle_time};
 pub use self::director::forward::{
     FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLocation, ServerTraffic,
 };

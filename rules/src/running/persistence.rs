@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::{
     desired::{
         CONNECTIONS4, CONNECTIONS6, Forward, ForwardedConnection, INHERITED4, INHERITED6,
-        MORE_CONNECTIONS4, MORE_CONNECTIONS6, connection,
+        MORE_CONNECTIONS4, MORE_CONNECTIONS6, connection, idle_time,
     },
     model::{Data, Family},
     netlink::{Error, Netfilter, RawElement, TableId, read},
@@ -31,8 +31,8 @@ pub struct PersistentClient {
 /// Connections to real servers that the rules track.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardedConnections {
-    /// Open connections.
-    pub connections: Vec<ForwardedConnection>,
+    /// Open connections, each with the time since its client's last packet if that is known.
+    pub connections: Vec<(ForwardedConnection, Option<Duration>)>,
     /// Closing connections, which may stay half-open for a long time, and those that closed within
     /// the last minute.
     pub ending: Vec<ForwardedConnection>,
@@ -60,14 +60,20 @@ impl Netfilter {
                 used += elements.len() as u64;
                 capacity += u64::from(map.size.unwrap_or(0));
 
-                let connections = elements
-                    .iter()
-                    .filter_map(|(key, element)| connection(key, element.data.as_deref()?));
-                for (connection, is_closing) in connections {
+                for (key, element) in &elements {
+                    let expires_in = Duration::from_millis(element.left_ms.unwrap_or(0));
+                    let entry = element
+                        .data
+                        .as_deref()
+                        .and_then(|data| connection(key, data));
+                    let Some((connection, is_closing)) = entry else {
+                        continue;
+                    };
+
                     if is_closing {
                         found.ending.push(connection);
                     } else {
-                        found.connections.push(connection);
+                        found.connections.push((connection, idle_time(expires_in)));
                     }
                 }
             }

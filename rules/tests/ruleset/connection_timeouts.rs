@@ -22,6 +22,7 @@ fn syn_only_connection_has_short_timeout() {
             }],
             slots4: vec![0; FORWARD_SLOTS as usize],
             slots6: vec![0; FORWARD_SLOTS as usize],
+            vacated: Vec::new(),
             persistence: None,
         }];
         host.netfilter.install(&ruleset(&host.wanted)).unwrap();

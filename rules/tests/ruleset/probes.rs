@@ -119,6 +119,7 @@ fn probes_stay_local_when_all_ports_are_forwarded() {
                 servers: (1..).zip(at).map(server).collect(),
                 slots4: vec![0],
                 slots6: vec![1],
+                vacated: Vec::new(),
                 persistence: None,
             }];
             host.wanted.probes = Some(Probes {

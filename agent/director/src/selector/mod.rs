@@ -16,6 +16,7 @@ use super::changes::{self, Changes};
 use super::flows::Fates;
 use super::hosts::Hosts;
 use super::meters::Meters;
+use super::open_connections::OpenConnections;
 use super::overflow::Overflow;
 use super::pool::{self, Key, Server, Target, health_check_for};
 use super::remaining::RemainingClients;
@@ -59,6 +60,8 @@ pub struct Selector {
     pub connections: BTreeMap<Key, u32>,
     /// The UDP and persistent clients of each drained server.
     pub remaining: BTreeMap<Key, RemainingClients>,
+    /// The TCP connections of each drained server.
+    pub open_connections: BTreeMap<Key, OpenConnections>,
     /// Traffic per server.
     pub meters: Meters,
     /// State of the connection table, which only direct routing with nftables uses.
@@ -333,6 +336,7 @@ impl Selector {
             per_second: meter.per_second,
             // The event loop adds the counts reported by the other hosts.
             cluster: ClusterShare::default(),
+            open_connections: self.open_connections.get(&key).cloned().unwrap_or_default(),
             remaining_clients: self
                 .remaining
                 .get(&key)

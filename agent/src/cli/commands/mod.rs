@@ -234,7 +234,7 @@ fn print_config_notes(config: &ClusterConfig) {
         eprintln!("note: {note}");
     }
 
-    for note in crate::director::advice::notes(config) {
+    for note in crate::config::combinations::notes(config) {
         eprintln!("note: {note}");
     }
     for note in config.notes() {

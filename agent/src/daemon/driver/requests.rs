@@ -85,6 +85,9 @@ impl Driver {
                 PeerMessage::Drains(_) | PeerMessage::RemainingClients(_) => {
                     self.agent.supports(host, Capability::RealServerDeploys)
                 }
+                PeerMessage::OpenConnections(_) | PeerMessage::LocalConnections(_) => {
+                    self.agent.supports(host, Capability::RealServerConnections)
+                }
                 _ => self.agent.supports(host, Capability::RealServerMessages),
             };
             if is_readable {
@@ -221,7 +224,10 @@ impl Driver {
                     self.handle_peer_message(from, message);
                 }
             }
-            PeerMessage::PinnedConnections(pinned) => self.real_servers.record_pinned(pinned),
+            PeerMessage::PinnedConnections(pinned) | PeerMessage::LocalConnections(pinned) => {
+                self.real_servers.record_pinned(pinned);
+            }
+            PeerMessage::OpenConnections(report) => self.real_servers.record_open(&from, report),
             PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),
             PeerMessage::RealServers(changes) => self.real_servers.merge_changes(&from, changes),
             PeerMessage::Drains(drains) => self.real_servers.merge_changes(&from, drains.into()),

@@ -91,6 +91,12 @@ pub(crate) fn connection(key: &[u8], number: &[u8]) -> Option<(ForwardedConnecti
     Some((connection, is_closing))
 }
 
+/// Returns the time since the last packet of an open connection. It is unknown in the entry's last
+/// minute, in which a long idle connection looks like one that has sent only one packet.
+pub(crate) fn idle_time(expires_in: Duration) -> Option<Duration> {
+    (expires_in > SHORT_TIMEOUT).then(|| IDLE_TIMEOUT.saturating_sub(expires_in))
+}
+
 /// Encodes a connection as a key for the connection maps. Returns `None` if its endpoints have
 /// different IP versions.
 pub(crate) fn connection_key(client: (IpAddr, u16), at: (IpAddr, u16)) -> Option<Vec<u8>> {
@@ -365,26 +371,13 @@ impl Plan<'_> {
     /// persistence, then by its slot. The inherited maps hold other hosts' connections, and the
     /// mark carries the server's ID from one lookup to the next.
     fn choose_server_chain(&self, forward: &Forward) -> Chain {
-        let mut maps = self.connection_maps();
-        for version in self.versions() {
-            let map = version.inherited;
-            maps.push((version, map));
-        }
-
         let mut rules = Vec::new();
-        for (version, map) in maps {
-            rules.push(rule(
-                "A connection stays with its server, even if the slots have changed since it \
-                 began.",
-                "existing connection",
-                join(
-                    version.match_not_syn(),
-                    [
-                        Statement::SetMarkFromMap(version.endpoints(), map.into()),
-                        Statement::Vmap(Expr::Mark, forward.object_name("servers")),
-                    ],
-                ),
-            ));
+        for (version, map) in self.connection_maps() {
+            rules.push(existing_connection(forward, &version, map));
+        }
+        for version in self.versions() {
+            rules.extend(self.local_connection_of_peer(forward, &version));
+            rules.push(existing_connection(forward, &version, version.inherited));
         }
 
         rules.extend(forward.remembered_client());
@@ -405,6 +398,32 @@ impl Plan<'_> {
             why,
             rules,
         )
+    }
+
+    /// Returns the rule for a connection that ends on the slice's previous owner. Any real server
+    /// would reset it, and so would this host unless the packet keeps its mark.
+    fn local_connection_of_peer(&self, forward: &Forward, version: &IpTerms) -> Option<Rule> {
+        if !self.tracked {
+            return None;
+        }
+        let mut servers = forward.servers.iter();
+        let local = servers.find(|server| server.at == ServerLocation::Local)?;
+
+        let check_mark = self.conntrack_check_mark();
+        let inherited = version.inherited;
+        Some(rule(
+            "The previous owner serves this connection itself. Its entry must not expire meanwhile.",
+            "the local server of another director",
+            vec![
+                is(Expr::Mark, Value::Number(check_mark)),
+                version.match_header(),
+                Statement::SetMarkFromMap(version.endpoints(), inherited.into()),
+                is(Expr::Mark, Value::Number(local.id)),
+                Statement::UpdateMap(inherited.into(), version.endpoints(), local.id, None),
+                Statement::SetMark(check_mark),
+                goto(LOCAL),
+            ],
+        ))
     }
 
     /// Builds the chain that copies an ICMP error to every server. The error quotes a packet from
@@ -675,6 +694,18 @@ impl Plan<'_> {
             ),
         }
     }
+}
+
+fn existing_connection(forward: &Forward, version: &IpTerms, map: &str) -> Rule {
+    let to_its_server = [
+        Statement::SetMarkFromMap(version.endpoints(), map.into()),
+        Statement::Vmap(Expr::Mark, forward.object_name("servers")),
+    ];
+    rule(
+        "A connection stays with its server, even if the slots have changed since it began.",
+        "existing connection",
+        join(version.match_not_syn(), to_its_server),
+    )
 }
 
 fn packet_dispatch() -> Dispatch {

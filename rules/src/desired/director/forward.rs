@@ -42,6 +42,8 @@ pub struct Forward {
     pub slots4: Vec<u16>,
     /// Like `slots4`, for IPv6 clients.
     pub slots6: Vec<u16>,
+    /// Indexes in `servers` of the servers whose UDP clients are to move to other servers.
+    pub vacated: Vec<u16>,
     /// Whether clients stay with their servers when the slots change.
     pub persistence: Option<Persistence>,
 }

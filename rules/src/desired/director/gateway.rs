@@ -124,15 +124,18 @@ fn resumable_reply_verdict(state: SliceState) -> Verdict {
     match state {
         SliceState::Own => Verdict::Goto(FROM_SERVER.into()),
         SliceState::Successor => Verdict::Goto(INHERITED.into()),
+        SliceState::Shared => Verdict::Goto(OPENING.into()),
         other => reply_verdict(other),
     }
 }
 
 /// In every slice state, replies must belong to a connection on this host. A foreign slice has no
-/// such connections.
+/// such connections, and a moved one only TCP connections. Its UDP flows have gone to the new owner,
+/// although conntrack still knows them here.
 fn reply_verdict(state: SliceState) -> Verdict {
     match state {
         SliceState::Foreign => Verdict::Drop,
+        SliceState::Moving => Verdict::Goto(OPENED.into()),
         _ => Verdict::Goto(REPLY.into()),
     }
 }
@@ -549,8 +552,7 @@ fn opening_chain() -> Chain {
     chain(
         OPENING,
         "packets with which a real server may open a connection",
-        "Traffic that real servers originate, to a destination in one of this host's \
-         slices.",
+        "Packets from real servers to a destination in one of this host's slices.",
         vec![
             rule(
                 "It may belong to a TCP connection on another host.",

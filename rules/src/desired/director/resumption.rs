@@ -8,10 +8,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use super::forward::{SERVERS, unmasqueraded_servers};
 use super::server_replies::{endpoint_key, service_object_name};
-use crate::desired::terms::ip::IpTerms;
+use crate::desired::terms::ip::{IpTerms, UDP};
 use crate::desired::terms::sets::fixed;
 use crate::desired::{
-    DesiredState, Gateway, Plan, RealServer, ServerLocation, Service, is, is_in, rule,
+    DesiredState, Gateway, Plan, RealServer, ServerLocation, Service, drop, is, is_in, rule,
 };
 use crate::model::*;
 
@@ -128,12 +128,62 @@ impl Plan<'_> {
         keys.into_iter().collect()
     }
 
+    /// Returns the rules that keep a server from resuming the UDP flows that were taken from it.
+    fn vacated_server_rules(&self, gateway: &Gateway, resumable: &Resumable<'_>) -> Vec<Rule> {
+        let Resumable {
+            service, version, ..
+        } = resumable;
+        let has_udp = service
+            .listed_ports()
+            .any(|(protocol, _)| protocol == Protocol::Udp);
+        let forward = match self.wanted.forward_of(service) {
+            Some(forward) if has_udp => forward,
+            _ => return Vec::new(),
+        };
+
+        let vacated: Vec<RealServer> = forward
+            .vacated
+            .iter()
+            .filter_map(|index| forward.servers.get(usize::from(*index)).cloned())
+            .collect();
+        let servers =
+            unmasqueraded_servers(&vacated).filter(|(address, _)| version.includes(*address));
+
+        let mut rules = Vec::new();
+        for (address, port) in servers {
+            let address = match address {
+                IpAddr::V4(address) => Value::Ipv4(address),
+                IpAddr::V6(address) => Value::Ipv6(address),
+            };
+            let source = Expr::FieldPair(version.saddr, Field::ThSport);
+            let is_reply = match port {
+                Some(port) => is(Field::ThSport, Value::Number2(port)),
+                None => is_in(source, reply_source_set(service, version)),
+            };
+
+            rules.push(rule(
+                "A server that keeps sending would otherwise take its clients back.",
+                "the server's UDP clients have moved",
+                vec![
+                    gateway.match_interface(),
+                    is(version.saddr, address),
+                    is_reply,
+                    is(Expr::L4Proto, UDP),
+                    drop(),
+                ],
+            ));
+        }
+        rules
+    }
+
     /// Returns the outbound rules that rewrite a reply's source to the VIP that the client
     /// connected to. They match packets that arrived on the real servers' interface, and are in a
     /// NAT chain, so they only see connections that conntrack does not know yet.
     pub(crate) fn resumption_rules(&self, gateway: &Gateway) -> Vec<Rule> {
         let mut rules = Vec::new();
         for resumable in self.resumable_services() {
+            rules.extend(self.vacated_server_rules(gateway, &resumable));
+
             let Resumable {
                 service,
                 version,

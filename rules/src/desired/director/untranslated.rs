@@ -195,6 +195,7 @@ mod tests {
             }],
             slots4: Vec::new(),
             slots6: Vec::new(),
+            vacated: Vec::new(),
             persistence: None,
         };
         let gateway = Gateway {

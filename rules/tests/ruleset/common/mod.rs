@@ -207,6 +207,7 @@ pub fn forwards() -> Vec<Forward> {
             ],
             slots4: vec![0, 1, 0, 2],
             slots6: vec![1, 0],
+            vacated: Vec::new(),
             persistence: None,
         },
         Forward {
@@ -227,6 +228,7 @@ pub fn forwards() -> Vec<Forward> {
             ],
             slots4: vec![0, 1, 2, 1, 5],
             slots6: vec![3, 2, 4],
+            vacated: vec![1, 4],
             persistence: Some(Persistence {
                 time: Duration::from_secs(300),
                 keeping: vec![0, 2, 3],
@@ -244,6 +246,7 @@ pub fn ipvs_mark_forwards(marks: &[(&str, u32)]) -> Vec<Forward> {
         servers: Vec::new(),
         slots4: Vec::new(),
         slots6: Vec::new(),
+        vacated: Vec::new(),
         persistence: None,
     };
     marks.iter().map(forward).collect()
@@ -622,6 +625,7 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                         }],
                         slots4: vec![0],
                         slots6: Vec::new(),
+                        vacated: Vec::new(),
                         persistence: None,
                         ..forwards().remove(1)
                     },

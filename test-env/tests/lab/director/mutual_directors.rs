@@ -126,3 +126,23 @@ fn packets_between_directors_are_forwarded_once() -> Result<()> {
     })
     .map(drop)
 }
+
+#[test]
+#[ignore = "needs root"]
+fn agent_explains_that_a_host_needs_its_gossip_address() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let host = lab.host(1);
+    let mut config = lab.config().clone();
+    config.more += &format!(
+        "services: [{{ name: web, ports: [80], \
+         backends: {{ method: direct, servers: [{{ address: '{}' }}] }} }}]\n",
+        host.v6()
+    );
+    host.write_config(&config)?;
+
+    host.start_agent()?;
+    ensure!(!host.wait_agent_exit(PATIENCE)?.success());
+    let log = host.agent_log(10);
+    ensure!(log.contains("only use by its `gossip` address"), "{log}");
+    Ok(())
+}

@@ -53,6 +53,9 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     for change in describe(&active, &config) {
         println!("{change}");
     }
+    for note in crate::config::combinations::added_notes(&active, &config) {
+        println!("note: {note}");
+    }
 
     let hosts = recipients(&status);
     let transition = Transition::new(run_dir, &active, &config);

@@ -1,5 +1,7 @@
 //! `onemac backend`: manages the real servers in director mode.
 
+mod drain;
+mod resume;
 mod wait;
 
 use std::collections::BTreeMap;
@@ -47,10 +49,13 @@ pub fn execute(subcommand: Backend) -> Result<()> {
         server,
         command,
     };
-    admin::post(&run_dir, "/backend", &request)?;
+    if should_wait && command == BackendCommand::Resume {
+        return resume::resume_when_healthy(&run_dir, &request, timeout);
+    }
 
+    admin::post(&run_dir, "/backend", &request)?;
     if should_wait {
-        wait::wait(&run_dir, &request, timeout)?;
+        drain::wait_until_drained(&run_dir, &request, timeout)?;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Tests `onemac backend drain` and `onemac backend resume`.
 
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 
@@ -120,5 +121,58 @@ fn resume_on_another_director_ramps_to_the_earlier_weight() -> Result<()> {
         ensure!((1..45).contains(&share), "s1 has {share} clients");
         Ok(true)
     })?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn resume_sends_no_client_to_a_server_that_listens_late() -> Result<()> {
+    let (lab, mut machines) = site::start(&[service(WEB, DIRECT, 2)])?;
+    onemac(&lab, 1, "backend drain s1")?;
+    site::wait_for_entries(&lab, "s1", |entry| entry["weight"] == 0)?;
+    machines[0].stop()?;
+
+    thread::scope(|scope| {
+        let resume = scope.spawn(|| onemac(&lab, 1, "backend resume s1 --wait --timeout 1m"));
+        for _ in 0..15 {
+            site::connect(&lab, 20)?;
+            thread::sleep(Duration::from_millis(200));
+        }
+
+        machines[0].start(&lab)?;
+        resume.join().map_err(|_| anyhow!("the resume panicked"))?
+    })?;
+
+    lab.wait_until("clients to return", PATIENCE, || {
+        Ok(site::connect(&lab, 20)?.connections_to("s1") > 0)
+    })?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn drain_names_pooled_connections_that_the_server_has_closed() -> Result<()> {
+    let (lab, mut machines) = site::start(&[service(WEB, DIRECT, 2)])?;
+    site::wait_until_both_direct(&lab)?;
+    let pool = site::connect(&lab, 20)?;
+    ensure!(pool.connections_to("s1") > 0);
+    machines[0].stop()?;
+
+    let output = lab
+        .host(1)
+        .onemac(&["backend", "drain", "s1", "--wait", "--timeout", "12s"])?;
+    let idle_times: Vec<u32> = output
+        .stderr
+        .lines()
+        .filter_map(|line| {
+            line.split_once(", idle for ")?
+                .1
+                .strip_suffix(" s")?
+                .parse()
+                .ok()
+        })
+        .collect();
+    ensure!(idle_times.len() == pool.connections_to("s1"), "{output:?}");
+    ensure!(!idle_times.contains(&0), "{output:?}");
     Ok(())
 }

@@ -2,6 +2,8 @@
 //! what becomes of UDP clients. The IPVS equivalents are in test-env/vm.d/deploys.
 
 mod drains;
+mod gateway_udp;
+mod local_server;
 mod nat;
 mod rolling;
 mod site;

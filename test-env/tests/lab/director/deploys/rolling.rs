@@ -18,7 +18,8 @@ fn run_from_guide(lab: &Lab, subcommand: &str, server: &str) -> Result<()> {
         .lines()
         .filter_map(|line| line.strip_prefix("onemac "))
         .find(|command| command.starts_with(subcommand))
-        .context("the guide lacks the command")?;
+        .context("the guide lacks the command")?
+        .trim_end_matches("&&");
     site::onemac(lab, 1, &command.replace("real1", server))?;
     Ok(())
 }

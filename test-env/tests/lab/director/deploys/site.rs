@@ -136,6 +136,16 @@ pub fn wait_for_entries(lab: &Lab, name: &str, is_expected: impl Fn(&Value) -> b
     Ok(())
 }
 
+/// Waits until both directors have their share of every service.
+pub fn wait_until_both_direct(lab: &Lab) -> Result<()> {
+    lab.wait_until("equal shares", PATIENCE, || {
+        let hosts = lab.host(1).status()?["hosts"].take();
+        Ok(hosts[0]["slices"] == hosts[1]["slices"])
+    })?;
+    lab.wait_settled()?;
+    Ok(())
+}
+
 pub fn connect(lab: &Lab, clients: u16) -> Result<HttpClients> {
     HttpClients::connect_from_addresses(lab.clients(), client_v4(clients), 80)
 }
