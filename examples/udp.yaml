@@ -20,3 +20,5 @@ services:
   - name: radius
     ports: [1812-1813]
     protocols: [udp]
+    # Long requests, as in certificate logins, arrive as IP fragments, which belong to the service `default`.
+    follows: default

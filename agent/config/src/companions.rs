@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::keywords::{Keyword as _, Mode, Portless, Protocol, Track};
+use crate::keywords::{Balance, Keyword as _, Mode, Portless, Protocol, Track};
 use crate::model::{ClusterConfig, PortRange, Service};
 
 /// A service whose clients also need ports or protocols of `default`.
@@ -42,6 +42,9 @@ impl Application {
             Need::Ports(what, _) => {
                 format!("{name} uses other ports for {what}, which belong to the service `default`")
             }
+            Need::Fragments(what) => format!(
+                "{name} sends {what} as IP fragments, which belong to the service `default`"
+            ),
             Need::Tunnel(protocol) => {
                 let what = protocol.as_str().to_uppercase();
                 format!(
@@ -58,11 +61,15 @@ enum Need {
     Ports(&'static str, Protocol),
     /// A protocol that has no ports.
     Tunnel(Portless),
+    /// Datagrams that exceed the MTU, in a session whose other datagrams do not.
+    Fragments(&'static str),
 }
 
 use Protocol::{Tcp, Udp};
 
-const APPLICATIONS: [Application; 10] = [
+const EAP_TLS: Need = Need::Fragments("the long requests of certificate logins (EAP-TLS)");
+
+const APPLICATIONS: [Application; 12] = [
     application("FTP", 21, &[Tcp], Need::Ports("data transfers", Tcp)),
     application(
         "FTP over TLS",
@@ -93,6 +100,8 @@ const APPLICATIONS: [Application; 10] = [
     application("PPTP", 1723, &[Tcp], Need::Tunnel(Portless::Gre)),
     application("IPsec", 500, &[Udp], Need::Tunnel(Portless::Esp)),
     application("IPsec", 4500, &[Udp], Need::Tunnel(Portless::Esp)),
+    application("RADIUS", 1812, &[Udp], EAP_TLS),
+    application("RADIUS", 1645, &[Udp], EAP_TLS),
 ];
 
 const fn application(
@@ -159,6 +168,7 @@ impl ClusterConfig {
     /// Whether the additional traffic reaches the same host as the service does.
     fn meets_need(&self, service: &Service, need: &Need) -> bool {
         match *need {
+            Need::Fragments(_) => false,
             Need::Ports(_, protocol) => self.has_free_ports(service, protocol),
             Need::Tunnel(protocol) => self
                 .colocated_services(service)
@@ -167,7 +177,8 @@ impl ClusterConfig {
     }
 
     /// Returns whether every client reaches the same host for this service as for `default`.
-    fn is_colocated_with_default(&self, service: &Service) -> bool {
+    #[must_use]
+    pub fn is_colocated_with_default(&self, service: &Service) -> bool {
         let implicit = Service::default();
         let default = self.service(&implicit.name).unwrap_or(&implicit);
         if leader(service) == leader(default) {
@@ -218,9 +229,20 @@ fn advice(service: &Service, application: Option<&Application>) -> String {
         && let Need::Tunnel(protocol) = application.needs
     {
         format!("add `{protocol}` to the `protocols` of {name}")
-    } else {
+    } else if can_follow(service) {
         format!("add `follows: default` to {name}")
+    } else {
+        let leader = leader(service);
+        format!("add `- {{ name: default, follows: {leader} }}` to `services`")
     }
+}
+
+/// Returns whether a service has none of the keys that rule out a new `follows`.
+fn can_follow(service: &Service) -> bool {
+    service.follows.is_none()
+        && service.hosts.is_empty()
+        && service.slow_start.is_none()
+        && service.balance != Balance::Load
 }
 
 /// Returns the name of the service that determines this service's host assignment.

@@ -180,3 +180,16 @@ fn warns_about_signal_check_without_user() {
     assert!(!is_noted("command: [/usr/bin/curl, -0, localhost]"));
     assert!(!is_noted("command: [/usr/bin/pgrep, haproxy]"));
 }
+
+#[test]
+fn warns_about_fragmented_radius_requests() {
+    let note = |keys: &str| {
+        let service = format!("{{ {keys} name: radius, ports: [1812-1813], protocols: [udp] }}");
+        let config = accept(&format!("{TWO_HOSTS}services: [{service}]\n"));
+        String::from_iter(config.companions().iter().map(ToString::to_string))
+    };
+    assert!(note("").contains("IP fragments"));
+    assert!(note("").ends_with("add `follows: default` to radius"));
+    assert!(note("slow_start: 10s,").contains("name: default, follows: radius"));
+    assert_eq!(note("follows: default,"), "");
+}

@@ -4,7 +4,9 @@ use onemac_config::ClusterConfig;
 use onemac_core::node::{ConnectionTracking, Sources};
 
 use super::keys;
-use crate::core_config::{DEFAULT_SERVICE, services, table};
+use crate::core_config::{
+    DEFAULT_SERVICE, affinity, connection_tracking, services, sources, table,
+};
 
 /// Returns one line for each kind of change: hosts, VIPs, services, other keys, and the share of
 /// clients that move to another host when all hosts are healthy.
@@ -44,6 +46,10 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
         ("changed services", changed_services),
         ("other changed keys", other_keys),
         ("clients that move to another host", moved_clients),
+        (
+            "connections that may break because their `affinity` changes",
+            rehashed_ports(before, after),
+        ),
     ];
     changes
         .into_iter()
@@ -134,6 +140,35 @@ pub fn describe_broken_connections(
     }
 }
 
+/// Describes the tracked ports that move to a service with another affinity. Their connections fall
+/// into other slices, which their hosts do not keep.
+fn rehashed_ports(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
+    let tracked = connection_tracking(before).services;
+
+    let mut moves = Vec::new();
+    for (new, old_services) in sources(before, after) {
+        for old in old_services.intersection(&tracked) {
+            if before.hosts.len() > 1 && affinity(before, old) != affinity(after, &new) {
+                moves.push(format!("ports that move from {old} to {new}"));
+            }
+        }
+    }
+    moves
+}
+
+/// Like [`describe_broken_connections`], for the ports whose affinity changes.
+pub fn describe_rehashed_connections(before: &ClusterConfig, after: &ClusterConfig) -> String {
+    let ports = rehashed_ports(before, after).join(" and ");
+    if ports.is_empty() {
+        return String::new();
+    }
+
+    format!(
+        "; open connections to {ports} may break because their `affinity` changes, unless all \
+         hosts but one have finished draining"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -177,6 +212,29 @@ mod tests {
             describe(&before, &moved),
             ["added VIPs: 192.0.2.80", "removed VIPs: 192.0.2.53"]
         );
+    }
+
+    #[test]
+    fn warns_when_ports_move_to_another_affinity() {
+        let parse = |services: &str| {
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nservices: [{services}]\nhosts:\n\
+                 - {{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}\n\
+                 - {{ name: b, gossip: '192.0.2.12:7946', interface: eth0 }}\n"
+            );
+            onemac_config::parse("a.yaml", &text).unwrap()
+        };
+        let plain = parse("{ name: default }");
+        let same = parse("{ name: web, ports: [80] }");
+        let other = parse("{ name: web, ports: [80], affinity: network }");
+
+        assert!(describe_rehashed_connections(&plain, &other).contains("from default to web"));
+        assert!(
+            describe(&other, &plain)
+                .concat()
+                .contains("from web to default")
+        );
+        assert_eq!(describe_rehashed_connections(&plain, &same), "");
     }
 
     #[test]

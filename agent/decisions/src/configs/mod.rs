@@ -322,6 +322,7 @@ impl Configs {
             &staged.follow,
             &staged.sources,
         );
+        impact += &changes::describe_rehashed_connections(self.active(), &new.config);
         let me = &self.me.name;
         if new.config.host(me).is_none() {
             impact = format!("; {me} is no longer listed and will leave the cluster{impact}");
