@@ -37,7 +37,7 @@ def blocks(guide: str, language: str) -> list[str]:
 
 
 def commands(guide: str) -> list[str]:
-    return "".join(blocks(guide, "sh")).splitlines()
+    return [line.removesuffix(" &&") for line in "".join(blocks(guide, "sh")).splitlines()]
 
 
 def change_the_configuration(lab: Lab) -> None:
@@ -67,6 +67,7 @@ def director_mode(lab: Lab) -> None:
         server = lab.boot_web_server(name)
         (server.etc / "server.yaml").write_text(config)
         server.run(start.replace("%i", service))
+        assert "is a real server" in server.attempt("onemac doctor").stdout
 
     for host in web1, web2:
         (host.etc / "cluster.yaml").write_text(config)

@@ -209,6 +209,9 @@ async fn check_file(
     Ok(())
 }
 
+/// The config file of the unit `onemac-realserver@`.
+const REAL_SERVER_FILE: &str = "/etc/onemac/server.yaml";
+
 /// Reports that no agent is running, and checks whether the systemd unit could start one.
 async fn check_without_agent(run_dir: &Path, why: String) -> Report {
     let mut report = Report::default();
@@ -217,6 +220,16 @@ async fn check_without_agent(run_dir: &Path, why: String) -> Report {
     let file = PathBuf::from(format!("/etc/onemac/{file_stem}.yaml"));
     // An agent that is started by hand may use any file.
     let is_unit = run_dir == Path::new("/run").join(unit);
+
+    if !file.exists() && Path::new(REAL_SERVER_FILE).exists() {
+        report.note(
+            "this machine is a real server, which runs no agent",
+            format!("it has {REAL_SERVER_FILE}, but not {}", file.display()),
+            "run `onemac backend list` on a director to see whether it can serve clients, and \
+             `systemctl status 'onemac-realserver@*'` here to see its setup",
+        );
+        return report;
+    }
 
     let config = setup::load_config(&file);
     let advice = match &config {

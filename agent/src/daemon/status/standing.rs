@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use onemac_config::{CheckKind, Keyword, PortRange, Service};
+use onemac_config::{Check, CheckKind, Keyword, PortRange, Service};
 use onemac_core::node::HostStatus;
 use onemac_core::service::Ineligible;
 use onemac_core::slices::SliceSet;
@@ -11,6 +11,7 @@ use super::Snapshot;
 use super::problems::excluded;
 use crate::config::setup;
 use crate::control::messages::{CheckState, Exclusion, ReducedShare, ServiceEligibility, State};
+use crate::director::pool::health_check_for;
 use crate::observe::conditions::Unhealthy;
 
 /// Returns the ports and protocols of a service, such as `80/tcp`.
@@ -33,12 +34,27 @@ pub fn ports(service: &Service) -> Vec<String> {
     ranges.chain(portless).collect()
 }
 
+/// Returns the checks of a service's servers, each with the real server's own port if it has one.
+fn effective_checks(service: &Service) -> Vec<(&Check, Option<u16>)> {
+    let Some(backends) = &service.backends else {
+        return service.check.iter().map(|check| (check, None)).collect();
+    };
+
+    let checks = backends.servers.iter().filter_map(|server| {
+        let check = health_check_for(service, (server.address, server.port))?;
+        Some((check, server.port))
+    });
+    checks.collect()
+}
+
 /// Returns the ports that a service's checks test, if they leave some of its ports untested. What a
 /// command tests is unknown.
 pub fn checked_ports(service: &Service) -> Vec<u16> {
     let mut checked = BTreeSet::new();
-    for check in &service.check {
-        if matches!(check.kind, CheckKind::Exec { .. }) {
+    for (check, server_port) in effective_checks(service) {
+        // A real server with a port of its own gets all of the service's ports there.
+        let tests_all_ports = server_port.is_some() && check.port.or(server_port) == server_port;
+        if tests_all_ports || matches!(check.kind, CheckKind::Exec { .. }) {
             return Vec::new();
         }
         let Some(port) = check.port.or(service.probe_port(None)) else {
@@ -258,6 +274,17 @@ fn exclusion(ineligible: Ineligible) -> Exclusion {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn checked_ports_cover_real_servers() {
+        for (server_keys, expected) in [("", vec![80]), ("port: 8080,", vec![])] {
+            let config = crate::director::example::config(&format!(
+                "ports: [80, 443], backends: {{ method: nat, check: {{ type: http }}, \
+                 servers: [{{ {server_keys} address: 10.0.0.1 }}] }}"
+            ));
+            assert_eq!(checked_ports(&config.services[0]), expected);
+        }
+    }
 
     #[test]
     fn checked_ports_are_listed_only_if_some_port_is_untested() {

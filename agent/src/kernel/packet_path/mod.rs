@@ -59,6 +59,8 @@ pub(super) struct PacketPath {
     pub torn_down: bool,
     /// Total number of ruleset repairs as of the last check.
     rule_repairs: u64,
+    /// The current and former VIPs. Routers send a former one to the cluster MAC for a while.
+    known_vips: BTreeSet<IpAddr>,
     interference: Interference,
     membership: Membership,
     guests: GuestForwarding,
@@ -123,6 +125,7 @@ impl PacketPath {
             rules_replaced: false,
             torn_down: false,
             rule_repairs: 0,
+            known_vips: BTreeSet::new(),
             interference: Interference::default(),
             membership: Membership::default(),
             settings: SysctlCache::default(),
@@ -267,9 +270,12 @@ impl Kernel {
         service: &ServiceInterface,
         host_addresses: &[HostAddress],
     ) -> Result<()> {
-        let rules = self.netfilter.check().await?;
+        let mut rules = self.netfilter.check().await?;
         path.rule_repairs = rules.repairs;
         path.guests.has_guests = rules.has_guests;
+
+        path.known_vips.extend(&path.wanted.vips);
+        rules.not_routed.retain(|to| !path.known_vips.contains(to));
         not_routed::update_warning(
             &rules.not_routed,
             host_addresses,

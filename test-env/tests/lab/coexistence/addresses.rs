@@ -198,3 +198,45 @@ fn status_warns_of_gateway_traffic_while_router_is_off() -> Result<()> {
     })
     .map(drop)
 }
+
+#[test]
+#[ignore = "needs root"]
+fn removed_vip_of_another_subnet_is_not_gateway_traffic() -> Result<()> {
+    let removed = IpAddr::from([203, 0, 113, 53]);
+    let mut plan = two_host_plan("");
+    plan.config.vips.push(removed);
+    let lab = Lab::start(&plan)?;
+
+    for host in lab.hosts() {
+        let mut config = lab.config().clone();
+        config.vips.pop();
+        host.write_config(&config)?;
+        ensure!(host.onemac(&["reload"])?.code == 0);
+    }
+
+    let host = lab.host(1);
+    let wire = Injector::open(lab.neighbour(), "eth0")?;
+    let client = (addr::NEIGHBOUR4.into(), 4000);
+    let query = frames::udp_datagram(
+        mac(addr::NEIGHBOUR_MAC),
+        mac(addr::CLUSTER_MAC),
+        client,
+        (removed, 53),
+        b"query",
+    );
+    lab.wait_until("the rules to record the packet", PATIENCE, || {
+        wire.send(&query)?;
+        let dropped = host
+            .netns()
+            .run("nft", &["list set netdev onemac not_routed4"])?;
+        Ok(dropped.contains(&removed.to_string()))
+    })?;
+
+    // The agent reads that set once per second.
+    for _ in 0..3 {
+        wire.send(&query)?;
+        std::thread::sleep(Duration::from_secs(1));
+        ensure!(!has_warning(&host.status()?, "`router` is off"));
+    }
+    Ok(())
+}
