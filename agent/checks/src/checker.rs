@@ -284,6 +284,7 @@ fn classify(result: &Result<Success, String>, deadline: Deadline) -> Ending {
         Ok(success) if success.has_lost_query => Ending::Retransmitted,
         Ok(_) => Ending::Passed,
         Err(why) if why == REFUSED => Ending::Refused,
+        Err(why) if http::is_rejection(why) => Ending::Rejected,
         Err(_) if deadline.has_reached(1.0) => Ending::TimedOut,
         Err(_) => Ending::Failed,
     }
@@ -295,6 +296,8 @@ fn combine_failures(endings: &[Ending]) -> Ending {
         Ending::Refused
     } else if endings.contains(&Ending::Refused) || endings.contains(&Ending::Failed) {
         Ending::Failed
+    } else if endings.contains(&Ending::Rejected) {
+        Ending::Rejected
     } else {
         Ending::TimedOut
     }

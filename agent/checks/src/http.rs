@@ -131,6 +131,16 @@ fn explain_no_response(error: &hyper::Error, wanted: Expected<'_>) -> String {
     text(error)
 }
 
+/// Returns whether an error reports a status with which a full server turns requests away.
+pub(crate) fn is_rejection(error: &str) -> bool {
+    [
+        StatusCode::SERVICE_UNAVAILABLE,
+        StatusCode::TOO_MANY_REQUESTS,
+    ]
+    .iter()
+    .any(|status| error.starts_with(&format!("returned {status}")))
+}
+
 fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), String> {
     let why = match wanted.status {
         [] if status.is_success() || status.is_redirection() => return Ok(()),
@@ -301,6 +311,25 @@ mod tests {
     use tokio::io::{AsyncWriteExt, duplex};
 
     use super::*;
+
+    #[test]
+    fn only_503_and_429_are_rejections() {
+        for accepted in [&[][..], &[200..=200], &[200..=299]] {
+            let wanted = Expected {
+                status: accepted,
+                header: None,
+                body: None,
+                digest: None,
+                has_host: false,
+            };
+
+            for (code, expected) in [(503, true), (429, true), (500, false), (404, false)] {
+                let status = StatusCode::from_u16(code).unwrap();
+                let error = validate_status(status, wanted).unwrap_err();
+                assert_eq!(is_rejection(&error), expected, "{error}");
+            }
+        }
+    }
 
     #[tokio::test]
     async fn accepts_response_that_arrives_before_the_request() {

@@ -15,6 +15,8 @@ pub enum Ending {
     Retransmitted,
     /// Every endpoint that failed ran out of time.
     TimedOut,
+    /// The server turned the request away with HTTP status 503 or 429, as it may if it is full.
+    Rejected,
     /// Every endpoint's port is closed.
     Refused,
     /// The check failed in another way, such as with a wrong answer.

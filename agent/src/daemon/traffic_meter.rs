@@ -1,5 +1,5 @@
-//! Measures how many packets this host accepts for each service. The rates are only displayed, and
-//! decide nothing.
+//! Measures how many packets this host accepts for each service. The rates are displayed, and
+//! show whether an overloaded host has one heavy client.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;

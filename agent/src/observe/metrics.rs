@@ -17,7 +17,8 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
 use crate::observe::status::{
-    Backend, CheckState, Host, Service, ServiceMode, State, Status, Traffic, Warning,
+    Backend, CheckState, Host, Service, ServiceEligibility, ServiceMode, State, Status, Traffic,
+    Warning,
 };
 
 /// Media type of [`text()`].
@@ -120,6 +121,16 @@ const METRICS: &[Metric] = &[
         "Present with the value 1 while a host has a reduced share of a service, by reason: \
          slow-start or load",
         reduced_shares,
+    ),
+    metric(
+        "onemac_host_overloaded",
+        "Whether a host's server has not kept up with its clients for several seconds",
+        |status| per_host_and_service(status, |state| Some(state.overload.is_some())),
+    ),
+    metric(
+        "onemac_host_loss_ratio",
+        "Part of its requests that an overloaded host loses; absent unless that is measured",
+        loss_ratios,
     ),
     metric(
         "onemac_host_service_healthy",
@@ -352,6 +363,21 @@ fn per_service<T: Into<Number>>(status: &Status, value: impl Fn(&Service) -> Opt
         .collect()
 }
 
+/// Returns one sample per host and service, skipping those that have no value.
+fn per_host_and_service<T: Into<Number>>(
+    status: &Status,
+    value: fn(&ServiceEligibility) -> Option<T>,
+) -> Samples {
+    let mut samples = Vec::new();
+    for host in &status.hosts {
+        for (service, state) in &host.services {
+            let labels = [("host", host.name.as_str()), ("service", service)];
+            samples.extend(value(state).map(|value| sample(&labels, value)));
+        }
+    }
+    samples
+}
+
 /// Returns one sample per real server, skipping servers that have no value.
 fn per_backend<T: Into<Number>>(status: &Status, value: fn(&Backend) -> Option<T>) -> Samples {
     let mut samples = Vec::new();
@@ -392,15 +418,17 @@ fn host_slices(status: &Status) -> Samples {
 }
 
 fn weight_ratios(status: &Status) -> Samples {
-    let mut samples = Vec::new();
-    for host in &status.hosts {
-        for (service, state) in &host.services {
-            let labels = [("host", host.name.as_str()), ("service", service)];
-            let percent = state.reduced_share.map_or(100, |share| share.percent);
-            samples.push(sample(&labels, f64::from(percent) / 100.0));
-        }
-    }
-    samples
+    per_host_and_service(status, |state| {
+        let percent = state.reduced_share.map_or(100, |share| share.percent);
+        Some(f64::from(percent) / 100.0)
+    })
+}
+
+fn loss_ratios(status: &Status) -> Samples {
+    per_host_and_service(status, |state| {
+        let percent = state.overload?.loss_percent?;
+        Some(f64::from(percent) / 100.0)
+    })
 }
 
 fn reduced_shares(status: &Status) -> Samples {
@@ -421,15 +449,9 @@ fn reduced_shares(status: &Status) -> Samples {
 }
 
 fn host_service_health(status: &Status) -> Samples {
-    let mut samples = Vec::new();
-    for host in &status.hosts {
-        for (service, state) in &host.services {
-            let labels = [("host", host.name.as_str()), ("service", service)];
-            let is_normal = state.healthy || state.check == Some(CheckState::NoEndpoint);
-            samples.push(sample(&labels, is_normal));
-        }
-    }
-    samples
+    per_host_and_service(status, |state| {
+        Some(state.healthy || state.check == Some(CheckState::NoEndpoint))
+    })
 }
 
 fn probe_ages(status: &Status) -> Samples {

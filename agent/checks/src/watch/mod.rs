@@ -44,8 +44,10 @@ pub(crate) struct Watch {
     sockets: Arc<Semaphore>,
     /// The retry that is running, if any.
     retry: JoinSet<Option<Duration>>,
-    /// Number of consecutive timeouts during which no reply was seen.
+    /// Number of consecutive timeouts during which no reply was seen and no retry passed.
     silent_timeouts: u32,
+    /// Whether the server has replied to clients during the current series of timeouts.
+    has_replied: bool,
 }
 
 impl Watch {
@@ -55,6 +57,7 @@ impl Watch {
             sockets,
             retry: JoinSet::new(),
             silent_timeouts: 0,
+            has_replied: false,
         }
     }
 
@@ -90,23 +93,39 @@ impl Watch {
             attempt.activity = observation.explaining(slow_protocol(&result));
         }
 
-        // `start_observer` observes a server less often while it stays silent.
-        if attempt.ending == Ending::TimedOut && attempt.activity.replies == 0 {
-            self.silent_timeouts = self.silent_timeouts.wrapping_add(1);
-        } else {
-            self.silent_timeouts = 0;
-        }
-
-        // A server that replies to clients and has no backlog may be busy, or may have lost its
-        // upstream. A patient retry tells which. It runs in the background, and a later attempt
-        // reports it.
+        self.record_signs_of_life(attempt);
         if let Err(failure) = &result
-            && attempt.activity.replies > 0
-            && !attempt.activity.has_backlog
+            && self.needs_retry(attempt, slow_protocol(&result))
         {
             self.start_retry(failure);
         }
         (result, attempt)
+    }
+
+    fn record_signs_of_life(&mut self, attempt: Attempt) {
+        let has_timed_out = attempt.ending == Ending::TimedOut;
+        let has_replies = attempt.activity.replies > 0;
+        self.has_replied = has_timed_out && (self.has_replied || has_replies);
+
+        // `start_observer` observes a server less often while it stays silent.
+        if has_timed_out && !has_replies && attempt.retry_passed_after.is_none() {
+            self.silent_timeouts = self.silent_timeouts.wrapping_add(1);
+        } else {
+            self.silent_timeouts = 0;
+        }
+    }
+
+    /// Returns whether a failed attempt calls for a patient retry. That runs in the background, and
+    /// a later attempt reports it.
+    fn needs_retry(&self, attempt: Attempt, protocol: Protocol) -> bool {
+        // A server that replies to clients and has no backlog may be busy, or may have lost its
+        // upstream.
+        if attempt.activity.replies > 0 {
+            return !attempt.activity.has_backlog;
+        }
+
+        // One that has since lost its clients may be needed again, if it is slow but correct.
+        self.has_replied && protocol == Protocol::Tcp
     }
 
     /// Starts an observation that ends shortly before the attempt times out, or later if its

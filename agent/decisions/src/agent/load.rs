@@ -18,7 +18,8 @@ impl Agent {
             config: self.configs.active(),
             me: &self.configs.me.name,
         };
-        self.shares.record_sample(facts, service);
+        let has_heavy_client = || self.overloads.has_heavy_client(service);
+        self.shares.record_sample(facts, service, has_heavy_client);
     }
 
     /// Records whether nothing listens on a service's port. Call this before passing in the failed

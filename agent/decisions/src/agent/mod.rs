@@ -505,7 +505,7 @@ impl Agent {
         checked: Option<&BTreeSet<String>>,
     ) {
         let config = self.configs.active();
-        self.overloads.sync(config);
+        self.overloads.sync(config, &self.configs.me.name);
 
         let mut inputs = self.healths.sync_forwarded_services(config, forwarded);
         inputs.extend(self.healths.sync_checks(now, config, checked));

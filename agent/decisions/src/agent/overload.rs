@@ -4,7 +4,7 @@ use onemac_core::attempt::Attempt;
 use onemac_core::time::Time;
 
 use super::Agent;
-use crate::overload::{SignalError, SocketReading};
+use crate::overload::{OwnState, SignalError, SocketReading, Verdict};
 
 impl Agent {
     /// Records the result of a health check that finished at `at`. The check is identified by its
@@ -13,23 +13,26 @@ impl Agent {
         &mut self,
         now: Time,
         at: Time,
-        (service, index): (&str, usize),
-        mut result: Result<(), String>,
+        check: (&str, usize),
+        result: Result<(), String>,
         attempt: Attempt,
     ) {
-        if let Some(state) = self.overloads.get_mut(service) {
-            if state.record_attempt(at, index, attempt) {
-                result = Ok(());
-            }
-            if let Some(is_closed) = state.is_port_closed() {
-                self.set_port_closed(now, service, is_closed);
-            }
+        let (service, _) = check;
+        let own = self.own_state(service);
+        let verdict = self.overloads.judge_attempt(at, check, attempt, own);
+
+        if let Some(state) = self.overloads.get(service)
+            && let Some(is_closed) = state.server.is_port_closed()
+        {
+            self.set_port_closed(now, service, is_closed);
         }
 
-        if let Some(input) = self
-            .healths
-            .record_check_result(at, (service, index), result)
-        {
+        let input = match (verdict, result) {
+            (Verdict::Excused, _) => self.healths.record_check_result(at, check, Ok(())),
+            (Verdict::Leave, Err(error)) => self.healths.leave_on_trial(at, check, &error),
+            (_, result) => self.healths.record_check_result(at, check, result),
+        };
+        if let Some(input) = input {
             self.handle(now, input);
         }
     }
@@ -42,20 +45,48 @@ impl Agent {
         service: &str,
         reading: Result<SocketReading, SignalError>,
     ) {
-        let Some(state) = self.overloads.get_mut(service) else {
+        let Some(server) = self.overloads.server_mut(service) else {
             return;
         };
-        state.sockets = Some(reading);
-        state.update_hosts(now, &self.node);
-
-        let signal = state.update_signal(now);
+        server.sockets = Some(reading);
+        let signal = server.update_signal(now);
         self.record_overload(now, service, signal);
+
+        let own = self.own_state(service);
+        self.overloads.update_hosts(now, &self.node, service, own);
+        self.return_if_needed(now, service);
     }
 
     /// Records the percentage that a service's `load_signal` command has printed.
     pub fn record_load_command(&mut self, service: &str, percent: Result<u8, SignalError>) {
-        if let Some(state) = self.overloads.get_mut(service) {
-            state.command = Some(percent);
+        if let Some(server) = self.overloads.server_mut(service) {
+            server.command = Some(percent);
+        }
+    }
+
+    /// Records the packets per second that `rate` returns for a host and a service. Call this with
+    /// each reading. `rate` is only called during an overload.
+    pub fn record_traffic(&mut self, rate: impl Fn(&str, &str) -> Option<f64>) {
+        self.overloads.record_traffic(&self.node, rate);
+    }
+
+    fn return_if_needed(&mut self, now: Time, service: &str) {
+        let Some(checks) = self.overloads.end_failed_trial(now, service) else {
+            return;
+        };
+        let inputs = self.healths.return_from_trial(now, service, &checks);
+        self.handle_all(now, inputs);
+
+        if self.overloads.has_heavy_client(service) {
+            self.shares.stop_shedding(self.overloads.leader_of(service));
+        }
+    }
+
+    fn own_state(&self, service: &str) -> OwnState {
+        let leader = self.overloads.leader_of(service);
+        OwnState {
+            is_healthy: self.healths.unhealthy_reason(service).is_none(),
+            shedding: self.shares.shedding(self.configs.active(), leader),
         }
     }
 }

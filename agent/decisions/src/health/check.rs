@@ -239,7 +239,7 @@ impl CheckState {
         self.health.assume_healthy(now);
     }
 
-    fn assume_healthy(&mut self, now: Time) -> Option<Update> {
+    pub(super) fn assume_healthy(&mut self, now: Time) -> Option<Update> {
         let change = (!self.health.is_healthy()).then_some(Change::BecameHealthy);
         self.health.assume_healthy(now);
         self.record_change(change)

@@ -13,6 +13,7 @@ mod preempt_delay;
 mod role_tests;
 #[cfg(test)]
 mod several_checks_tests;
+mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -308,7 +309,7 @@ impl HealthTracker {
     }
 
     /// Ends the flap damping of services that pass their check again, if no peer can serve them or
-    /// a peer is overloaded. Returns inputs for the core.
+    /// the peers are strained. Returns inputs for the core.
     pub(crate) fn end_damping(
         &mut self,
         now: Time,

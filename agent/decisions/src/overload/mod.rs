@@ -1,26 +1,34 @@
-//! Recognises overloaded servers, from their sockets, their health checks or a command.
+//! Recognises overloaded servers, and decides whether their hosts stay in service.
 //!
-//! Taking a busy host out of service would only overload the others more, so its timeouts are
-//! excused. That changes the health that a host reports, not how owners follow from the reports,
-//! so it also works beside older releases.
+//! Taking a busy host out of service may overload the others, so its timeouts are excused unless a
+//! trial shows that they can carry its clients. That changes the health that a host reports, not
+//! how owners follow from the reports, so it also works beside older releases.
 
+mod debounced;
+mod hosts;
+mod server;
 mod signal;
 #[cfg(test)]
 mod tests;
 mod timeouts;
+mod trial;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use onemac_config::{AllFailed, Check, CheckKind, ClusterConfig, Mode, Service};
-use onemac_core::attempt::{Attempt, Ending};
-use onemac_core::load::OVERLOADED_PER_MILLE;
+use onemac_config::{Check, ClusterConfig, Service};
+use onemac_core::attempt::Attempt;
 use onemac_core::node::Node;
 use onemac_core::time::Time;
 
-use self::signal::UNQUANTIFIED_PER_MILLE;
+use self::debounced::Debounced;
+use self::hosts::Peers;
+pub use self::hosts::{AFTERMATH, CRITICAL_AFTER, HostLoads, OverloadedHost};
+pub use self::server::LocalServer;
 pub use self::signal::{SignalError, SocketReading};
-use self::timeouts::CheckHistory;
+pub use self::trial::FIRST_TRIAL_WAIT;
+use self::trial::Trials;
+use crate::shares::Shedding;
 
 /// Time between two readings of the sockets, and between two runs of a `load_signal` command.
 pub const READING_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,14 +37,45 @@ pub const READING_INTERVAL: Duration = Duration::from_secs(1);
 /// round to clear it.
 pub const WARNING_READINGS: u8 = 5;
 
-/// How long after an overload timeouts cause no hold-down. This covers a host that fails just as a
-/// surge ends.
-const AFTERMATH: Duration = Duration::from_secs(30);
+/// How long `balance: load` may shed before the host leaves on trial. That is five steps, which
+/// leave a quarter of its weight.
+const SHEDDING_TIME: Duration = Duration::from_secs(20);
+
+/// What follows from one attempt of a health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Its result counts as it is.
+    Counts,
+    /// It counts as passed, although it has timed out.
+    Excused,
+    /// The timeouts that were excused count after all, so the host leaves on trial.
+    Leave,
+}
+
+/// The state of a service on this host.
+#[derive(Clone, Copy)]
+pub(crate) struct OwnState {
+    pub is_healthy: bool,
+    pub shedding: Shedding,
+}
 
 /// What this host knows about the load of each service.
 #[derive(Debug, Default)]
 pub struct Overloads {
+    me: String,
     services: BTreeMap<String, ServiceOverload>,
+}
+
+/// What this host knows about the load of one service.
+#[derive(Debug, Default)]
+pub struct ServiceOverload {
+    /// The server on this host.
+    pub server: LocalServer,
+    /// What all hosts publish.
+    pub hosts: HostLoads,
+    /// Unlike the signal, this includes excused timeouts that a `load_signal` command misses.
+    own_overload: Debounced,
+    trials: Trials,
 }
 
 impl Overloads {
@@ -45,222 +84,151 @@ impl Overloads {
         self.services.get(service)
     }
 
-    pub(crate) fn get_mut(&mut self, service: &str) -> Option<&mut ServiceOverload> {
-        self.services.get_mut(service)
+    pub(crate) fn server_mut(&mut self, service: &str) -> Option<&mut LocalServer> {
+        Some(&mut self.services.get_mut(service)?.server)
     }
 
-    /// Returns whether a check's hold-down must end, because timeouts caused it and a peer is
-    /// overloaded.
-    pub(crate) fn waives_hold_down(&self, now: Time, service: &str, check: &Check) -> bool {
-        let Some(state) = self.get(service) else {
-            return false;
+    /// Records an attempt of a check, which is identified by its service and index.
+    pub(crate) fn judge_attempt(
+        &mut self,
+        at: Time,
+        (service, index): (&str, usize),
+        attempt: Attempt,
+        own: OwnState,
+    ) -> Verdict {
+        let server = self.server_mut(service);
+        if !server.is_some_and(|server| server.record_attempt(at, index, attempt, own.is_healthy)) {
+            return Verdict::Counts;
+        }
+
+        let may_leave = self.may_leave(at, service, own.shedding);
+        let Some(state) = self.services.get_mut(service) else {
+            return Verdict::Counts;
         };
 
-        let mut checks = state.config.check.iter().zip(&state.checks);
-        let has_timed_out =
-            checks.any(|(other, history)| other == check && !history.has_hard_failure);
-        has_timed_out && now < state.needs_all_hosts_until && state.tolerates_timeouts()
+        // A host that has dropped out already is not brought back while the peers cope.
+        if !own.is_healthy && state.trials.is_dispensable() {
+            return Verdict::Counts;
+        }
+        if may_leave && (!own.is_healthy || state.has_struggled_enough(index, own.shedding)) {
+            state.trials.begin(at);
+            return Verdict::Leave;
+        }
+        Verdict::Excused
     }
 
-    /// Follows a new configuration. A service keeps its state unless it is measured differently.
-    pub(crate) fn sync(&mut self, config: &ClusterConfig) {
-        let mut before = std::mem::take(&mut self.services);
-        for service in config
-            .services
-            .iter()
-            .filter(|service| service.backends.is_none())
-        {
-            let state = match before.remove(&service.name) {
-                Some(old)
-                    if old.config.check == service.check
-                        && old.config.load_signal == service.load_signal =>
-                {
-                    ServiceOverload {
-                        config: service.clone(),
-                        ..old
-                    }
-                }
-                _ => ServiceOverload::new(service),
-            };
-            self.services.insert(service.name.clone(), state);
+    /// Takes note of what the hosts publish. Call this once for each reading.
+    pub(crate) fn update_hosts(&mut self, now: Time, node: &Node, service: &str, own: OwnState) {
+        let Some(state) = self.services.get_mut(service) else {
+            return;
+        };
+        state.hosts.update(now, node, service);
+
+        let is_busy = node.load_of(&self.me, service).is_overloaded() || state.server.is_busy();
+        let is_overloaded = is_busy && state.hosts.is_serving(&self.me);
+        state.own_overload.record(now, is_overloaded);
+
+        let is_in_trouble = state.own_overload.is_set || !own.is_healthy;
+        state.trials.record_own_state(now, is_in_trouble);
+    }
+
+    /// Looks for heavy clients, given the packets per second of a host and a service.
+    pub(crate) fn record_traffic(&mut self, node: &Node, rate: impl Fn(&str, &str) -> Option<f64>) {
+        for (service, state) in &mut self.services {
+            state
+                .hosts
+                .find_heavy_client(node, service, |host| rate(host, service));
         }
     }
-}
 
-/// What this host knows about the load of one service.
-#[derive(Debug, Default)]
-pub struct ServiceOverload {
-    config: Service,
-    checks: Vec<CheckHistory>,
-    /// The latest reading of the sockets.
-    pub(crate) sockets: Option<Result<SocketReading, SignalError>>,
-    /// The latest percentage from the `load_signal` command.
-    pub(crate) command: Option<Result<u8, SignalError>>,
-    last_error: Option<SignalError>,
-    missing_signal: Debounced,
-    /// Whether each host that gets clients and has a signal is overloaded.
-    hosts: BTreeMap<String, Debounced>,
-    needs_all_hosts_until: Time,
+    /// Ends a service's trial if the peers need this host. Returns the checks that then count as
+    /// passing again.
+    pub(crate) fn end_failed_trial(&mut self, now: Time, service: &str) -> Option<Vec<Check>> {
+        if !self.get(service)?.trials.is_dispensable() {
+            return None;
+        }
+
+        let peers = self.peers(now, service);
+        let state = self.services.get_mut(service)?;
+        let has_failed = state.trials.end_if_failed(now, peers);
+        has_failed.then(|| state.server.merely_slow_checks(now))
+    }
+
+    /// Returns whether a check's hold-down must end, because load may have caused it and the
+    /// cluster needs every host.
+    pub(crate) fn waives_hold_down(&self, now: Time, service: &str, check: &Check) -> bool {
+        self.get(service)
+            .is_some_and(|state| state.server.may_have_failed_from_load(check))
+            && self.peers(now, service) == Peers::Strained
+    }
+
+    /// Returns whether this host gets far more than its share of the packets of a service, or of
+    /// one that is linked with it.
+    pub(crate) fn has_heavy_client(&self, service: &str) -> bool {
+        self.linked(service)
+            .any(|state| state.hosts.has_heavy_client(&self.me))
+    }
+
+    /// Follows a new configuration.
+    pub(crate) fn sync(&mut self, config: &ClusterConfig, me: &str) {
+        me.clone_into(&mut self.me);
+
+        let mut before = std::mem::take(&mut self.services);
+        for service in &config.services {
+            if service.backends.is_none() {
+                let mut state = before.remove(&service.name).unwrap_or_default();
+                state.server.reconfigure(service);
+                self.services.insert(service.name.clone(), state);
+            }
+        }
+    }
+
+    /// Returns the service that `service` follows, or else `service` itself.
+    pub(crate) fn leader_of<'a>(&'a self, service: &'a str) -> &'a str {
+        self.get(service)
+            .map_or(service, |state| leader(&state.server.config))
+    }
+
+    fn may_leave(&self, now: Time, service: &str, shedding: Shedding) -> bool {
+        // Shedding has already shown that this client overloads another host too.
+        let has_heavy_client = self.has_heavy_client(service);
+        if has_heavy_client && shedding == Shedding::Stopped {
+            return false;
+        }
+
+        self.peers(now, service) == Peers::Calm
+            && self
+                .linked(service)
+                .all(|state| state.trials.is_due(now, has_heavy_client))
+    }
+
+    fn peers(&self, now: Time, service: &str) -> Peers {
+        let by_service = self
+            .linked(service)
+            .map(|state| state.hosts.peers(now, &self.me));
+        by_service.max().unwrap_or(Peers::Uncertain)
+    }
+
+    /// Returns a service and those whose clients move together with its own.
+    fn linked<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a ServiceOverload> {
+        let wanted = self.leader_of(service);
+        self.services
+            .values()
+            .filter(move |state| leader(&state.server.config) == wanted)
+    }
 }
 
 impl ServiceOverload {
-    fn new(config: &Service) -> Self {
-        ServiceOverload {
-            config: config.clone(),
-            checks: config
-                .check
-                .iter()
-                .map(|_| CheckHistory::default())
-                .collect(),
-            ..ServiceOverload::default()
-        }
-    }
-
-    /// Returns the hosts that have been overloaded for several seconds.
-    pub fn overloaded_hosts(&self) -> Vec<String> {
-        self.hosts_where(|overload| overload.is_set)
-    }
-
-    /// Returns the hosts that serve clients and keep up with them.
-    pub fn hosts_with_room(&self) -> Vec<String> {
-        self.hosts_where(|overload| overload.score == 0)
-    }
-
-    /// Returns why this host has had no signal for several seconds.
-    pub fn signal_error(&self) -> Option<&SignalError> {
-        self.last_error
-            .as_ref()
-            .filter(|_| self.missing_signal.is_set)
-    }
-
-    /// Records an attempt of the check with this index. Returns whether it counts as passed
-    /// although it has timed out.
-    pub(crate) fn record_attempt(&mut self, at: Time, index: usize, attempt: Attempt) -> bool {
-        // The result may refer to a previous configuration.
-        let Some(history) = self.checks.get_mut(index) else {
-            return false;
+    /// Returns whether the overload has lasted long enough to justify a trial.
+    fn has_struggled_enough(&self, index: usize, shedding: Shedding) -> bool {
+        let has_lasted = match shedding {
+            Shedding::Off => self.own_overload.is_set || self.trials.is_dispensable(),
+            Shedding::Allowed | Shedding::Stopped => self.own_overload.has_lasted(SHEDDING_TIME),
         };
-
-        let is_busy = history.record(at, &self.config.check[index], attempt);
-        is_busy && self.tolerates_timeouts()
-    }
-
-    /// Returns whether the server's ports are closed, or `None` if that is not known yet.
-    pub(crate) fn is_port_closed(&self) -> Option<bool> {
-        if self.has_standby_check() {
-            return Some(false);
-        }
-
-        let mut endings = Vec::new();
-        for (check, history) in self.config.check.iter().zip(&self.checks) {
-            if self.uses_service_port(check) {
-                endings.push(history.last_ending?);
-            }
-        }
-
-        if endings.is_empty() {
-            return Some(*self.sockets.as_ref()? == Err(SignalError::NoSockets));
-        }
-        Some(endings.iter().all(|ending| *ending == Ending::Refused))
-    }
-
-    /// Returns the signal to publish, in thousandths. Call this once for each reading.
-    pub(crate) fn update_signal(&mut self, now: Time) -> Option<u16> {
-        let signal = match self.config.load_signal {
-            Some(_) => self.command.clone()?.map(|percent| u16::from(percent) * 10),
-            None => self.built_in_signal(now)?,
-        };
-
-        self.missing_signal.record(signal.is_err());
-        if let Err(error) = &signal {
-            self.last_error = Some(error.clone());
-        }
-        signal.ok()
-    }
-
-    /// Takes note of the signals that the hosts publish. Call this once for each reading.
-    pub(crate) fn update_hosts(&mut self, now: Time, node: &Node) {
-        let mut before = std::mem::take(&mut self.hosts);
-        for host in node.eligible_hosts(&self.config.name) {
-            let load = node.load_of(host, &self.config.name);
-            if load.overload_per_mille.is_none() {
-                continue;
-            }
-
-            let mut overload = before.remove(host).unwrap_or_default();
-            overload.record(load.is_overloaded());
-            // A hung server overflows its socket too, until it loses its clients. That must not
-            // end its own hold-down.
-            if overload.is_set && node.is_peer_alive(host) {
-                self.needs_all_hosts_until = now + AFTERMATH;
-            }
-            self.hosts.insert(host.to_owned(), overload);
-        }
-    }
-
-    fn built_in_signal(&mut self, now: Time) -> Option<Result<u16, SignalError>> {
-        let dropped = self.sockets.clone()?.map(SocketReading::per_mille);
-
-        // Drops explain the slow checks, which must not keep the signal up once the drops end.
-        if matches!(dropped, Ok(OVERLOADED_PER_MILLE..)) {
-            for history in &mut self.checks {
-                history.forget_overload();
-            }
-        }
-
-        // The kernel drops nothing if the server sheds load or queues requests itself.
-        let is_check_slow = self
-            .checks
-            .iter()
-            .any(|history| history.shows_overload(now));
-        if is_check_slow {
-            return Some(Ok(UNQUANTIFIED_PER_MILLE));
-        }
-        Some(dropped)
-    }
-
-    fn tolerates_timeouts(&self) -> bool {
-        self.config.mode == Mode::Shared
-            && self.config.all_failed == AllFailed::Serve
-            && !self.has_standby_check()
-    }
-
-    fn has_standby_check(&self) -> bool {
-        self.config
-            .check
-            .iter()
-            .any(|check| check.role || check.active_only)
-    }
-
-    fn uses_service_port(&self, check: &Check) -> bool {
-        let ports = &self.config.ports;
-        match check.port {
-            Some(port) => ports.is_empty() || ports.iter().any(|range| range.contains(port)),
-            None => !matches!(check.kind, CheckKind::Exec { .. }),
-        }
-    }
-
-    fn hosts_where(&self, matches: impl Fn(&Debounced) -> bool) -> Vec<String> {
-        let hosts = self.hosts.iter().filter(|(_, overload)| matches(overload));
-        hosts.map(|(host, _)| host.clone()).collect()
+        has_lasted && self.server.fails_without_excuses(index)
     }
 }
 
-/// A flag that changes only after [`WARNING_READINGS`].
-#[derive(Debug, Default)]
-struct Debounced {
-    score: u8,
-    is_set: bool,
-}
-
-impl Debounced {
-    fn record(&mut self, is_bad: bool) {
-        if is_bad {
-            self.score = WARNING_READINGS.min(self.score + 1);
-            self.is_set |= self.score == WARNING_READINGS;
-        } else {
-            self.score = self.score.saturating_sub(1);
-            self.is_set &= self.score > 0;
-        }
-    }
+fn leader(service: &Service) -> &str {
+    service.follows.as_deref().unwrap_or(&service.name)
 }

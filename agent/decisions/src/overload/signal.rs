@@ -2,17 +2,28 @@
 
 use std::fmt;
 
-/// The signal of a server that does not keep up, if it is unknown by how much.
+use onemac_core::load::OVERLOADED_PER_MILLE;
+
+/// The signal of a server that does not keep up, if it is unknown by how much. No measurement
+/// has this value, so that other hosts do not show it as a loss.
 pub(super) const UNQUANTIFIED_PER_MILLE: u16 = 200;
 
 /// Drops are compared with at least this many packets, so that one corrupt datagram does not make
 /// an idle server look overloaded.
 const MIN_PACKETS: u64 = 200;
 
+/// Returns the signal for a measured loss.
+pub(super) fn measured(per_mille: u16) -> u16 {
+    match per_mille {
+        UNQUANTIFIED_PER_MILLE => UNQUANTIFIED_PER_MILLE + 1,
+        _ => per_mille,
+    }
+}
+
 /// What has happened at a service's sockets since the previous reading.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SocketReading {
-    /// Packets that the kernel dropped at the sockets.
+    /// Datagrams that the kernel dropped at full UDP sockets.
     pub dropped: u64,
     /// Packets that the host accepted for the service. They are only counted after recent drops.
     pub accepted: Option<u64>,
@@ -22,15 +33,16 @@ pub struct SocketReading {
 
 impl SocketReading {
     pub(super) fn per_mille(self) -> u16 {
-        // A connection has any number of packets, so the ratio would mean little.
-        if self.has_listen_overflow {
-            return UNQUANTIFIED_PER_MILLE;
-        }
-
-        match self.accepted {
+        let lost = match self.accepted {
             Some(accepted) => (self.dropped * 1000 / accepted.max(MIN_PACKETS)).min(1000) as u16,
             None => 0,
+        };
+
+        // A connection has any number of packets, so a ratio would mean little for TCP.
+        if self.has_listen_overflow && lost < OVERLOADED_PER_MILLE {
+            return UNQUANTIFIED_PER_MILLE;
         }
+        measured(lost)
     }
 }
 

@@ -1,6 +1,7 @@
-use onemac_config::{LoadSignal, PortRange};
-use onemac_core::attempt::{Activity, SEVERAL};
+use onemac_config::{AllFailed, CheckKind, LoadSignal, Mode, PortRange};
+use onemac_core::attempt::{Activity, Ending, SEVERAL};
 
+use super::signal::UNQUANTIFIED_PER_MILLE;
 use super::*;
 
 const REPLYING: Activity = Activity {
@@ -17,14 +18,17 @@ fn at(seconds: u64) -> Time {
     Time::default() + Duration::from_secs(seconds)
 }
 
-fn service(edit: impl FnOnce(&mut Service)) -> ServiceOverload {
+fn service(edit: impl FnOnce(&mut Service)) -> LocalServer {
     let mut config = Service {
         ports: vec![PortRange::single(53)],
         check: vec![Check::new(CheckKind::Tcp)],
         ..Service::default()
     };
     edit(&mut config);
-    ServiceOverload::new(&config)
+
+    let mut server = LocalServer::default();
+    server.reconfigure(&config);
+    server
 }
 
 fn ended(ending: Ending) -> Attempt {
@@ -70,7 +74,7 @@ fn only_busy_servers_that_reply_are_excused() {
         ),
     ] {
         assert_eq!(
-            service(|_| {}).record_attempt(at(1), 0, attempt),
+            service(|_| {}).record_attempt(at(1), 0, attempt, true),
             expected,
             "{server}"
         );
@@ -80,20 +84,20 @@ fn only_busy_servers_that_reply_are_excused() {
 #[test]
 fn passed_retry_expires() {
     let mut state = service(|_| {});
-    state.record_attempt(at(1), 0, retried(REPLYING));
+    state.record_attempt(at(1), 0, retried(REPLYING), true);
 
-    assert!(state.record_attempt(at(10), 0, timeout(REPLYING)));
-    assert!(!state.record_attempt(at(11), 0, timeout(REPLYING)));
+    assert!(state.record_attempt(at(10), 0, timeout(REPLYING), true));
+    assert!(!state.record_attempt(at(11), 0, timeout(REPLYING), true));
 }
 
 #[test]
 fn wrong_answer_ends_excuses_until_the_check_passes() {
     let mut state = service(|_| {});
-    state.record_attempt(at(1), 0, ended(Ending::Failed));
-    assert!(!state.record_attempt(at(2), 0, timeout(BACKLOGGED)));
+    state.record_attempt(at(1), 0, ended(Ending::Failed), true);
+    assert!(!state.record_attempt(at(2), 0, timeout(BACKLOGGED), true));
 
-    state.record_attempt(at(3), 0, ended(Ending::Passed));
-    assert!(state.record_attempt(at(4), 0, timeout(BACKLOGGED)));
+    state.record_attempt(at(3), 0, ended(Ending::Passed), true);
+    assert!(state.record_attempt(at(4), 0, timeout(BACKLOGGED), true));
 }
 
 #[test]
@@ -105,7 +109,7 @@ fn strict_services_excuse_nothing() {
         service(|config| config.check[0].active_only = true),
     ] {
         assert!(
-            !state.record_attempt(at(1), 0, timeout(BACKLOGGED)),
+            !state.record_attempt(at(1), 0, timeout(BACKLOGGED), true),
             "{state:?}"
         );
     }
@@ -114,7 +118,7 @@ fn strict_services_excuse_nothing() {
 #[test]
 fn check_on_another_port_does_not_show_a_closed_port() {
     let mut state = service(|config| config.check[0].port = Some(8080));
-    state.record_attempt(at(1), 0, ended(Ending::Refused));
+    state.record_attempt(at(1), 0, ended(Ending::Refused), true);
     state.sockets = Some(Ok(SocketReading::default()));
     assert_eq!(state.is_port_closed(), Some(false));
 
@@ -131,10 +135,10 @@ fn repeated_retransmissions_raise_the_signal() {
         ..ended(Ending::Retransmitted)
     };
 
-    state.record_attempt(at(1), 0, attempt);
+    state.record_attempt(at(1), 0, attempt, true);
     assert_eq!(state.update_signal(at(1)), Some(0));
 
-    state.record_attempt(at(4), 0, attempt);
+    state.record_attempt(at(4), 0, attempt, true);
     assert_eq!(state.update_signal(at(4)), Some(UNQUANTIFIED_PER_MILLE));
     assert_eq!(state.update_signal(at(10)), Some(0));
 }
@@ -144,8 +148,8 @@ fn timeouts_raise_the_signal_only_while_they_last() {
     let mut state = service(|_| {});
     state.sockets = Some(Ok(SocketReading::default()));
 
-    state.record_attempt(at(1), 0, timeout(BACKLOGGED));
-    state.record_attempt(at(4), 0, timeout(BACKLOGGED));
+    state.record_attempt(at(1), 0, timeout(BACKLOGGED), true);
+    state.record_attempt(at(4), 0, timeout(BACKLOGGED), true);
     assert_eq!(state.update_signal(at(5)), Some(UNQUANTIFIED_PER_MILLE));
     assert_eq!(state.update_signal(at(6)), Some(0));
 }
@@ -167,4 +171,20 @@ fn invalid_signal_is_reported_once_it_persists() {
         assert_eq!(state.update_signal(at(second.into())), None);
     }
     assert_eq!(state.signal_error(), Some(&SignalError::InvalidOutput));
+}
+
+#[test]
+fn measured_loss_is_never_taken_for_the_constant() {
+    let reading = |dropped| SocketReading {
+        dropped,
+        accepted: Some(1000),
+        has_listen_overflow: true,
+    };
+
+    assert_eq!(reading(0).per_mille(), UNQUANTIFIED_PER_MILLE);
+    assert_eq!(reading(770).per_mille(), 770);
+    assert_ne!(
+        reading(UNQUANTIFIED_PER_MILLE.into()).per_mille(),
+        UNQUANTIFIED_PER_MILLE
+    );
 }

@@ -10,7 +10,7 @@ use onemac_config::Check;
 use onemac_core::attempt::{Activity, Attempt, Ending, SEVERAL};
 use onemac_core::time::Time;
 
-use super::READING_INTERVAL;
+use super::{AFTERMATH, READING_INTERVAL};
 
 /// How long evidence stays valid, in addition to the time between two attempts.
 const MEMORY: Duration = Duration::from_secs(5);
@@ -18,13 +18,26 @@ const MEMORY: Duration = Duration::from_secs(5);
 /// While a queue grows, a retry may take this many times as long as the one before.
 const RETRY_GROWTH: u32 = 4;
 
+/// The kinds of failure, ordered by how unlikely it is that load has caused them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum FailureKind {
+    #[default]
+    Timeout,
+    Rejection,
+    Hard,
+}
+
 /// The recent attempts of one check.
 #[derive(Debug, Default)]
 pub(super) struct CheckHistory {
     pub(super) last_ending: Option<Ending>,
-    /// Whether the latest series of failures includes anything but timeouts.
-    pub(super) has_hard_failure: bool,
-    is_failing: bool,
+    /// Whether the latest attempt is a timeout that overload explains.
+    pub(super) is_excusable: bool,
+    pub(super) failures_in_a_row: u8,
+    /// The worst of the latest series of failures.
+    worst_failure: FailureKind,
+    /// The time of the latest excusable timeout, unless the server has failed otherwise since.
+    last_busy_at: Option<Time>,
     /// Until when a retry that passed vouches for the server.
     vouched_until: Time,
     /// Until when another sign of overload confirms the previous one.
@@ -33,11 +46,39 @@ pub(super) struct CheckHistory {
 }
 
 impl CheckHistory {
-    /// Records an attempt, and returns whether it is a timeout that overload explains.
-    pub(super) fn record(&mut self, at: Time, check: &Check, attempt: Attempt) -> bool {
+    /// Records an attempt that was made while the service was healthy, or was not.
+    pub(super) fn record(&mut self, at: Time, check: &Check, attempt: Attempt, is_healthy: bool) {
+        self.record_ending(attempt.ending);
+        self.is_excusable = self.record_evidence(at, check, attempt);
+
+        match attempt.ending {
+            Ending::Passed | Ending::Retransmitted => {}
+            Ending::TimedOut if self.is_excusable => self.last_busy_at = Some(at),
+            // A server that has lost its clients cannot reply to any.
+            Ending::TimedOut if !is_healthy => {}
+            _ => self.last_busy_at = None,
+        }
+    }
+
+    /// Returns whether the latest series of failures includes one that load does not explain.
+    pub(super) fn has_hard_failure(&self) -> bool {
+        self.worst_failure == FailureKind::Hard
+    }
+
+    /// Returns whether the server was too busy for the check, and still shows signs of life.
+    pub(super) fn is_merely_slow(&self, now: Time) -> bool {
+        let Some(last_busy_at) = self.last_busy_at else {
+            return false;
+        };
+        self.failures_in_a_row == 0
+            || now < self.vouched_until
+            || now.since(last_busy_at) < AFTERMATH
+    }
+
+    /// Returns whether the attempt is a timeout that overload explains.
+    fn record_evidence(&mut self, at: Time, check: &Check, attempt: Attempt) -> bool {
         let period = check.interval.max(check.timeout);
         let memory = MEMORY + period;
-        self.record_ending(attempt.ending);
         if let Some(duration) = attempt.retry_passed_after {
             self.vouched_until = at + memory + duration * RETRY_GROWTH;
         }
@@ -45,7 +86,9 @@ impl CheckHistory {
         let activity = attempt.activity;
         let is_busy = match attempt.ending {
             Ending::Retransmitted => has_several_clients(activity),
-            Ending::TimedOut if !self.has_hard_failure && activity.replies > 0 => {
+            Ending::TimedOut
+                if self.worst_failure == FailureKind::Timeout && activity.replies > 0 =>
+            {
                 activity.has_backlog || (at < self.vouched_until && has_several_clients(activity))
             }
             _ => false,
@@ -80,14 +123,21 @@ impl CheckHistory {
     }
 
     fn record_ending(&mut self, ending: Ending) {
-        match ending {
-            Ending::Refused | Ending::Failed => self.has_hard_failure = true,
-            Ending::TimedOut if !self.is_failing => self.has_hard_failure = false,
-            _ => {}
-        }
-
-        self.is_failing = !matches!(ending, Ending::Passed | Ending::Retransmitted);
         self.last_ending = Some(ending);
+        let kind = match ending {
+            Ending::TimedOut => FailureKind::Timeout,
+            Ending::Rejected => FailureKind::Rejection,
+            Ending::Refused | Ending::Failed => FailureKind::Hard,
+            Ending::Passed | Ending::Retransmitted => {
+                self.failures_in_a_row = 0;
+                return;
+            }
+        };
+
+        if self.failures_in_a_row == 0 || kind > self.worst_failure {
+            self.worst_failure = kind;
+        }
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
     }
 }
 

@@ -37,6 +37,16 @@ pub(crate) struct ShareRules {
     due: Time,
 }
 
+/// Whether this host sheds clients of a service when it is overloaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shedding {
+    /// The service has fixed shares.
+    Off,
+    Allowed,
+    /// Shedding has only moved the overload to another host.
+    Stopped,
+}
+
 /// What the rules read.
 #[derive(Clone, Copy)]
 pub(crate) struct Facts<'a> {
@@ -59,13 +69,38 @@ impl ShareRules {
     }
 
     /// Takes note of a service's load sample, which the core already has.
-    pub fn record_sample(&mut self, facts: Facts<'_>, service: &str) {
+    pub fn record_sample(
+        &mut self,
+        facts: Facts<'_>,
+        service: &str,
+        has_heavy_client: impl Fn() -> bool,
+    ) {
         // A sample from the middle of a handover says little about either share.
         if let Some(rule) = self.rules.get_mut(service)
             && facts.node.is_settled()
         {
             let own = facts.overload(facts.me, service);
+            rule.balancer.set_heavy_client(has_heavy_client());
             rule.balancer.record(own, &facts.balance_peers(service));
+        }
+    }
+
+    pub fn shedding(&self, config: &ClusterConfig, service: &str) -> Shedding {
+        let Some(rule) = self.rules.get(service) else {
+            return Shedding::Off;
+        };
+
+        match config.service(service).map(|service| service.balance) {
+            Some(Balance::Load) if rule.balancer.is_stopped() => Shedding::Stopped,
+            Some(Balance::Load) => Shedding::Allowed,
+            Some(Balance::Fixed) | None => Shedding::Off,
+        }
+    }
+
+    /// Stops shedding for a while, because the overload follows one of this host's clients.
+    pub fn stop_shedding(&mut self, service: &str) {
+        if let Some(rule) = self.rules.get_mut(service) {
+            rule.balancer.stop();
         }
     }
 

@@ -22,7 +22,7 @@ impl Selector {
         };
 
         match ending {
-            Ending::Refused | Ending::Failed => known.timeouts_began_at = None,
+            Ending::Rejected | Ending::Refused | Ending::Failed => known.timeouts_began_at = None,
             Ending::TimedOut if known.has_just_passed => known.timeouts_began_at = Some(at),
             _ => {}
         }

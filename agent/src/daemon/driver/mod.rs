@@ -233,6 +233,12 @@ impl Driver {
     }
 
     fn record_measurement(&mut self, measurement: Measurement) {
+        if matches!(measurement, Measurement::Sockets(_)) {
+            let gossip = &self.transports.anti_entropy;
+            self.agent
+                .record_traffic(|host, service| gossip.traffic_of(host)?.remove(service));
+        }
+
         let now = self.now();
         measurement.record(now, &mut self.agent, &mut self.housekeeping.counts);
     }

@@ -13,6 +13,7 @@ use crate::config::setup;
 use crate::control::messages::{CheckState, Exclusion, ReducedShare, ServiceEligibility, State};
 use crate::director::pool::health_check_for;
 use crate::observe::conditions::Unhealthy;
+use crate::observe::status::Overload;
 
 /// Returns the ports and protocols of a service, such as `80/tcp`.
 pub fn ports(service: &Service) -> Vec<String> {
@@ -131,7 +132,14 @@ impl Snapshot<'_> {
             check: Some(self.check_state(host, service, reason)),
             moving: Some(moving),
             reduced_share: ReducedShare::of(share),
+            overload: self.overload(host, service),
         }
+    }
+
+    fn overload(&self, host: &HostStatus, service: &str) -> Option<Overload> {
+        let state = self.agent.overloads.get(service)?;
+        let loss_percent = state.hosts.overload_of(&host.name)?.loss_percent;
+        Some(Overload { loss_percent })
     }
 
     /// Says why a host does not serve a service, or serves it only as a last resort.

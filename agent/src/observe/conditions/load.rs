@@ -1,7 +1,7 @@
 //! Conditions that concern the load of a service, and their messages.
 
 use onemac_config::Balance;
-use onemac_decisions::overload::SignalError;
+use onemac_decisions::overload::{OverloadedHost, SignalError};
 
 use super::codes::{Code, service};
 use super::text::Text;
@@ -11,8 +11,10 @@ pub enum LoadFault {
     /// The servers on `hosts` keep dropping or delaying requests.
     Overloaded {
         service: String,
-        hosts: Vec<String>,
+        hosts: Vec<OverloadedHost>,
         hosts_with_room: Vec<String>,
+        /// Whether the overload has been severe for a minute.
+        is_critical: bool,
         /// `None` if the service cannot have `balance`.
         balance: Option<Balance>,
     },
@@ -35,6 +37,7 @@ impl LoadFault {
                 hosts,
                 hosts_with_room,
                 balance,
+                ..
             } => overloaded_text(service, hosts, hosts_with_room, *balance),
             Self::NoSignal { service, error } => Text::new(
                 format!("service {service} has no load signal on this host: {error}"),
@@ -47,18 +50,36 @@ impl LoadFault {
 
 fn overloaded_text(
     service: &str,
-    hosts: &[String],
+    hosts: &[OverloadedHost],
     hosts_with_room: &[String],
     balance: Option<Balance>,
 ) -> Text {
+    let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     let problem = format!(
-        "service {service} is overloaded on {}, where requests are dropped or delayed",
-        hosts.join(", ")
+        "service {service} is overloaded on {}, where requests are dropped or delayed{}",
+        names.join(", "),
+        losses_text(hosts)
     );
     if hosts_with_room.is_empty() {
         return Text::new(
             format!("{problem}, and no other serving host reports room"),
             "add capacity, or reduce the load",
+        );
+    }
+
+    let problem = format!(
+        "{problem}, while there is room on {}",
+        hosts_with_room.join(", ")
+    );
+    if let Some(host) = hosts.iter().find(|host| host.has_heavy_client) {
+        return Text::new(
+            format!(
+                "{problem}; {} gets far more than its share of the packets, probably from a single \
+                 client",
+                host.name
+            ),
+            "find that client in the server's log or with tcpdump, and limit its rate; if it is a \
+             proxy or a forwarder, spread it over the hosts with `affinity: client-port`",
         );
     }
 
@@ -70,11 +91,18 @@ fn overloaded_text(
              `affinity: client-port`"
         }
     };
-    Text::new(
-        format!(
-            "{problem}, while there is room on {}",
-            hosts_with_room.join(", ")
-        ),
-        advice,
-    )
+    Text::new(problem, advice)
+}
+
+/// Returns a remark such as " (a loses 60 %)", or nothing if no loss is measured.
+fn losses_text(hosts: &[OverloadedHost]) -> String {
+    let losses: Vec<String> = hosts
+        .iter()
+        .filter_map(|host| Some(format!("{} loses {} %", host.name, host.loss_percent?)))
+        .collect();
+
+    if losses.is_empty() {
+        return String::new();
+    }
+    format!(" ({})", losses.join(", "))
 }

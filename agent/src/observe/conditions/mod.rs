@@ -296,6 +296,9 @@ impl Condition {
             | Self::HostDown {
                 partitioned: true, ..
             }
+            | Self::Load(LoadFault::Overloaded {
+                is_critical: true, ..
+            })
             | Self::LeaseExpired
             | Self::Client(_)
             | Self::ServiceUnserved { .. }

@@ -1,6 +1,6 @@
 //! Converts conditions to the problems and warnings of the status.
 
-use super::{ClientFault, Condition, Severity, Text};
+use super::{ClientFault, Condition, LoadFault, Severity, Text};
 use crate::observe::status::{Problem, Subject, Warning};
 
 impl Condition {
@@ -10,7 +10,10 @@ impl Condition {
         let state = self.slot().kind();
         match self {
             Self::HostDown { host, .. } => Some(Subject::host(host, state)),
-            Self::ServiceUnserved { service } => Some(Subject::service(service, state)),
+            Self::ServiceUnserved { service }
+            | Self::Load(LoadFault::Overloaded { service, .. }) => {
+                Some(Subject::service(service, state))
+            }
             Self::ServiceUnhealthy {
                 service,
                 host: on,

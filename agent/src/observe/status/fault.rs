@@ -14,7 +14,7 @@ pub struct Subject {
     /// The affected host or real server, if the fault is specific to one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
-    /// State of the subject: `ill`, `gone` or `served by no host`.
+    /// State of the subject: `ill`, `gone`, `overloaded` or `served by no host`.
     pub state: String,
     /// Reason reported by the health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -14,7 +14,7 @@ mod state;
 pub use self::address::ServiceAddress;
 pub use self::fault::{Problem, Subject, Warning};
 pub use self::given_up::{GivenUp, GivenUpByService, GivenUpCount};
-pub use self::standing::{CheckState, Exclusion, ReducedShare, ShareReason};
+pub use self::standing::{CheckState, Exclusion, Overload, ReducedShare, ShareReason};
 pub use self::state::{ServiceMode, State};
 
 use std::collections::BTreeMap;
@@ -354,6 +354,9 @@ pub struct ServiceEligibility {
     /// Set while `slow_start` or `balance: load` gives the host only a part of its weight.
     #[serde(default)]
     pub reduced_share: Option<ReducedShare>,
+    /// Set while the host's server does not keep up with its clients.
+    #[serde(default)]
+    pub overload: Option<Overload>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,5 +1,7 @@
 //! The state of one service on one host, in a form that scripts and displays can match on.
 
+use std::fmt;
+
 use onemac_core::load::Share;
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +42,22 @@ pub enum Exclusion {
     /// release knows.
     #[serde(other)]
     Absent,
+}
+
+/// The state of a server that has not kept up with its clients for several seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overload {
+    /// The part of its requests that it has recently lost, if that is measured.
+    pub loss_percent: Option<u8>,
+}
+
+impl fmt::Display for Overload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.loss_percent {
+            Some(percent) => write!(f, "overloaded ({percent} % lost)"),
+            None => f.write_str("overloaded"),
+        }
+    }
 }
 
 /// The part of its weight that a host has for a service, if that is not all of it.

@@ -4,6 +4,7 @@
 //! The signal shows whether a server keeps up, but not how much room it has. A host finds that out
 //! by raising its percentage, and waits twice as long after every rise that overloads it again.
 
+mod brake;
 #[cfg(test)]
 mod tests;
 
@@ -12,6 +13,8 @@ use std::time::Duration;
 
 use onemac_core::load::OVERLOADED_PER_MILLE;
 use onemac_core::time::Time;
+
+use self::brake::Brake;
 
 const MIN_PERCENT: u8 = 5;
 
@@ -89,8 +92,9 @@ pub struct Balancer {
     skips_next_sample: bool,
     /// Each peer's average overload in thousandths, times [`AVERAGED_SAMPLES`].
     peer_averages: BTreeMap<String, u32>,
-    /// The worst overload among the peers in the latest sample.
-    worst_peer_per_mille: u16,
+    /// The peers in the latest sample.
+    peers: Vec<Peer>,
+    brake: Brake,
     last_step: Step,
     backoff: Duration,
 }
@@ -102,7 +106,8 @@ impl Balancer {
             samples: VecDeque::new(),
             skips_next_sample: false,
             peer_averages: BTreeMap::new(),
-            worst_peer_per_mille: 0,
+            peers: Vec::new(),
+            brake: Brake::default(),
             last_step: Step::Down { at: now },
             backoff: FIRST_BACKOFF,
         }
@@ -112,9 +117,25 @@ impl Balancer {
         self.percent
     }
 
+    /// Returns whether shedding has stopped, because it only moves the overload.
+    pub fn is_stopped(&self) -> bool {
+        self.brake.is_stopped()
+    }
+
+    /// Stops shedding for a while.
+    pub fn stop(&mut self) {
+        self.brake.stop();
+    }
+
+    /// Records whether this host gets far more than its share of the packets.
+    pub fn set_heavy_client(&mut self, has_heavy_client: bool) {
+        self.brake.set_heavy_client(has_heavy_client);
+    }
+
     /// Records this host's sample, which is `None` if the signal is missing.
     pub fn record(&mut self, overload_per_mille: Option<u16>, peers: &[Peer]) {
         self.record_peers(peers);
+        self.brake.record_sample(overload_per_mille, peers);
         if std::mem::take(&mut self.skips_next_sample) {
             return;
         }
@@ -128,21 +149,29 @@ impl Balancer {
 
     /// Takes a step if the samples call for one. `may_step` is asked only then.
     pub fn update(&mut self, now: Time, may_step: impl Fn() -> bool) {
-        let lower = self.lower_percent(now);
-        let Some(percent) = lower.or_else(|| self.higher_percent(now)) else {
+        self.brake
+            .undo_percent
+            .take_if(|percent| *percent <= self.percent);
+        let wanted = self.brake.undo_percent.or_else(|| self.lower_percent(now));
+        let Some(percent) = wanted.or_else(|| self.higher_percent(now)) else {
             return;
         };
         if percent == self.percent || !may_step() {
             return;
         }
 
-        if percent < self.percent {
+        if percent < self.percent
+            && let Some(per_mille) = self.excess()
+        {
+            self.brake
+                .record_step_down(self.percent, per_mille, &self.peers);
             self.backoff = self.next_backoff(now);
             self.last_step = Step::Down { at: now };
         } else {
+            let overloads = self.peers.iter().map(|peer| peer.overload_per_mille);
             self.last_step = Step::Up {
                 at: now,
-                relieved_per_mille: self.worst_peer_per_mille,
+                relieved_per_mille: overloads.max().unwrap_or(0),
             };
         }
 
@@ -153,13 +182,12 @@ impl Balancer {
 
     fn record_peers(&mut self, peers: &[Peer]) {
         let before = std::mem::take(&mut self.peer_averages);
-        self.worst_peer_per_mille = 0;
+        self.peers = peers.to_vec();
 
         for peer in peers {
             let old = before.get(&peer.name).copied().unwrap_or(0);
             let new = old - old / AVERAGED_SAMPLES + u32::from(peer.overload_per_mille);
             self.peer_averages.insert(peer.name.clone(), new);
-            self.worst_peer_per_mille = self.worst_peer_per_mille.max(peer.overload_per_mille);
         }
     }
 
@@ -188,10 +216,19 @@ impl Balancer {
         }
     }
 
+    /// Returns the overload in the latest sample, if a peer has room for it.
+    fn excess(&self) -> Option<u16> {
+        match self.samples.back()? {
+            Sample::Excess { per_mille } => Some(*per_mille),
+            _ => None,
+        }
+    }
+
     fn lower_percent(&self, now: Time) -> Option<u8> {
-        let Some(&Sample::Excess { per_mille }) = self.samples.back() else {
+        let per_mille = self.excess()?;
+        if !self.brake.allows_shedding(per_mille) {
             return None;
-        };
+        }
         if self.count(|sample| matches!(sample, Sample::Excess { .. })) < CONFIRMATIONS {
             return None;
         }

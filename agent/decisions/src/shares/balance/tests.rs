@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use onemac_core::ownership::{self, Candidate};
 
+use super::brake::{CALM_SAMPLES, FIRST_STOP_SAMPLES};
 use super::*;
 
 const SLICES: u32 = 256;
@@ -239,6 +240,51 @@ fn client_that_fits_no_host_is_moved_less_and_less() {
 
     let later = model.run(600);
     assert!(later.lost_percent < fixed && later.steps < 40);
+}
+
+/// Returns a model that has had a minute to adapt to a client that is far too large for any host.
+fn with_runaway_client(slice: usize) -> Model {
+    let mut model = Model::new(&[1.0; 3], 0.1);
+    model.demand[slice] += 2.5;
+    model.run(60);
+    model
+}
+
+#[test]
+fn runaway_client_rests_until_the_stop_expires() {
+    let mut retries = 0;
+    for slice in 0..8 {
+        let mut model = with_runaway_client(slice);
+        assert_eq!(model.run(FIRST_STOP_SAMPLES - 60).steps, 0, "{slice}");
+        retries += model.run(80).steps;
+        assert_eq!(model.run(FIRST_STOP_SAMPLES).steps, 0, "{slice}");
+    }
+    assert!(retries > 0);
+}
+
+#[test]
+fn stop_ends_with_the_overload() {
+    let mut model = with_runaway_client(0);
+    assert!(model.balancers.iter().any(Balancer::is_stopped));
+
+    model.demand[0] = 0.0;
+    model.run(CALM_SAMPLES + 1);
+    assert!(!model.balancers.iter().any(Balancer::is_stopped));
+}
+
+#[test]
+fn heavy_clients_that_fit_still_find_a_place() {
+    let mut fixed = 0.0;
+    let mut balanced = 0.0;
+    for first in (0..80).step_by(8) {
+        let mut model = Model::new(&[1.0; 4], 0.001);
+        model.demand[first..first + 8].fill(0.375);
+
+        fixed += model.run(2).lost_percent;
+        model.run(58);
+        balanced += model.run(60).lost_percent;
+    }
+    assert!(balanced < fixed / 2.0, "{balanced} against {fixed}");
 }
 
 #[test]

@@ -20,7 +20,7 @@ impl Detector<'_> {
 
     fn overload(&self, service: &Service) -> Option<LoadFault> {
         let state = self.snapshot.agent.overloads.get(&service.name)?;
-        let hosts = state.overloaded_hosts();
+        let hosts = state.hosts.overloaded();
         if hosts.is_empty() {
             return None;
         }
@@ -34,7 +34,8 @@ impl Detector<'_> {
         Some(LoadFault::Overloaded {
             service: service.name.clone(),
             hosts,
-            hosts_with_room: state.hosts_with_room(),
+            hosts_with_room: state.hosts.with_room(),
+            is_critical: state.hosts.is_critical(),
             balance: allows_balance(config, leader).then_some(leader.balance),
         })
     }
@@ -44,7 +45,7 @@ impl Detector<'_> {
             return None;
         }
         let agent = self.snapshot.agent;
-        let error = agent.overloads.get(&service.name)?.signal_error()?;
+        let error = agent.overloads.get(&service.name)?.server.signal_error()?;
 
         // A host that gets no clients need not run the server.
         let host = self.snapshot.context.host.name.as_str();

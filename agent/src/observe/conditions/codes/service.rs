@@ -15,7 +15,9 @@ codes! {
         "A server does not keep up with its clients"
         "For several seconds, the server on a host has been dropping requests or has been too \
          busy to answer its health check in time, or the service's `load_signal` command has \
-         reported overload. The warning says whether other hosts have room."
+         reported overload. The warning says whether other hosts have room, and whether a single \
+         client is the likely cause. It is urgent once a host has lost over 10 % of its requests, \
+         or all serving hosts have been overloaded, for a minute."
         "If other hosts have room, set `balance: load` for the service or adjust the weights. \
          Otherwise add capacity or reduce the load. If a UDP server drops requests only in short \
          bursts, enlarge its receive buffer.";
