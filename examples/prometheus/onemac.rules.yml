@@ -71,14 +71,30 @@ groups:
       # The second half covers agents up to release 0.4.0, which export no codes.
       - alert: OnemacClientsLoseAnswers
         expr: |
-          max by (cluster, code) (onemac_active_warnings{urgent="true"}) > 0
+          max by (cluster, code) (onemac_active_warnings{urgent="true", code!="service-overloaded"}) > 0
           or on (cluster)
-          max by (cluster) (onemac_faults{urgent="true"}) > 0
+          max by (cluster) (onemac_faults{urgent="true", kind!="overloaded"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "A fault is affecting clients of {{ $labels.cluster }}{{ with $labels.code }}: {{ . }}{{ end }}"
           description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it.{{ with $labels.code }} See `onemac explain {{ . }}`.{{ end }}"
+
+      # The agents have already waited for a minute.
+      - alert: OnemacOverloaded
+        expr: max by (cluster) (onemac_active_warnings{code="service-overloaded", urgent="true"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Overload is affecting clients of {{ $labels.cluster }}"
+          description: "For a minute, a host has lost over 10% of its requests, or all serving hosts have been overloaded. `onemac status` shows where. See `onemac explain service-overloaded`."
+
+      - alert: OnemacHostOverloaded
+        expr: max by (cluster, host, service) (onemac_host_overloaded) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Service {{ $labels.service }} is overloaded on {{ $labels.host }}"
+          description: "Its server drops or delays requests. `onemac status` shows whether other hosts have room. See `onemac explain service-overloaded`."
 
       - alert: OnemacHostGone
         expr: max by (cluster, host) (onemac_host_alive) == 0

@@ -334,6 +334,37 @@ tests:
               summary: "ns1 has the warning service-unhealthy"
               description: "`onemac status` lists the warnings and says how to fix each one."
 
+  - name: an overload becomes critical, and pages once
+    interval: 1m
+    input_series:
+      - series: 'onemac_host_overloaded{cluster="ns-ams", instance="ns1", host="ns2", service="dns"}'
+        values: "1x8"
+      - series: 'onemac_active_warnings{cluster="ns-ams", instance="ns1", code="service-overloaded", urgent="false"}'
+        values: "1 1 stale"
+      - series: 'onemac_active_warnings{cluster="ns-ams", instance="ns1", code="service-overloaded", urgent="true"}'
+        values: "_ _ 1x6"
+      - series: 'onemac_faults{cluster="ns-ams", instance="ns1", kind="overloaded", urgent="true"}'
+        values: "_ _ 1x6"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: OnemacOverloaded
+      - eval_time: 2m
+        alertname: OnemacOverloaded
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: ns-ams }
+            exp_annotations:
+              summary: "Overload is affecting clients of ns-ams"
+              description: "For a minute, a host has lost over 10% of its requests, or all serving hosts have been overloaded. `onemac status` shows where. See `onemac explain service-overloaded`."
+      - eval_time: 6m
+        alertname: OnemacClientsLoseAnswers
+      - eval_time: 6m
+        alertname: OnemacHostOverloaded
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: ns-ams, host: ns2, service: dns }
+            exp_annotations:
+              summary: "Service dns is overloaded on ns2"
+              description: "Its server drops or delays requests. `onemac status` shows whether other hosts have room. See `onemac explain service-overloaded`."
+
   - name: only failures that move clients are failovers
     interval: 1m
     input_series:
