@@ -143,6 +143,21 @@ pub fn name(target: &Target) -> String {
     }
 }
 
+/// Returns the address and port from which [`name`] has built a name.
+pub fn parse_name(name: &str) -> Option<(ServerAddress, Option<u16>)> {
+    let (address, port) = match name.split_once('_') {
+        Some((address, port)) => (address, Some(port.parse().ok()?)),
+        None => (name, None),
+    };
+    if address == "local" {
+        return Some((ServerAddress::Local, port));
+    }
+
+    let as_ipv6 = address.replace('.', ":");
+    let ip = address.parse().or_else(|_| as_ipv6.parse()).ok()?;
+    Some((ServerAddress::Ip(ip), port))
+}
+
 fn address_name(address: ServerAddress) -> String {
     match address {
         ServerAddress::Local => "local".to_owned(),
@@ -154,6 +169,16 @@ fn address_name(address: ServerAddress) -> String {
 mod tests {
     use super::*;
     use crate::example;
+
+    #[test]
+    fn names_can_be_parsed() {
+        for server in ["local", "192.0.2.1", "2001:db8::1", "1:2::3"] {
+            let (address, _) = crate::changes::parse(server).unwrap();
+            let name = address_name(address);
+            assert_eq!(parse_name(&name), Some((address, None)));
+            assert_eq!(parse_name(&(name + "_80")), Some((address, Some(80))));
+        }
+    }
 
     /// Returns a NAT service with one server for each port on each of three machines.
     fn service(name: &str, follows: Option<&str>, ports: &[u16]) -> Service {

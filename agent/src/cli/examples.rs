@@ -132,9 +132,20 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     ),
     (
         "events",
-        &[("onemac events --follow --json", "Stream events as JSON")],
+        &[
+            ("onemac events --since 03:00", "Show events since 03:00 UTC"),
+            ("onemac events --follow --json", "Stream events as JSON"),
+        ],
     ),
     ("metrics", &[("onemac metrics", "Print all metrics once")]),
+    (
+        "clients",
+        &[
+            ("onemac clients", "List the busiest clients"),
+            ("onemac clients --host ns2", "List those that ns2 serves"),
+        ],
+    ),
+    ("report", &[("onemac report", "Write a bug report")]),
     ("top", &[("onemac top", "Monitor the cluster")]),
     (
         "drain",
@@ -333,7 +344,9 @@ pub(crate) const RELATED: &[(&str, &[&str])] = &[
     ("check", &["plan", "doctor", "schema"]),
     ("schema", &["check"]),
     ("plan", &["check"]),
-    ("owner", &["slices", "status"]),
+    ("clients", &["owner", "top"]),
+    ("report", &["doctor", "events"]),
+    ("owner", &["clients", "slices", "status"]),
     ("status", &["explain", "doctor", "top", "events", "metrics"]),
     ("explain", &["status", "doctor"]),
     ("doctor", &["status"]),

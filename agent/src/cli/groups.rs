@@ -21,7 +21,9 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Configuration", &["check", "apply", "reload", "plan"]),
     (
         "Troubleshooting",
-        &["doctor", "explain", "owner", "slices", "metrics", "replay"],
+        &[
+            "doctor", "explain", "clients", "owner", "slices", "metrics", "replay", "report",
+        ],
     ),
     ("Agent", &["run", "restart", "clean"]),
     ("Director mode", &["backend", "realserver"]),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, Parser, Subcommand};
 
@@ -20,6 +20,7 @@ pub mod examples;
 mod groups;
 mod instance;
 mod plan;
+mod since;
 
 /// Highly available, active-active virtual IP for Linux.
 ///
@@ -174,9 +175,18 @@ pub enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Show which slice a client belongs to and which host serves it.
+    /// List the busiest clients, with their packet rate, service and host.
     ///
-    /// Queries the running agent, or computes the result offline with --config.
+    /// This samples the headers of the packets that arrive for the VIPs, and needs root. With
+    /// flooding, any host sees the clients of the whole cluster. The output says when the view is
+    /// partial, as in relay mode or with XDP, and how many packets were missed.
+    Clients(commands::clients::ClientsArgs),
+    /// Show which host and real server serve a client, and whether anything blocks it.
+    ///
+    /// Queries the running agent, or computes the result offline with --config. On the host that
+    /// serves the client, it also checks whether the firewall would drop the client, and whether
+    /// replies would leave by another interface. It cannot check ipset, legacy iptables or forward
+    /// chains. These findings do not change the exit code.
     Owner {
         /// The client's IP address; IPv4-mapped addresses such as ::ffff:192.0.2.1 are treated as
         /// IPv4.
@@ -185,7 +195,7 @@ pub enum Command {
         /// The client's source port; required for services with `affinity: client-port`.
         #[arg(long)]
         port: Option<u16>,
-        /// The service to look up.
+        /// The service to look up; defaults to all.
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
         /// Compute the result from this config file instead of querying the agent.
@@ -254,6 +264,24 @@ pub enum Command {
         #[command(flatten)]
         run_dir: RunDir,
     },
+    /// Write a text file to attach to a bug report.
+    ///
+    /// It has the versions, the configuration, the status, the results of `onemac doctor`, the
+    /// events, the recent log and onemac's rules. The agent need not be running.
+    ///
+    /// Secrets, the hash seed, the config file's comments and set elements that hold clients are
+    /// left out. Commands' arguments and the `path`, `send`, `reply`, `header` and `body` of checks
+    /// are masked. Addresses and commands' output remain, so read the file before you share it.
+    Report {
+        /// The file to create (mode 0600); defaults to onemac-report-TIME.txt in this directory.
+        output: Option<PathBuf>,
+        /// The config file to include if no agent is running.
+        #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
+        config: PathBuf,
+        /// Selects the agent.
+        #[command(flatten)]
+        run_dir: RunDir,
+    },
     /// Explain a warning code from `onemac status`, or list all codes.
     Explain {
         /// The code, such as host-down.
@@ -270,10 +298,14 @@ pub enum Command {
     },
     /// Show recent events, such as failovers, health changes and operator commands.
     ///
-    /// The agent keeps its last 500 events in memory. They survive `onemac restart`, but are lost
-    /// when the agent is stopped or killed. Events are also written to the log. See
-    /// docs/reference/events.md for the event kinds.
+    /// The last 500 events survive a restart or a crash of the agent, but not a reboot. For older
+    /// ones, run `journalctl --unit onemac`. If no agent is running, this prints the saved events
+    /// and exits with 3. See docs/reference/events.md for the event kinds.
     Events {
+        /// Skip earlier events; give an age such as 2h, or a time in UTC such as 03:00 or
+        /// "2027-01-31 03:00".
+        #[arg(long, value_name = "TIME", value_parser = since::parse)]
+        since: Option<SystemTime>,
         /// Keep printing new events until interrupted.
         #[arg(long, short)]
         follow: bool,

@@ -1,6 +1,7 @@
 //! Loads the config and secret files, and derives this host's settings from them. The YAML parser
 //! is a separate crate.
 
+pub mod changed_keys;
 pub mod combinations;
 pub mod instance;
 pub mod secret;

@@ -23,6 +23,7 @@ use crate::control::messages::{
     BackendRequest, CommandRequest, CommandResponse, Owner, Slices, Status,
 };
 use crate::observe::events::Events;
+use crate::observe::history::History;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
@@ -31,6 +32,7 @@ use crate::util::error::{Failure, Result};
 pub enum ControlRequest {
     Status(oneshot::Sender<Status>),
     Slices(oneshot::Sender<Slices>),
+    History(oneshot::Sender<History>),
     /// Returns the active configuration in its printed form.
     Config(oneshot::Sender<String>),
     /// Looks up the host that owns a client. The client receives an error if the service does not
@@ -104,6 +106,7 @@ fn router(requests: Queue, events: Events) -> Router {
     Router::new()
         .route("/status", get(status))
         .route("/slices", get(slices))
+        .route("/history", get(history))
         .route("/config", get(config))
         .route("/owner", get(owner))
         .route("/order", post(admin_command))
@@ -168,6 +171,10 @@ async fn status(State(queue): State<Queue>) -> Response {
 
 async fn slices(State(queue): State<Queue>) -> Response {
     handle_query(queue, ControlRequest::Slices).await
+}
+
+async fn history(State(queue): State<Queue>) -> Response {
+    handle_query(queue, ControlRequest::History).await
 }
 
 async fn config(State(queue): State<Queue>) -> Response {

@@ -6,11 +6,13 @@ use std::collections::BTreeSet;
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
+use onemac_config::ClusterConfig;
 use onemac_core::node::{Event, HoldReason};
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
 use super::shares::Shares;
+use crate::config::changed_keys::changed_keys;
 use crate::observe::conditions::event::{admin_change, describe, hold_text};
 use crate::observe::events::{Events, Kind, Level, NewEvent};
 
@@ -28,6 +30,8 @@ const DUPLICATE_NAME_QUIET_PERIOD: Duration = Duration::from_secs(10);
 pub struct EventLog {
     events: Events,
     started: bool,
+    /// Process ID of the previous agent, if it has crashed.
+    crashed_pid: Option<u32>,
     /// Whether the previous event was the kernel rejecting a change.
     refused: bool,
     /// Time of the last message from another machine using this host's name.
@@ -62,6 +66,27 @@ impl EventLog {
         EventLog { shares, ..self }
     }
 
+    /// Sets the process ID of a previous agent that has crashed, which the start event reports.
+    pub fn with_crash(self, crashed_pid: Option<u32>) -> Self {
+        EventLog {
+            crashed_pid,
+            ..self
+        }
+    }
+
+    /// Reports that a configuration has become active, unless only its ID is new.
+    pub fn report_config(&self, old: &ClusterConfig, new: &ClusterConfig) {
+        let keys = changed_keys(old, new);
+        if !keys.is_empty() {
+            let text = format!(
+                "the new configuration is active; changed: {}",
+                keys.join(", ")
+            );
+            self.events
+                .emit(NewEvent::new(Kind::Config, Level::Info, text));
+        }
+    }
+
     /// Logs an event from the core.
     pub fn record(&mut self, now: Time, event: &Event) {
         if self.check_repeat(now, event) {
@@ -78,6 +103,7 @@ impl EventLog {
                 let text = admin_change(host.as_deref(), *weight, drained, is_fully_drained);
                 (Level::Info, text)
             }
+            Event::Started { .. } | Event::Resumed { .. } => self.describe_start(event),
             _ => describe(event),
         };
         if let Event::Holding { why } = event {
@@ -95,6 +121,16 @@ impl EventLog {
             }),
             None => log_only(event, level, &text),
         }
+    }
+
+    fn describe_start(&mut self, event: &Event) -> (Level, String) {
+        let (level, text) = describe(event);
+        let Some(pid) = self.crashed_pid.take() else {
+            return (level, text);
+        };
+
+        let crash = format!("started after a crash (process {pid} failed or was killed)");
+        (Level::Warning, format!("{crash}; {text}"))
     }
 
     /// Remembers the events that come in bursts, and returns whether this one continues a burst.
@@ -175,6 +211,7 @@ impl EventLog {
             }
             Event::ViewChanged { .. }
             | Event::Agreed { .. }
+            | Event::ConfigChanged
             | Event::DuplicateName { .. }
             | Event::Holding { .. } => return None,
             Event::HostAlive { host, .. } => {
@@ -228,7 +265,6 @@ impl EventLog {
             | Event::Outvoted { .. }
             | Event::NewerVersion { .. } => Kind::Rejoining,
             Event::AdminChange { .. } => Kind::Operator,
-            Event::ConfigChanged => Kind::Config,
             Event::LeaveCancelled { .. } => Kind::ShutdownCancelled,
             Event::Leaving { .. } => Kind::HostLeaving,
         };
@@ -268,6 +304,12 @@ fn log_only(event: &Event, level: Level, text: &str) {
         Event::ViewChanged { .. } | Event::Agreed { .. } | Event::SlicesMoved { .. } => {
             tracing::debug!("{text}");
         }
+        // The core compares IDs, which may differ for a moment although the configurations are the
+        // same. `report_config` and `flush_pending` report the real differences.
+        Event::ConfigChanged
+        | Event::Holding {
+            why: HoldReason::Config { .. },
+        } => tracing::debug!("{text}"),
         // Brief waits occur on every start. If one persists, `flush_pending` reports it with
         // advice.
         Event::Holding {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use onemac_config::ClusterConfig;
 use onemac_core::node::{Event, Node};
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
@@ -19,11 +20,13 @@ use super::roles::RoleReporter;
 use super::shares::Shares;
 use super::stop_wait::WaitLog;
 use super::systemd::Systemd;
+use super::traffic_history::TrafficHistory;
 use crate::config::setup;
 use crate::exporters::Exporters;
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::kernel::{Announce, Kernel};
 use crate::observe::log::Losses;
+use crate::storage::crash_marker;
 use crate::util::error::Result;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -35,6 +38,7 @@ pub struct Housekeeping {
     pub roles: RoleReporter,
     pub wait_log: WaitLog,
     pub fault_log: FaultLog,
+    pub traffic: TrafficHistory,
     event_log: EventLog,
     local_checks: LocalChecks,
     announcements: Announcements,
@@ -58,7 +62,9 @@ impl Housekeeping {
             events.initial_id(),
         );
 
-        let mut event_log = EventLog::new(events.clone()).with_shares(Shares::current(agent));
+        let mut event_log = EventLog::new(events.clone())
+            .with_shares(Shares::current(agent))
+            .with_crash(crash_marker::set(&context.run_dir));
         event_log.service_count = setup::services(&context.config).len();
 
         Ok(Housekeeping {
@@ -72,6 +78,7 @@ impl Housekeeping {
             exporters,
             wait_log: WaitLog::default(),
             fault_log: FaultLog::default(),
+            traffic: TrafficHistory::new(now),
             event_log,
             local_checks: LocalChecks::new(now),
             announcements: Announcements::default(),
@@ -81,12 +88,13 @@ impl Housekeeping {
     }
 
     /// Applies a new configuration, in which exporters, addresses and ports may have changed.
-    pub fn reconfigure(&mut self, now: Time, context: &Context) {
+    pub fn reconfigure(&mut self, now: Time, context: &Context, previous: &ClusterConfig) {
         self.exporters.start(
             &context.config,
             context.run_dir.clone(),
             context.warnings.events().last_id(),
         );
+        self.event_log.report_config(previous, &context.config);
         self.event_log.service_count = setup::services(&context.config).len();
         self.roles.reconfigure(context);
         self.local_checks = LocalChecks::new(now);

@@ -30,6 +30,7 @@ mod slice_states;
 mod status;
 mod stop_wait;
 mod systemd;
+mod traffic_history;
 mod traffic_meter;
 mod transports;
 
@@ -38,6 +39,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Host};
 use onemac_core::node::{Checkpoint, Input, StartParams};
@@ -81,6 +83,7 @@ use crate::observe::events::Events;
 use crate::observe::log::Log;
 use crate::observe::warnings::Warnings;
 use crate::storage::checkpoint::CheckpointFile;
+use crate::storage::crash_marker;
 use crate::storage::generation_file::GenerationFile;
 use crate::storage::recording::{Entry, Recorder, RunHeader};
 use crate::util::clock::{self, Alarm};
@@ -89,6 +92,10 @@ use crate::util::container::Environment;
 use crate::util::error::{Failure, Result};
 use crate::util::memory;
 use crate::util::random;
+
+/// Maximum time to wait for the last events to be saved. The next agent may need to start before
+/// the lease expires.
+const EVENTS_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Everything that is set up before the packet path: sockets, files, signals and the previous
 /// agent's state.
@@ -131,7 +138,7 @@ pub async fn run(
         .map_err(cannot!("create the run directory {}", run_dir.display()))?;
     let _run_dir_lock = Lock::acquire_run_dir(run_dir)?;
 
-    let events = Events::open(run_dir, &config.cluster, &host.name);
+    let events = Events::open(run_dir, &config.cluster, &host.name)?;
     let warnings = Warnings::new(events.clone());
     lock_memory(&warnings);
 
@@ -152,7 +159,7 @@ pub async fn run(
 
     let config_id = configs.start_params().cluster.config;
     let (socket, incoming) = open_socket(&context, &configs).await?;
-    let control_requests = server::open(run_dir, events)?;
+    let control_requests = server::open(run_dir, events.clone())?;
     let signals = Signals::open()?;
     let mut restart = RestartWatch::open()?;
     let connections = Connections::new()?;
@@ -204,6 +211,11 @@ pub async fn run(
             };
 
             let served = serve(context, Arc::clone(&kernel), leftover, commits, resources).await;
+            events.flush(EVENTS_FLUSH_TIMEOUT);
+            if served.is_ok() {
+                crash_marker::clear(run_dir);
+            }
+
             if matches!(served, Ok(ExitState::KernelStillServing)) {
                 exit_if_state_may_remain(run_dir, &mut restart, &table, &kernel);
             }

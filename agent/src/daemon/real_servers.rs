@@ -19,6 +19,7 @@ use tokio::sync::mpsc::{Receiver, UnboundedSender};
 
 use super::context::Context;
 use crate::control::messages::BackendRequest;
+use crate::director::change_events;
 use crate::director::changes::{self, Changes};
 use crate::director::command::BackendCommand;
 use crate::director::engine;
@@ -252,6 +253,7 @@ impl RealServers {
             self.ensure_all_can_move_clients()?;
         }
 
+        let before = self.changes.clone();
         let is_name =
             request.command != BackendCommand::Reset && changes::parse(&request.server).is_none();
         let reply = if is_name {
@@ -263,8 +265,16 @@ impl RealServers {
             tracing::info!("operator command: {line}");
         }
 
-        self.instruct(Instruction::Changes(self.changes.clone()));
+        self.publish_changes(context, &before);
         Ok(reply)
+    }
+
+    /// Passes the changes to the worker thread, and reports how they differ from `before`.
+    fn publish_changes(&self, context: &Context, before: &Changes) {
+        self.instruct(Instruction::Changes(self.changes.clone()));
+
+        let events = context.warnings.events();
+        change_events::emit(events, &context.config.services, before, &self.changes);
     }
 
     fn ensure_all_can_move_clients(&self) -> Result<()> {
@@ -315,10 +325,10 @@ impl RealServers {
     }
 
     /// Merges the runtime changes received from another host.
-    pub fn merge_changes(&mut self, from: &str, changes: Changes) {
+    pub fn merge_changes(&mut self, context: &Context, changes: Changes) {
+        let before = self.changes.clone();
         if self.changes.merge(changes) {
-            tracing::info!("received runtime changes to real servers from {from}");
-            self.instruct(Instruction::Changes(self.changes.clone()));
+            self.publish_changes(context, &before);
         }
     }
 

@@ -1,6 +1,7 @@
-//! Finds the remaining clients of drained servers in the IPVS connection table, which the kernel
-//! lists only in `/proc`.
+//! Finds clients and their real servers in the IPVS connection table, which the kernel lists only
+//! in `/proc`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr};
@@ -55,6 +56,25 @@ pub fn find_remaining(
         }
     }
     Ok(())
+}
+
+/// Returns the servers that a client is using, through any of its ports unless one is given.
+pub fn servers_of(
+    client: IpAddr,
+    port: Option<u16>,
+    services: &[VirtualService],
+) -> io::Result<BTreeSet<(IpAddr, u16)>> {
+    let mut servers = BTreeSet::new();
+    for line in BufReader::new(File::open("/proc/net/ip_vs_conn")?).lines() {
+        if let Some(entry) = Entry::parse(&line?)
+            && entry.client == client
+            && (entry.is_template || port.is_none_or(|port| port == entry.client_port))
+            && services.iter().any(|service| entry.belongs_to(service))
+        {
+            servers.insert(entry.server);
+        }
+    }
+    Ok(servers)
 }
 
 /// One line of the table.

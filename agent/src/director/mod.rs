@@ -9,6 +9,7 @@
 //! [`forwards`] turns the chosen servers into nftables rules, and [`virtual_services`] turns them
 //! into IPVS entries. [`saved`] holds the state that the next agent needs.
 
+pub mod change_events;
 mod checks;
 pub mod client_probe;
 mod connections;
@@ -19,7 +20,7 @@ pub mod forwards;
 mod handshake;
 mod initial_state;
 pub mod ipvs;
-mod ipvs_clients;
+pub mod ipvs_clients;
 mod moved_slices;
 mod nat_flows;
 pub mod neighbours;

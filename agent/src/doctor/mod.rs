@@ -31,6 +31,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 pub use self::commands::find_program;
+pub use self::firewall::client::{ClientFirewall, FirewallVerdict};
 pub use self::listeners::unchecked_ports;
 pub use self::site::Site;
 use crate::config::instance::{Names, names};

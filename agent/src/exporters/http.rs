@@ -161,7 +161,8 @@ async fn page(source: &AgentCache) -> Result<String, String> {
     let status = source.status().await?;
     let events = source.events().await?;
     let rates = source.rates(&status).await;
-    Ok(page::html(&status, rates, &events))
+    let history = source.history().await.unwrap_or_default();
+    Ok(page::html(&status, &history, rates, &events))
 }
 
 fn json(value: &impl serde::Serialize) -> Result<(&'static str, String), String> {

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::control::client;
 use crate::observe::events::Event;
+use crate::observe::history::{self, History};
 use crate::observe::status::Status;
 use crate::observe::traffic::{Counters, Rates, Traffic};
 
@@ -25,6 +26,7 @@ struct CacheState {
     run_dir: PathBuf,
     status: Cached<Status>,
     events: Cached<Vec<Event>>,
+    history: Cached<History>,
     traffic: Mutex<Traffic>,
     counters: Mutex<Counters>,
 }
@@ -41,6 +43,7 @@ impl AgentCache {
             run_dir,
             status: Mutex::default(),
             events: Mutex::default(),
+            history: Mutex::default(),
             traffic: Mutex::default(),
             counters: Mutex::default(),
         }))
@@ -50,13 +53,19 @@ impl AgentCache {
         let cache = Arc::clone(&self.0);
         run_to_completion(async move {
             let mut counters = cache.counters.lock().await;
-            cached_query(&cache.run_dir, &cache.status, "/status", |status| {
-                status.counters.packets = counters.read();
-                // Anyone who can reach the metrics port can read this status.
-                for slice in &mut status.moving {
-                    slice.clients.clear();
-                }
-            })
+            cached_query(
+                &cache.run_dir,
+                &cache.status,
+                "/status",
+                CACHE_TTL,
+                |status| {
+                    status.counters.packets = counters.read();
+                    // Anyone who can reach the metrics port can read this status.
+                    for slice in &mut status.moving {
+                        slice.clients.clear();
+                    }
+                },
+            )
             .await
         })
         .await
@@ -65,7 +74,16 @@ impl AgentCache {
     pub async fn events(&self) -> QueryResult<Vec<Event>> {
         let cache = Arc::clone(&self.0);
         run_to_completion(async move {
-            cached_query(&cache.run_dir, &cache.events, "/events", |_| ()).await
+            cached_query(&cache.run_dir, &cache.events, "/events", CACHE_TTL, |_| ()).await
+        })
+        .await
+    }
+
+    pub async fn history(&self) -> QueryResult<History> {
+        let cache = Arc::clone(&self.0);
+        run_to_completion(async move {
+            let ttl = history::REFRESH_INTERVAL;
+            cached_query(&cache.run_dir, &cache.history, "/history", ttl, |_| ()).await
         })
         .await
     }
@@ -91,11 +109,12 @@ async fn cached_query<T: DeserializeOwned>(
     run_dir: &std::path::Path,
     cached: &Cached<T>,
     url_path: &str,
+    ttl: Duration,
     complete: impl FnOnce(&mut T),
 ) -> QueryResult<T> {
     let mut cached = cached.lock().await;
     if let Some((requested_at, response)) = &*cached
-        && requested_at.elapsed() < CACHE_TTL
+        && requested_at.elapsed() < ttl
     {
         return response.clone();
     }

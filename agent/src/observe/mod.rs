@@ -3,11 +3,13 @@
 
 pub mod conditions;
 pub mod events;
+pub mod history;
 pub mod journal;
 pub mod log;
 pub mod metrics;
 pub mod overview;
 pub mod plugin;
+pub mod redact;
 pub mod status;
 pub mod summary;
 pub mod traffic;

@@ -9,6 +9,7 @@ mod persistence;
 mod probes;
 mod readback;
 mod renewal;
+mod server_lookup;
 mod server_traffic;
 
 pub use self::counters::PacketCounts;

@@ -207,7 +207,7 @@ impl Imports {
     }
 }
 
-fn family(forward: &Forward) -> Family {
+pub(super) fn family(forward: &Forward) -> Family {
     if forward.family() == Some(Family::Netdev) {
         Family::Netdev
     } else {

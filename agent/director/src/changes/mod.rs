@@ -164,6 +164,11 @@ impl Changes {
         self.0.is_empty()
     }
 
+    /// Returns the host on which a server was last changed.
+    pub fn author(&self, server: &Key) -> Option<&str> {
+        self.0.get(server).map(|entry| entry.by.as_str())
+    }
+
     fn next_version(&self) -> u64 {
         let latest = self.0.values().map(|entry| entry.version).max();
         latest.unwrap_or(0) + 1

@@ -4,6 +4,7 @@ use onemac_director::names;
 
 use crate::control::messages::{self, Service};
 use crate::observe::conditions::Unhealthy;
+pub use crate::observe::overview::endpoint;
 
 const COLUMNS: usize = 9;
 const HEADER: [&str; COLUMNS] = [
@@ -96,15 +97,6 @@ fn short(number: Option<u64>) -> String {
     match units.into_iter().find(|(unit, _)| number >= *unit) {
         Some((unit, letter)) => format!("{}.{}{letter}", number / unit, number % unit * 10 / unit),
         None => number.to_string(),
-    }
-}
-
-/// Returns a real server's address, with its port if it has one of its own.
-pub fn endpoint(backend: &messages::Backend) -> String {
-    match backend.port {
-        Some(port) if backend.address.contains(':') => format!("[{}]:{port}", backend.address),
-        Some(port) => format!("{}:{port}", backend.address),
-        None => backend.address.clone(),
     }
 }
 

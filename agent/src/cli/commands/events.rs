@@ -2,10 +2,10 @@
 
 use std::io::{ErrorKind, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::control::client;
-use crate::observe::events::{Event, Level};
+use crate::observe::events::{Event, Level, load_saved};
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
 
@@ -13,7 +13,7 @@ use crate::util::runtime::runtime;
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Prints past events and, if `follow` is set, keeps printing new ones.
-pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
+pub fn events(run_dir: &Path, since: Option<SystemTime>, follow: bool, json: bool) -> Result<()> {
     let runtime = runtime()?;
     let mut last_response: Option<Instant> = None;
     let mut last_id = 0;
@@ -26,11 +26,15 @@ pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             }
+            Err(why @ Failure::NoAgent(_)) if !follow => {
+                let _ = print(&load_saved(run_dir), since, json);
+                return Err(why);
+            }
             Err(why) => return Err(why),
         };
         last_response = Some(Instant::now());
 
-        match print(&events, json) {
+        match print(&events, since, json) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
             Err(error) => return Err(Failure::failed(error)),
@@ -43,9 +47,12 @@ pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
     }
 }
 
-fn print(events: &[Event], json: bool) -> std::io::Result<()> {
+fn print(events: &[Event], since: Option<SystemTime>, json: bool) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     for event in events {
+        if since.is_some_and(|since| event.is_before(since)) {
+            continue;
+        }
         if json {
             writeln!(out, "{}", serde_json::to_string(event)?)?;
         } else {
@@ -56,7 +63,7 @@ fn print(events: &[Event], json: bool) -> std::io::Result<()> {
 }
 
 /// Formats an event as one line: the time, `!` if it is a warning, the host and the text.
-fn line(event: &Event) -> String {
+pub fn line(event: &Event) -> String {
     let whole_seconds = event.time.get(..19).unwrap_or(&event.time);
     let time = whole_seconds.replace('T', " ");
     let mark = if event.level == Level::Warning {

@@ -4,6 +4,7 @@ mod admin;
 mod apply;
 mod backend;
 mod backend_table;
+pub mod clients;
 mod doctor;
 mod events;
 mod explain;
@@ -12,10 +13,13 @@ pub mod init;
 mod inspect;
 mod keygen;
 mod man;
+mod owner;
 mod progress;
 mod realserver;
 mod replay;
+mod report;
 mod run;
+mod running_agent;
 mod slices;
 mod status;
 mod switchover;
@@ -82,6 +86,7 @@ pub fn execute(command: Command) -> Result<()> {
             Ok(())
         }
 
+        Command::Clients(args) => clients::clients(&args),
         Command::Owner {
             client,
             port,
@@ -91,13 +96,16 @@ pub fn execute(command: Command) -> Result<()> {
             json,
             run_dir,
         } => {
-            let client = client.to_canonical();
-            match config {
-                Some(file) => {
-                    inspect::owner_from_file(client, port, service, &file, alive.as_deref(), json)
-                }
-                None => inspect::owner_from_agent(client, port, service.as_deref(), &run_dir, json),
-            }
+            let query = owner::Query {
+                client: client.to_canonical(),
+                port,
+                service,
+            };
+            let lookup = match config {
+                Some(file) => owner::from_file(&query, &file, alive.as_deref())?,
+                None => owner::from_agent(&query, &run_dir)?,
+            };
+            lookup.print(json)
         }
         Command::Status {
             check: true,
@@ -123,14 +131,20 @@ pub fn execute(command: Command) -> Result<()> {
             json,
             run_dir,
         } => doctor::doctor(file.as_deref(), host.as_deref(), &run_dir, json),
+        Command::Report {
+            output,
+            config,
+            run_dir,
+        } => report::report(output, &config, &run_dir),
         Command::Explain { code } => explain::explain(code.as_deref()),
         Command::Slices { json, run_dir } => slices::slices(&run_dir, json),
         Command::Top { run_dir } => top::top(&run_dir),
         Command::Events {
+            since,
             follow,
             json,
             run_dir,
-        } => events::events(&run_dir, follow, json),
+        } => events::events(&run_dir, since, follow, json),
         Command::Metrics { run_dir } => print_metrics(&run_dir),
 
         Command::Drain {

@@ -180,7 +180,7 @@ impl Driver {
 
     /// Switches the rest of the I/O layer to a configuration that the kernel is set up for.
     fn adopt(&mut self, new: ActiveConfig) {
-        self.context.config = new.config;
+        let previous = std::mem::replace(&mut self.context.config, new.config);
         self.context.host = new.host;
 
         if new.sources.is_some() {
@@ -193,6 +193,7 @@ impl Driver {
         }
 
         self.persist_state();
-        self.housekeeping.reconfigure(clock::now(), &self.context);
+        self.housekeeping
+            .reconfigure(clock::now(), &self.context, &previous);
     }
 }

@@ -11,11 +11,12 @@ use crate::config::setup;
 use crate::daemon::{restart, run_files, secrets};
 use crate::kernel::PathState;
 use crate::observe::conditions::codes::service::IPVS_UPDATE_FAILED;
+use crate::storage::crash_marker;
 use crate::util::addresses;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
-/// Maximum time to wait for the recording, and for the log, to be flushed before a restart.
+/// Maximum time to wait for the recording, the log or the events to be flushed before a restart.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl Driver {
@@ -156,15 +157,14 @@ impl Driver {
         // Give the reply time to be sent before exec closes its socket.
         tokio::time::sleep(Duration::from_millis(5)).await;
 
-        let events = self.context.warnings.events();
-        // `true` saves the events for the new agent, and `false` below deletes that copy.
-        events.hand_over(&self.context.run_dir, true);
+        self.context.warnings.events().flush(FLUSH_TIMEOUT);
+        crash_marker::clear(&self.context.run_dir);
         restart::execute(&self.context.binary, &self.context.host.name);
 
         // The exec failed. Restore the earlier checkpoint so that a later agent does not resume
         // from this soon-to-be stale state.
-        events.hand_over(&self.context.run_dir, false);
         self.files.checkpoint.save(self.agent.saved_checkpoint());
+        crash_marker::set(&self.context.run_dir);
     }
 
     /// Flushes the log and the recording, or says which one is blocked. exec waits for every thread

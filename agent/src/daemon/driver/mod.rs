@@ -132,10 +132,6 @@ impl Driver {
                  expired"
             );
             self.kernel.netfilter.finish().await;
-            self.context
-                .warnings
-                .events()
-                .hand_over(&self.context.run_dir, true);
             return Ok(ExitState::KernelStillServing);
         }
 

@@ -215,6 +215,11 @@ impl Driver {
             .update_rejection_counts(now, &mut self.agent.frames);
         self.files.checkpoint.retry_write();
 
+        let gossip = &self.transports.anti_entropy;
+        self.housekeeping
+            .traffic
+            .tick(now, &self.context, &self.agent, gossip);
+
         if self.agent.abandoned_slices().is_empty() {
             let wait = self.stop_wait(now);
             self.housekeeping.wait_log.update(now, wait);

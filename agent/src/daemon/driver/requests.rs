@@ -62,6 +62,9 @@ impl Driver {
             ControlRequest::Config(reply_to) => {
                 let _ = reply_to.send(self.agent.configs.active().to_yaml());
             }
+            ControlRequest::History(reply_to) => {
+                let _ = reply_to.send(self.housekeeping.traffic.history.clone());
+            }
             ControlRequest::Slices(reply_to) => {
                 let _ = reply_to.send(self.snapshot().slices());
             }
@@ -229,8 +232,13 @@ impl Driver {
             }
             PeerMessage::OpenConnections(report) => self.real_servers.record_open(&from, report),
             PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),
-            PeerMessage::RealServers(changes) => self.real_servers.merge_changes(&from, changes),
-            PeerMessage::Drains(drains) => self.real_servers.merge_changes(&from, drains.into()),
+            PeerMessage::RealServers(changes) => {
+                self.real_servers.merge_changes(&self.context, changes);
+            }
+            PeerMessage::Drains(drains) => {
+                self.real_servers
+                    .merge_changes(&self.context, drains.into());
+            }
             PeerMessage::RemainingClients(report) => {
                 self.real_servers.record_remaining(&from, report);
             }

@@ -1,6 +1,7 @@
 //! Checks that the local firewalls accept the required inbound packets and their replies, and that
 //! NAT rules see the packets they are meant to translate.
 
+pub mod client;
 mod notrack;
 mod vip_source;
 

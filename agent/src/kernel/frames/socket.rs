@@ -20,6 +20,13 @@ pub struct PacketSocket {
     went_down: AtomicBool,
 }
 
+/// What has become of the frames that passed a socket's filter.
+pub struct FrameCounts {
+    pub queued: u64,
+    /// Frames that found the receive buffer full.
+    pub dropped: u64,
+}
+
 impl PacketSocket {
     /// Opens a socket on the interface with this index. `ethertype` is in host byte order, and
     /// `ETH_P_ALL` matches every frame. Requires CAP_NET_RAW.
@@ -88,6 +95,30 @@ impl PacketSocket {
     pub fn set_buffers(&self, bytes: usize) {
         let _ = setsockopt(&*self.socket, RcvBufForce, &bytes);
         let _ = setsockopt(&*self.socket, SndBufForce, &bytes);
+    }
+
+    /// Returns the counts since the socket was opened, or since the previous call.
+    pub fn take_counts(&self) -> io::Result<FrameCounts> {
+        let mut stats = nix::libc::tpacket_stats {
+            tp_packets: 0,
+            tp_drops: 0,
+        };
+        let mut size = size_of_val(&stats) as u32;
+
+        // SAFETY: `stats` outlives the call, and `size` is its size.
+        Errno::result(unsafe {
+            nix::libc::getsockopt(
+                self.as_raw_fd(),
+                nix::libc::SOL_PACKET,
+                nix::libc::PACKET_STATISTICS,
+                (&raw mut stats).cast(),
+                &raw mut size,
+            )
+        })?;
+        Ok(FrameCounts {
+            queued: stats.tp_packets.wrapping_sub(stats.tp_drops).into(),
+            dropped: stats.tp_drops.into(),
+        })
     }
 
     fn length(&self, received: nix::Result<usize>) -> io::Result<Option<usize>> {

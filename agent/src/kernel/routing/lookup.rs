@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
-use netlink_packet_route::route::RouteAttribute;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use rtnetlink::Handle;
 
 use crate::kernel::rtnl::{self, attribute};
@@ -17,7 +17,10 @@ pub struct Route {
 }
 
 pub async fn lookup_route(handle: &Handle, to: IpAddr) -> Option<Route> {
-    let query = rtnl::route_to(to).ok()?;
+    query_route(handle, rtnl::route_to(to).ok()?).await
+}
+
+async fn query_route(handle: &Handle, query: RouteMessage) -> Option<Route> {
     let mut replies = std::pin::pin!(handle.route().get(query).execute());
     let found = replies.try_next().await.ok()??;
 
@@ -26,6 +29,21 @@ pub async fn lookup_route(handle: &Handle, to: IpAddr) -> Option<Route> {
         device,
         by_gateway: rtnl::has_gateway(&found.attributes),
     })
+}
+
+/// Returns the interface by which a reply from one of this host's addresses leaves, or `None` if
+/// the kernel has no usable route.
+pub async fn reply_interface(from: IpAddr, to: IpAddr) -> Result<Option<String>> {
+    let mut query = rtnl::route_to(to)?;
+    query.header.source_prefix_length = rtnl::host_prefix(&from);
+    query.attributes.push(RouteAttribute::Source(from.into()));
+
+    let Some(route) = query_route(&rtnl::connect()?, query).await else {
+        return Ok(None);
+    };
+    let name = nix::net::if_::if_indextoname(route.device)
+        .map_err(cannot!("find the interface of the route"))?;
+    Ok(Some(name.to_string_lossy().into_owned()))
 }
 
 /// Returns the interfaces through which these servers are reached.

@@ -11,7 +11,8 @@ pub use self::verdict::{Level, Verdict};
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::observe::conditions::codes::{Code, network};
 use crate::observe::status::{
-    CheckState, Exclusion, Host, ReducedShare, Service, ServiceMode, State, Status,
+    Backend, CheckState, Exclusion, Host, Overload, ReducedShare, Service, ServiceMode, State,
+    Status,
 };
 use crate::util::names::{format_age, join_with_and, pluralize};
 
@@ -72,6 +73,7 @@ pub struct Standing {
     pub percent: u32,
     /// The result of the health check, or `None` if the host is not running.
     pub check: Option<CheckState>,
+    pub overload: Option<Overload>,
     /// An explanation that neither the role nor a warning gives.
     pub remark: Option<String>,
 }
@@ -125,6 +127,7 @@ impl Standing {
             role,
             percent: percent(slices, status.slices),
             check: host.alive.then_some(check),
+            overload: state.and_then(|state| state.overload),
             remark,
         })
     }
@@ -141,10 +144,10 @@ impl Standing {
     }
 
     pub fn health_with_remark(&self) -> String {
-        match &self.remark {
-            Some(remark) => format!("{}; {remark}", self.health()),
-            None => self.health().into(),
-        }
+        let mut parts = vec![self.health().to_owned()];
+        parts.extend(self.overload.map(|overload| overload.to_string()));
+        parts.extend(self.remark.clone());
+        parts.join("; ")
     }
 
     pub fn health(&self) -> &'static str {
@@ -249,6 +252,12 @@ pub fn host_role(status: &Status, host: &Host) -> Role {
         .unwrap_or(Role::Unused)
 }
 
+/// Returns the overload of the service that loses the most on this host.
+pub fn worst_overload(host: &Host) -> Option<Overload> {
+    let overloads = host.services.values().filter_map(|state| state.overload);
+    overloads.max_by_key(|overload| overload.loss_percent)
+}
+
 /// Returns the services that are meant to have clients.
 pub fn main_services(status: &Status) -> impl Iterator<Item = &Service> {
     status
@@ -303,7 +312,11 @@ pub fn packet_rate(hosts: &[&Host], services: &[&Service]) -> String {
         return "unknown".into();
     };
 
-    let rate = total / hosts.len() as f64;
+    format_rate(total / hosts.len() as f64)
+}
+
+/// Formats a rate, with a decimal place only if it is low.
+pub fn format_rate(rate: f64) -> String {
     if rate > 0.0 && rate < 10.0 {
         format!("{rate:.1}")
     } else {
@@ -311,11 +324,20 @@ pub fn packet_rate(hosts: &[&Host], services: &[&Service]) -> String {
     }
 }
 
-fn host_packet_rate(host: &Host, services: &[&Service]) -> Option<f64> {
+pub fn host_packet_rate(host: &Host, services: &[&Service]) -> Option<f64> {
     let rates = host.packets_per_second.as_ref()?;
     services
         .iter()
         .try_fold(0.0, |sum, service| Some(sum + rates.get(&service.name)?))
+}
+
+/// Returns a real server's address, with its port if it has one of its own.
+pub fn endpoint(backend: &Backend) -> String {
+    match backend.port {
+        Some(port) if backend.address.contains(':') => format!("[{}]:{port}", backend.address),
+        Some(port) => format!("{}:{port}", backend.address),
+        None => backend.address.clone(),
+    }
 }
 
 /// Returns "the clients of web". If `default` is the only one of `service_count` services, it needs

@@ -114,7 +114,7 @@ pub fn identity(status: &Status) -> [String; 2] {
     ]
 }
 
-/// Returns whether every host is doing what the configuration says.
+/// Returns whether every host and real server is doing what the configuration says.
 fn is_normal(status: &Status) -> bool {
     let has_usual_roles = status.hosts.iter().all(|host| {
         matches!(
@@ -122,7 +122,11 @@ fn is_normal(status: &Status) -> bool {
             Role::Active | Role::Standby | Role::WeightZero | Role::Unused
         )
     });
-    has_usual_roles && Verdict::of(status).level == Level::Ok
+    let has_changed_servers = status
+        .services
+        .iter()
+        .any(|service| !service.deviations.is_empty());
+    has_usual_roles && !has_changed_servers && Verdict::of(status).level == Level::Ok
 }
 
 fn warning_lines(status: &Status) -> Vec<String> {

@@ -4,6 +4,7 @@ use ratatui::termion::event::Key;
 
 use crate::control::messages::{AdminCommand, CommandRequest, Host, Status};
 use crate::observe::events::Event;
+use crate::observe::history::History;
 use crate::observe::traffic::Rates;
 use crate::util::error::Result;
 
@@ -15,6 +16,7 @@ pub struct Board {
     pub status: Status,
     /// Packet rates on this host's service interface, or `None` until two samples have been taken.
     pub rates: Option<Rates>,
+    pub history: History,
     /// Recent events, oldest first.
     pub events: Vec<Event>,
     /// Error from the latest status request, if it failed.
@@ -54,6 +56,7 @@ impl Board {
         Board {
             status,
             rates: None,
+            history: History::default(),
             events: Vec::new(),
             status_error: None,
             selected,

@@ -30,6 +30,7 @@ use self::board::{Board, KeyAction};
 use super::{admin, inspect};
 use crate::control::messages::{CommandRequest, Status};
 use crate::observe::events::Event;
+use crate::observe::history::{self, History};
 use crate::observe::traffic::{Rates, Traffic};
 use crate::util::error::{Failure, Result};
 
@@ -45,6 +46,7 @@ enum UiMessage {
     Key(Key),
     Status(Box<Result<Status>>, Option<Rates>),
     Events(Vec<Event>),
+    History(History),
     /// Result of a command.
     CommandResult(String),
 }
@@ -70,6 +72,7 @@ pub fn top(run_dir: &Path) -> Result<()> {
     install_signal_handlers();
     let (sender, messages) = mpsc::channel();
     spawn_agent_poller(run_dir.to_owned(), sender.clone());
+    spawn_history_poller(run_dir.to_owned(), sender.clone());
     spawn_key_reader(sender.clone());
 
     catch_panic(|| show(&mut board, &messages, &sender, run_dir))
@@ -139,6 +142,19 @@ fn spawn_agent_poller(run_dir: PathBuf, sender: Sender<UiMessage>) {
     });
 }
 
+fn spawn_history_poller(run_dir: PathBuf, sender: Sender<UiMessage>) {
+    thread::spawn(move || {
+        loop {
+            if let Ok(history) = inspect::query(&run_dir, "/history")
+                && sender.send(UiMessage::History(history)).is_err()
+            {
+                return;
+            }
+            thread::sleep(history::REFRESH_INTERVAL);
+        }
+    });
+}
+
 fn spawn_key_reader(sender: Sender<UiMessage>) {
     thread::spawn(move || {
         for key in io::stdin().keys().map_while(io::Result::ok) {
@@ -181,6 +197,7 @@ fn show(
         match messages.recv_timeout(REDRAW_INTERVAL) {
             Ok(UiMessage::Status(status, rates)) => board.update(*status, rates),
             Ok(UiMessage::Events(events)) => board.push_events(events),
+            Ok(UiMessage::History(history)) => board.history = history,
             Ok(UiMessage::CommandResult(text)) => board.set_message(text),
             Ok(UiMessage::Key(key)) => match board.handle_key(key) {
                 None => {}

@@ -1,5 +1,7 @@
 //! Renders the screen. The output is plain ASCII, and no information is conveyed by colour alone.
 
+mod traffic;
+
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -40,7 +42,9 @@ pub fn draw(frame: &mut Frame, board: &Board) {
         return;
     }
 
-    let heading = wrap(heading(board), area.width);
+    let mut heading = wrap(heading(board), area.width);
+    heading.extend(traffic::chart(board, area));
+    heading.push(Line::default());
     let heading_rows = (heading.len() as u16).min(area.height / 2);
     // Reserve at least half of the screen for warnings and events.
     let table_rows = (board.status.hosts.len() as u16 + 1)
@@ -126,10 +130,6 @@ fn heading(board: &Board) -> Vec<Line<'static>> {
 
     let mut lines = vec![Line::styled(text, coloured(board, colour).patch(BOLD))];
     lines.extend(status::identity(status).map(Line::raw));
-    if let Some(rates) = board.rates {
-        lines.push(Line::raw(format!("{}: {rates}", status.interface)));
-    }
-    lines.push(Line::default());
     lines
 }
 
@@ -174,6 +174,9 @@ fn host_style(board: &Board, host: &Host) -> Style {
     if !host.alive {
         return coloured(board, Color::Red);
     }
+    if overview::worst_overload(host).is_some() {
+        return coloured(board, Color::Yellow);
+    }
     match overview::host_role(&board.status, host) {
         Role::Active | Role::Standby => Style::new(),
         _ => coloured(board, Color::Yellow),
@@ -193,7 +196,13 @@ fn cells(status: &Status, host: &Host) -> [String; 7] {
         _ => 3,
     });
 
-    let mut health = worst.map_or("-", |standing| standing.health()).to_owned();
+    let mut health = match (worst, overview::worst_overload(host)) {
+        (Some(standing), Some(overload)) if standing.check != Some(CheckState::Failing) => {
+            overload.to_string()
+        }
+        (Some(standing), _) => standing.health().into(),
+        (None, _) => "-".into(),
+    };
     let reduced = host
         .services
         .values()
@@ -213,7 +222,8 @@ fn cells(status: &Status, host: &Host) -> [String; 7] {
     ]
 }
 
-/// Returns the lines below the table: faults (most severe first), then notes, then the services.
+/// Returns the lines below the table: faults (most severe first), notes, real servers, services
+/// and this host's interface.
 fn details(board: &Board) -> Vec<Line<'static>> {
     let status = &board.status;
     let mut lines = vec![Line::default()];
@@ -236,9 +246,12 @@ fn details(board: &Board) -> Vec<Line<'static>> {
     }
 
     lines.extend(status::note_lines(status).into_iter().map(Line::raw));
+    lines.extend(status::real_servers(status).into_iter().map(Line::raw));
     lines.push(Line::default());
     lines.extend(services(board).into_iter().map(Line::raw));
-    lines.extend(status::real_servers(status).into_iter().map(Line::raw));
+    if let Some(rates) = board.rates {
+        lines.push(Line::raw(format!("{}: {rates}", status.interface)));
+    }
     lines
 }
 

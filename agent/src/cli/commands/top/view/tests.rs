@@ -9,6 +9,7 @@ use super::super::board::KeyAction;
 use super::*;
 use crate::control::messages::{AdminCommand, CommandRequest};
 use crate::observe::events::{Events, Kind, NewEvent};
+use crate::observe::history::History;
 use crate::observe::traffic::Rates;
 use crate::util::error::Failure;
 
@@ -69,6 +70,28 @@ fn reduced_share_has_its_reason() {
             json!({ "eligible": true, "healthy": true, "reduced_share": share });
     });
     assert_shows(&Board::new(status, false), &["overload 42 %"]);
+}
+
+#[test]
+fn hammered_host_stands_out() {
+    let status = status(|status| {
+        status["hosts"][1]["services"]["default"] =
+            json!({ "eligible": true, "healthy": true, "overload": { "loss_percent": 62 } });
+    });
+    let mut board = Board::new(status, false);
+    board.history = History::example(&[("ns1", &[0.0, 9.0]), ("ns2", &[9.0, 830.0])]);
+
+    assert_shows(
+        &board,
+        &[
+            "_.  342 at 01:00",
+            ".#  830 at 01:00",
+            "overloaded (62 % lost)",
+        ],
+    );
+    for (width, height) in [(40, 8), (40, 18), (300, 100)] {
+        screen(&board, width, height);
+    }
 }
 
 #[test]

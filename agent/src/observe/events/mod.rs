@@ -4,9 +4,10 @@
 //! `onemac events`, the `on_event` command and the status page. Details that only belong in the
 //! full log go directly to `tracing`.
 
+mod file;
+
 use std::collections::VecDeque;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -15,9 +16,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use self::file::Writer;
+pub use self::file::load as load_saved;
 use crate::observe::log::truncate_to_bytes;
+use crate::observe::redact::mask_expected_values;
 use crate::util::clock;
-use crate::util::files;
+use crate::util::error::Result;
 
 /// Log target for lines that carry an event's structured fields. These are meant only for the
 /// journal, so text logs disable this target.
@@ -32,7 +36,8 @@ const MAX_TEXT_LEN: usize = 1000;
 /// another event in between.
 const DEDUP_WINDOW: Duration = Duration::from_secs(60);
 
-/// Type of an event. The names are a contract (docs/reference/events.md).
+/// Type of an event. The names are a contract (docs/reference/events.md). Add new kinds at the end,
+/// because the saved file treats them differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[value(rename_all = "snake_case")]
@@ -55,7 +60,7 @@ pub enum Kind {
     #[serde(rename = "host_stays")]
     #[value(name = "host_stays")]
     ShutdownCancelled,
-    /// An operator has changed a host's share: drain, resume, weight.
+    /// An operator has changed a host's share or a real server.
     Operator,
     /// This host has taken over slices, or given some away.
     SlicesMoved,
@@ -162,6 +167,11 @@ pub struct Event {
 }
 
 impl Event {
+    /// Returns whether the event happened before `time`.
+    pub fn is_before(&self, time: SystemTime) -> bool {
+        !self.age(time).is_zero()
+    }
+
     /// Returns the time since the event, or zero if the clock has gone backwards.
     fn age(&self, now: SystemTime) -> Duration {
         let time = humantime::parse_rfc3339(&self.time).ok();
@@ -233,6 +243,7 @@ struct Shared {
     /// The ID immediately preceding this agent's first event.
     initial_id: u64,
     kept: Mutex<History>,
+    writer: Option<Writer>,
     /// ID of the latest event, for tasks that are waiting for the next one.
     last_id: watch::Sender<u64>,
 }
@@ -240,48 +251,52 @@ struct Shared {
 #[derive(Debug, Default)]
 struct History {
     last_id: u64,
-    events: VecDeque<Event>,
+    events: VecDeque<Arc<Event>>,
 }
 
 impl History {
-    /// Returns whether an event repeats the latest one about the same host and service.
-    fn is_duplicate(&self, event: &Event, now: SystemTime) -> bool {
+    /// Returns whether an event repeats the latest one about the same host and service. Those up
+    /// to `initial_id` are from earlier agents, and do not count.
+    fn is_duplicate(&self, event: &Event, initial_id: u64, now: SystemTime) -> bool {
         let previous = self
             .events
             .iter()
             .rfind(|previous| previous.host == event.host && previous.service == event.service);
         previous.is_some_and(|previous| {
-            previous.kind == event.kind
+            previous.id > initial_id
+                && previous.kind == event.kind
                 && previous.text == event.text
                 && previous.age(now) < DEDUP_WINDOW
         })
     }
+}
 
-    fn append(&mut self, event: Event) {
-        if self.events.len() == MAX_EVENTS {
-            self.events.pop_front();
-        }
-        self.last_id = event.id;
-        self.events.push_back(event);
+fn append_bounded(events: &mut VecDeque<Arc<Event>>, event: Arc<Event>) {
+    while events.len() >= MAX_EVENTS {
+        events.pop_front();
     }
+    events.push_back(event);
 }
 
 impl Events {
     #[cfg(test)]
     pub fn new(cluster: &str, reporter: &str) -> Self {
-        Self::with_history(cluster, reporter, VecDeque::new())
+        Self::with_history(cluster, reporter, VecDeque::new(), None)
     }
 
-    /// Creates the event list, including any events handed over by the agent that this process
-    /// replaced.
-    pub fn open(run_dir: &Path, cluster: &str, reporter: &str) -> Self {
-        let file = path(run_dir);
-        let handed_over = files::read(&file);
-        let _ = fs::remove_file(&file);
-        Self::with_history(cluster, reporter, handed_over.unwrap_or_default())
+    /// Continues the list that earlier agents have saved in the run directory.
+    pub fn open(run_dir: &Path, cluster: &str, reporter: &str) -> Result<Self> {
+        let saved: VecDeque<_> = load_saved(run_dir).into_iter().map(Arc::new).collect();
+        let writer = Writer::start(run_dir, saved.clone())?;
+        Ok(Self::with_history(cluster, reporter, saved, Some(writer)))
     }
 
-    fn with_history(cluster: &str, reporter: &str, events: VecDeque<Event>) -> Self {
+    fn with_history(
+        cluster: &str,
+        reporter: &str,
+        events: VecDeque<Arc<Event>>,
+        writer: Option<Writer>,
+    ) -> Self {
         // Start IDs at the current time in milliseconds. No previous agent can have produced enough
         // events for its IDs to exceed that.
         let now_ms = clock::unix_ns() / 1_000_000;
@@ -292,20 +307,16 @@ impl Events {
             reporter: reporter.into(),
             initial_id: last_id,
             kept: Mutex::new(History { last_id, events }),
+            writer,
             last_id: watch::Sender::new(last_id),
         }))
     }
 
-    /// Saves the events for the process that will replace this one, or deletes the saved events if
-    /// `should_save` is `false`.
-    pub fn hand_over(&self, run_dir: &Path, should_save: bool) {
-        let file = path(run_dir);
-        // Ignore errors. Without the file, the new agent only misses the earlier events.
-        let _ = if should_save {
-            files::write(&file, &self.0.kept.lock().events)
-        } else {
-            fs::remove_file(&file)
-        };
+    /// Waits until all events have been saved, but no longer than `timeout`.
+    pub fn flush(&self, timeout: Duration) {
+        if let Some(writer) = &self.0.writer {
+            writer.flush(timeout);
+        }
     }
 
     /// Returns the ID immediately preceding this agent's first event.
@@ -344,7 +355,9 @@ impl Events {
     }
 
     /// Appends an event to the list. Returns `None` if it duplicates the previous one.
-    fn push(&self, mut new: NewEvent) -> Option<Event> {
+    fn push(&self, mut new: NewEvent) -> Option<Arc<Event>> {
+        // Anyone who can reach the metrics port can read the events.
+        new.text = mask_expected_values(&new.text);
         truncate_to_bytes(&mut new.text, MAX_TEXT_LEN);
         let now = SystemTime::UNIX_EPOCH + Duration::from_nanos(clock::unix_ns());
 
@@ -361,11 +374,17 @@ impl Events {
             servers: new.servers,
             text: new.text,
         };
-        if history.is_duplicate(&event, now) {
+        if history.is_duplicate(&event, self.0.initial_id, now) {
             return None;
         }
 
-        history.append(event.clone());
+        let event = Arc::new(event);
+        history.last_id = event.id;
+        append_bounded(&mut history.events, Arc::clone(&event));
+        if let Some(writer) = &self.0.writer {
+            writer.append(Arc::clone(&event));
+        }
+
         self.0.last_id.send_replace(event.id);
         Some(event)
     }
@@ -374,7 +393,7 @@ impl Events {
     pub fn after(&self, id: u64) -> Vec<Event> {
         let history = self.0.kept.lock();
         let newer = history.events.iter().filter(|event| event.id > id);
-        newer.cloned().collect()
+        newer.map(|event| Event::clone(event)).collect()
     }
 
     /// Waits until there is an event with an ID greater than `after`.
@@ -408,10 +427,6 @@ fn log_fields(event: &Event, text: &str) {
         Level::Info => log_at!(info),
         Level::Warning => log_at!(warn),
     }
-}
-
-fn path(run_dir: &Path) -> PathBuf {
-    run_dir.join("events.json")
 }
 
 #[cfg(test)]
@@ -472,32 +487,23 @@ mod tests {
     fn restarted_agent_inherits_events_and_continues_ids() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let first = Events::open(dir, "c", "a");
-        first.record(news("one"));
-        first.hand_over(dir, true);
-        let second = Events::open(dir, "c", "a");
-        second.record(news("two"));
+        let first = Events::open(dir, "c", "a").unwrap();
+        first.record(news("same"));
+        first.flush(Duration::from_secs(60));
+
+        let second = Events::open(dir, "c", "a").unwrap();
+        second.record(news("same"));
         let events = second.after(0);
-        assert_eq!(
-            events
-                .iter()
-                .map(|event| event.text.as_str())
-                .collect::<Vec<_>>(),
-            ["one", "two"]
-        );
-        assert!(events[0].id < events[1].id);
-        // An agent that starts later, for example after a crash, does not inherit the events.
-        assert!(Events::open(dir, "c", "a").after(0).is_empty());
-        first.hand_over(dir, true);
-        first.hand_over(dir, false);
-        assert!(Events::open(dir, "c", "a").after(0).is_empty());
+        assert_eq!(events.len(), 2);
+        assert_eq!(first.after(0), events[..1]);
+        assert_eq!(second.after(second.initial_id()), events[1..]);
     }
 
     /// Consumers of the JSON match on these strings, so the documentation must list exactly the
     /// same ones.
     #[test]
     fn documentation_lists_every_kind() {
-        let page = include_str!("../../../docs/reference/events.md");
+        let page = include_str!("../../../../docs/reference/events.md");
         let (_, table) = page
             .split_once("\n| Kind | Meaning |\n|---|---|\n")
             .unwrap();
@@ -529,12 +535,13 @@ mod tests {
                     .service("dns"),
             );
         }
-        let left = serde_json::to_vec(&events.0.kept.lock().events).unwrap();
+        let left = serde_json::to_vec(&events.after(0)).unwrap();
         fuzz::fuzz_bytes("events", &Samples::new([left]), |bytes| {
-            let Ok(left) = serde_json::from_slice(bytes) else {
+            let Ok(left) = serde_json::from_slice::<Vec<Event>>(bytes) else {
                 return;
             };
-            let events = Events::with_history("c", "h1", left);
+            let left = left.into_iter().map(Arc::new).collect();
+            let events = Events::with_history("c", "h1", left, None);
             events.push(NewEvent::new(Kind::HostDown, Level::Info, "h2 is gone"));
             drop(events.after(0));
         });
