@@ -1,7 +1,7 @@
 //! Tests director mode, in which the hosts forward to real servers.
 
 mod changed_servers;
-mod deploys;
+pub mod deploys;
 mod forwarding;
 mod gateway;
 mod mutual_directors;

@@ -5,6 +5,7 @@ mod apply;
 mod commands;
 mod doctor;
 mod monitoring;
+mod on_call;
 mod progress;
 mod refusals;
 mod reload;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Browser, Host, Lab, Plan, Terminal};
 use serde_json::json;
 
@@ -125,6 +126,10 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
     let (here, second, third) = (lab.host(1), lab.host(2), lab.host(3));
     pictures.expect_healthy()?;
 
+    let clients = Prober::new(lab.clients(), 20, 0).watch(Duration::from_millis(500))?;
+    pictures.show("traffic", &[], &["packets/s peak"], &["PEAK (UTC)"])?;
+    clients.stop()?;
+
     let died = Instant::now();
     second.power_off()?;
     let mut late = None;
@@ -152,17 +157,12 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
         has(&pictures.top.text()?, &["y/n Drain h3?"])
     })?;
     pictures.top.press(&["y"])?;
-    let page = ["h3 ▼ drained", "default: h1 50 %, h2 50 %"];
     pictures.show(
         "one draining",
         &[],
-        &page[..1],
+        &["h3 ▼ drained", "h1 50 %", "h2 50 %", "h3 0 %"],
         &["h3 drained", "h3 is drained and"],
     )?;
-    let ring = "document.querySelector('.rings svg').getAttribute('aria-label')";
-    lab.wait_until("the ring to show two hosts", PATIENCE, || {
-        Ok(pictures.browser.evaluate(ring)? == page[1])
-    })?;
     pictures.top.press(&["r", "y"])?;
     pictures.expect_healthy()?;
 

@@ -6,4 +6,4 @@ mod gateway_udp;
 mod local_server;
 mod nat;
 mod rolling;
-mod site;
+pub mod site;
