@@ -62,5 +62,6 @@ echo 'nameserver 127.0.0.1' >etc/resolv.conf
 mount --move . /
 # shellcheck disable=SC2016 # the inner shell expands it
 exec chroot . env -i container=other /bin/sh -c 'echo ready
-    [ "$0" = / ] || cat
-    exec setpriv --bounding-set -sys_time,-sys_module,-sys_rawio /lib/systemd/systemd --unit=multi-user.target' "$base"
+    unit=multi-user.target
+    if [ "$0" != / ]; then cat; unit=default.target; fi
+    exec setpriv --bounding-set -sys_time,-sys_module,-sys_rawio /lib/systemd/systemd --unit=$unit' "$base"
