@@ -10,6 +10,7 @@ import argparse
 import json
 import statistics
 from pathlib import Path
+from typing import Any
 
 from chart import text
 
@@ -23,10 +24,16 @@ TIMINGS = {
 }
 SERVERS = ["expensive server", "fast server, XDP", "fast server"]
 MAX_HOSTS = 4
+TITLE = 'font-size="15" font-weight="bold"'
+Rows = list[dict[str, Any]]
+
+
+def read(path: Path) -> Rows:
+    return [json.loads(line) for line in path.read_text().splitlines() if line.startswith("{")]
 
 
 def heading(x: int, title: str, subtitle: str) -> list[str]:
-    return [text(x, 24, title, 'font-size="16" font-weight="bold"'), text(x, 43, subtitle, 'fill="#555"')]
+    return [text(x, 24, title, TITLE), text(x, 43, subtitle, 'fill="#555"')]
 
 
 def failover(outages_s: dict[str, float]) -> list[str]:
@@ -80,7 +87,7 @@ def main() -> None:
     parser.add_argument("gains", type=Path, help="output of docs/reference/scale.py --json")
     arguments = parser.parse_args()
 
-    rows = [json.loads(line) for line in arguments.takeover.read_text().splitlines() if line.startswith("{")]
+    rows = read(arguments.takeover)
     outages_s = {row["setup"]: statistics.median(row["outages_ms"]) / 1000 for row in rows}
     missing = [setup for setups in TIMINGS.values() for setup in setups if setup not in outages_s]
     if missing:

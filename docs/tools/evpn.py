@@ -13,7 +13,17 @@ import tempfile
 import time
 
 from guides import ROOT
-from lab import ADDRESSES, CLIENT_NETWORK, CLIENTS, VIP, Lab, Machine, expect, use_binary, wait_for
+from lab import (
+    ADDRESSES,
+    CLIENT_NETWORK,
+    CLIENTS,
+    VIP,
+    Lab,
+    Machine,
+    expect,
+    use_binary,
+    wait_for,
+)
 
 HOSTS = {"web1", "web2"}
 UNDERLAY = {"router": "10.99.0.1", "leaf-web1": "10.99.0.2", "leaf-web2": "10.99.0.3"}
