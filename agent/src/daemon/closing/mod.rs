@@ -258,8 +258,6 @@ fn sweep_all(
     inbox: &std::sync::mpsc::Receiver<Arc<Sweep>>,
     done: &mpsc::UnboundedSender<GivenUpByService>,
 ) {
-    let _ = onemac_checks::drop_realtime_priority();
-
     let mut socket = None;
     while let Ok(sweep) = inbox.recv() {
         let opened = socket.take().map_or_else(Rules::open, Ok);

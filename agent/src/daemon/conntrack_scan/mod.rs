@@ -256,9 +256,6 @@ pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
 /// netfilter socket makes the kernel finish cleaning up earlier transactions, which blocks new
 /// transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
-    // A large table takes longer to list than a short lease lasts.
-    let _ = onemac_checks::drop_realtime_priority();
-
     let mut socket = None;
     while let Ok(scan) = inbox.recv() {
         let started_at = clock::now();
