@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use onemac_core::node::Partition;
+
 use crate::config::Config;
 use crate::network::{HostIndex, Link, MAX_HOSTS, Network, name};
 use crate::store::HostProperties;
@@ -103,7 +105,8 @@ impl Counters {
                 grace.saturating_sub(1)
             };
         }
-        let is_faulty = !network.is_healthy() || hosts.iter().any(|host| !host.awake);
+
+        let is_faulty = !network.is_healthy() || hosts.iter().any(|host| !host.is_awake);
         self.unsettled = if is_faulty || is_settled(hosts) {
             0
         } else {
@@ -119,26 +122,25 @@ impl Counters {
         undisturbed: bool,
     ) -> Result<(), Violation> {
         for (&grace, Link { from, to }) in self.grace.iter().zip(PAIRS) {
-            let tolerated = grace > 0 && config.partition == onemac_core::node::Partition::Serve;
+            let tolerated = grace > 0 && config.partition == Partition::Serve;
             if serves(hosts, from) && serves(hosts, to) && !tolerated {
                 let text = format!("{} and {} both serve the slice", name(from), name(to));
                 return Err(Invariant::SingleOwner.violated(text));
             }
         }
+
         if undisturbed && owners(hosts).next().is_none() {
             return Err(Invariant::NoOutage.violated("no host serves the slice"));
         }
-        if let Some((_, host)) = hosts
-            .iter()
-            .zip(0..)
-            .find(|(host, _)| host.accepts_unclaimed)
-        {
+
+        if let Some(host) = hosts.iter().position(|host| host.accepts_unclaimed) {
             let text = format!(
                 "the agent of {} does not know that its kernel accepts it",
-                name(host)
+                name(host as HostIndex)
             );
             return Err(Invariant::ClaimsCoverKernel.violated(text));
         }
+
         if self.unsettled > config.recovery_bound_ticks() {
             let text = format!(
                 "not settled {} ticks after the last fault or command",
@@ -152,7 +154,7 @@ impl Counters {
 
 /// Returns whether all hosts agree and the slice has one owner.
 pub fn is_settled(hosts: &[HostProperties]) -> bool {
-    hosts.iter().all(|host| host.settled) && owners(hosts).count() == 1
+    hosts.iter().all(|host| host.is_settled) && owners(hosts).count() == 1
 }
 
 /// Returns the hosts that serve the slice.
@@ -166,5 +168,5 @@ fn serves(hosts: &[HostProperties], index: HostIndex) -> bool {
     let is_relay_target = || hosts.iter().any(|other| other.relays_to[index]);
     hosts
         .get(index)
-        .is_some_and(|host| host.accepts || host.accepts_relayed && is_relay_target())
+        .is_some_and(|host| host.accepts || (host.accepts_relayed && is_relay_target()))
 }

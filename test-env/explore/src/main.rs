@@ -110,15 +110,17 @@ fn explore(config: &Config, order: Order, max_states: usize) -> bool {
         ));
     });
     drop(spinner);
+
     if let Some((violation, path)) = &outcome.violation {
-        describe_path(config, path)
-            .iter()
-            .for_each(|line| println!("{line}"));
+        for line in describe_path(config, path) {
+            println!("{line}");
+        }
         println!(
             "\ninvariant violated after {} steps: {violation}",
             path.len()
         );
     }
+
     println!(
         "{} states, {} transitions, up to {} steps deep, {:.1} s",
         outcome.states,
@@ -126,19 +128,37 @@ fn explore(config: &Config, order: Order, max_states: usize) -> bool {
         outcome.depth,
         outcome.elapsed.as_secs_f64()
     );
-    match (&outcome.violation, outcome.exhausted) {
-        (Some(_), _) => {}
-        (None, true) => println!("search complete: all invariants hold in every state"),
-        (None, false) => {
-            println!("search INCOMPLETE: raise --max-states, or narrow it with --by-kinds")
-        }
+    if outcome.exhausted {
+        println!("search complete: all invariants hold in every state");
+    } else if outcome.violation.is_none() {
+        println!("search INCOMPLETE: raise --max-states, or narrow it with --by-kinds");
     }
     outcome.exhausted
 }
 
+/// Runs one search for each combination of fault kinds, until one of them fails.
+fn explore_by_kinds(config: &Config, order: Order, max_states: usize) -> bool {
+    for kinds in combinations(&config.kinds, config.faults.into()) {
+        let names: Vec<String> = kinds.iter().map(ToString::to_string).collect();
+        println!("{}:", names.join(", "));
+
+        // A kind that is listed twice may happen twice.
+        let once = kinds.iter().collect::<HashSet<_>>().len() == kinds.len();
+        let config = Config {
+            kinds,
+            once,
+            ..config.clone()
+        };
+        if !explore(&config, order, max_states) {
+            return false;
+        }
+    }
+    true
+}
+
 impl Arguments {
-    fn config(&self) -> Config {
-        let is_pair = self.hosts == 2;
+    /// Returns the kinds of fault to inject, or exits if one of them is impossible.
+    fn fault_kinds(&self) -> Vec<FaultKind> {
         let possible = FaultKind::all(self.hosts);
         if let Some(kind) = self.kinds.iter().find(|kind| !possible.contains(kind)) {
             let message =
@@ -147,17 +167,28 @@ impl Arguments {
                 .error(ErrorKind::ArgumentConflict, message)
                 .exit();
         }
-        let ms = Duration::from_millis;
+
+        if self.kinds.is_empty() {
+            possible
+        } else {
+            self.kinds.clone()
+        }
+    }
+
+    fn config(&self) -> Config {
+        let is_pair = self.hosts == 2;
+        let default_schedule = if is_pair {
+            Schedule::Reports
+        } else {
+            Schedule::Reads
+        };
+
         Config {
             hosts: self.hosts,
-            schedule: self.schedule.unwrap_or(if is_pair {
-                Schedule::Reports
-            } else {
-                Schedule::Reads
-            }),
+            schedule: self.schedule.unwrap_or(default_schedule),
             timing: Timing {
-                heartbeat: ms(self.heartbeat),
-                lease: ms(self.lease),
+                heartbeat: Duration::from_millis(self.heartbeat),
+                lease: Duration::from_millis(self.lease),
             },
             partition: match self.policy {
                 Policy::Serve => Partition::Serve,
@@ -165,11 +196,7 @@ impl Arguments {
             },
             mutation: self.without,
             faults: self.faults.unwrap_or(if is_pair { 2 } else { 1 }),
-            kinds: if self.kinds.is_empty() {
-                possible
-            } else {
-                self.kinds.clone()
-            },
+            kinds: self.fault_kinds(),
             once: self.each_once,
             commands: !self.no_commands,
             max_delay: self.max_delay.map_or(is_pair.into(), u64::from),
@@ -185,31 +212,11 @@ fn main() -> ExitCode {
     } else {
         Order::DepthFirst
     };
-    let passed = match arguments.by_kinds {
-        false => explore(&config, order, arguments.max_states),
-        true => combinations(&config.kinds, config.faults.into())
-            .into_iter()
-            .all(|kinds| {
-                println!(
-                    "{}:",
-                    kinds
-                        .iter()
-                        .map(ToString::to_string)
-                        .collect::<Vec<_>>()
-                        .join(", ")
-                );
-                // A kind that is listed twice may happen twice.
-                let once = kinds.iter().collect::<HashSet<_>>().len() == kinds.len();
-                explore(
-                    &Config {
-                        kinds,
-                        once,
-                        ..config.clone()
-                    },
-                    order,
-                    arguments.max_states,
-                )
-            }),
+
+    let passed = if arguments.by_kinds {
+        explore_by_kinds(&config, order, arguments.max_states)
+    } else {
+        explore(&config, order, arguments.max_states)
     };
     if passed {
         ExitCode::SUCCESS

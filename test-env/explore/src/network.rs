@@ -93,9 +93,12 @@ impl NetworkFault {
                 Self::Outbound(host),
                 Self::Partition(host),
             ];
-            let cuts = Link::inbound(host, hosts).map(Self::Cut);
-            cuts.chain([Self::NoFrames(host)])
-                .chain(both_peers.into_iter().filter(move |_| hosts > 2))
+            let both_peers = (hosts > 2).then_some(both_peers);
+
+            Link::inbound(host, hosts)
+                .map(Self::Cut)
+                .chain([Self::NoFrames(host)])
+                .chain(both_peers.into_iter().flatten())
         })
     }
 

@@ -51,6 +51,7 @@ impl Numbering {
         self.delivered = delivered;
         self.incarnations.iter_mut().for_each(Vec::clear);
         self.reports.iter_mut().for_each(Vec::clear);
+
         for &reference in live {
             let (host, incarnation) = match reference {
                 Reference::Incarnation(host, incarnation) => (host, incarnation),
@@ -61,6 +62,7 @@ impl Numbering {
                     (link.from, stamp.incarnation)
                 }
             };
+
             if incarnation > 0 {
                 insert_sorted(&mut self.incarnations[usize::from(host)], incarnation);
             }
@@ -83,12 +85,8 @@ impl Numbering {
     /// Returns the new stamp of a live report. Zero is left unchanged.
     pub fn stamp(&self, link: Link, stamp: Stamp) -> Stamp {
         let delivered = self.delivered[link.index()];
-        let live = || {
-            self.live_reports(link)
-                .iter()
-                .filter(|live| live.incarnation == stamp.incarnation)
-        };
-        let rank = |seq| live().filter(|live| live.seq <= seq).count() as u64;
+        let rank = |seq| self.rank(link, Stamp { seq, ..stamp });
+
         let seq = match stamp.seq {
             0 => 0,
             seq if delivered.incarnation == stamp.incarnation && delivered.seq > 0 => {
@@ -101,14 +99,18 @@ impl Numbering {
             seq,
         }
     }
+
+    /// Returns the number of a link's live reports of the same incarnation, up to this one.
+    fn rank(&self, link: Link, stamp: Stamp) -> u64 {
+        let reports = self.live_reports(link).iter();
+        reports
+            .filter(|live| live.incarnation == stamp.incarnation && live.seq <= stamp.seq)
+            .count() as u64
+    }
 }
 
 fn insert_sorted<T: Ord>(set: &mut Vec<T>, value: T) {
-    let position = set
-        .iter()
-        .position(|other| *other >= value)
-        .unwrap_or(set.len());
-    if set.get(position) != Some(&value) {
+    if let Err(position) = set.binary_search(&value) {
         set.insert(position, value);
     }
 }

@@ -11,8 +11,11 @@ use crate::step::Step;
 use crate::store::{FastHasher, Store};
 use crate::world::World;
 
+/// Number of states between two progress reports.
+const PROGRESS_INTERVAL: usize = 1_000_000;
+
 /// Result of a search.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Outcome {
     /// Number of states found.
     pub states: usize,
@@ -46,64 +49,130 @@ pub fn search(
     max_states: usize,
     mut progress: impl FnMut(&Outcome),
 ) -> Outcome {
-    let started = Instant::now();
-    let mut outcome = Outcome {
-        states: 0,
-        transitions: 0,
-        depth: 0,
-        elapsed: Duration::ZERO,
-        exhausted: false,
-        violation: None,
-    };
-    let mut store = Store::new(config.clone(), false);
-    let start = match World::settled(&mut store) {
-        Ok(start) => start,
+    let mut search = match Search::new(config) {
+        Ok(search) => search,
         Err(violation) => {
-            outcome.violation = Some((violation, Vec::new()));
-            return outcome;
+            return Outcome {
+                violation: Some((violation, Vec::new())),
+                ..Outcome::default()
+            };
         }
     };
-    let mut visited = Visited::default();
-    visited.visit(start.fingerprint(&store), start.counters);
-    // The predecessor of each state, and the step that led from it.
-    let mut predecessors: Vec<(u32, Step)> = vec![(0, Step::Tick)];
-    let mut open = VecDeque::from([(start, 0u32, 0u32)]);
-    let mut steps = Vec::new();
-    while let Some((mut world, number, depth)) = match order {
-        Order::BreadthFirst => open.pop_front(),
-        Order::DepthFirst => open.pop_back(),
-    } {
-        outcome.depth = outcome.depth.max(depth);
-        store.collect_garbage(
-            open.iter_mut()
-                .map(|(world, ..)| world)
-                .chain([&mut world])
-                .map(World::indices_mut),
-        );
-        world.steps(&store, &mut steps);
-        for &step in &steps {
-            outcome.transitions += 1;
-            let mut next = world;
-            if let Err(violation) = next.step(&mut store, step, &mut None) {
-                outcome.violation = Some((violation, path_to(&predecessors, number, step)));
-                break;
-            }
-            if visited.visit(next.fingerprint(&store), next.counters) {
-                predecessors.push((number, step));
-                open.push_back((next, predecessors.len() as u32 - 1, depth + 1));
-                if predecessors.len().is_multiple_of(1_000_000) {
-                    (outcome.states, outcome.elapsed) = (visited.0.len(), started.elapsed());
-                    progress(&outcome);
-                }
-            }
-        }
-        if outcome.violation.is_some() || visited.0.len() >= max_states {
+
+    while let Some(state) = search.next_state(order) {
+        search.expand(&state, &mut progress);
+        if search.outcome.violation.is_some() || search.visited.0.len() >= max_states {
             break;
         }
     }
-    outcome.exhausted = open.is_empty() && outcome.violation.is_none();
-    (outcome.states, outcome.elapsed) = (visited.0.len(), started.elapsed());
-    outcome
+
+    search.update_totals();
+    search.outcome.exhausted = search.open.is_empty() && search.outcome.violation.is_none();
+    search.outcome
+}
+
+/// A search in progress.
+struct Search {
+    store: Store,
+    visited: Visited,
+    open: VecDeque<OpenState>,
+    /// For each state, the number of its predecessor and the step that led from it.
+    predecessors: Vec<(u32, Step)>,
+    started_at: Instant,
+    outcome: Outcome,
+}
+
+/// A state whose steps have not been tried yet.
+struct OpenState {
+    world: World,
+    number: u32,
+    depth: u32,
+}
+
+impl Search {
+    fn new(config: &Config) -> Result<Self, Violation> {
+        let started_at = Instant::now();
+        let mut store = Store::new(config.clone(), false);
+        let world = World::settled(&mut store)?;
+
+        let mut visited = Visited::default();
+        visited.visit(world.fingerprint(&store), world.counters);
+        let first = OpenState {
+            world,
+            number: 0,
+            depth: 0,
+        };
+
+        Ok(Search {
+            store,
+            visited,
+            open: VecDeque::from([first]),
+            predecessors: vec![(0, Step::Tick)],
+            started_at,
+            outcome: Outcome::default(),
+        })
+    }
+
+    fn next_state(&mut self, order: Order) -> Option<OpenState> {
+        let mut state = match order {
+            Order::BreadthFirst => self.open.pop_front()?,
+            Order::DepthFirst => self.open.pop_back()?,
+        };
+        self.outcome.depth = self.outcome.depth.max(state.depth);
+
+        let in_use = self.open.iter_mut().chain([&mut state]);
+        self.store
+            .collect_garbage(in_use.map(|state| state.world.indices_mut()));
+        Some(state)
+    }
+
+    /// Tries every step from a state, and queues the new states. Stops at the first violation.
+    fn expand(&mut self, state: &OpenState, progress: &mut impl FnMut(&Outcome)) {
+        let mut steps = Vec::new();
+        state.world.steps(&self.store, &mut steps);
+
+        for step in steps {
+            self.outcome.transitions += 1;
+            let mut world = state.world;
+            if let Err(violation) = world.step(&mut self.store, step, &mut None) {
+                self.outcome.violation = Some((violation, self.path_to(state.number, step)));
+                return;
+            }
+
+            let fingerprint = world.fingerprint(&self.store);
+            if !self.visited.visit(fingerprint, world.counters) {
+                continue;
+            }
+            self.open.push_back(OpenState {
+                world,
+                number: self.predecessors.len() as u32,
+                depth: state.depth + 1,
+            });
+            self.predecessors.push((state.number, step));
+
+            if self.predecessors.len().is_multiple_of(PROGRESS_INTERVAL) {
+                self.update_totals();
+                progress(&self.outcome);
+            }
+        }
+    }
+
+    fn update_totals(&mut self) {
+        self.outcome.states = self.visited.0.len();
+        self.outcome.elapsed = self.started_at.elapsed();
+    }
+
+    /// Returns the steps that lead to the state with this number, followed by `last`.
+    fn path_to(&self, mut number: u32, last: Step) -> Vec<Step> {
+        let mut path = vec![last];
+        while number != 0 {
+            let (predecessor, step) = self.predecessors[number as usize];
+            path.push(step);
+            number = predecessor;
+        }
+        path.reverse();
+        path
+    }
 }
 
 /// The states visited so far, each with the strictest counters of all paths that lead to it.
@@ -128,31 +197,20 @@ impl Visited {
     }
 }
 
-fn path_to(predecessors: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Step> {
-    let mut path = vec![last];
-    while number != 0 {
-        let (before, step) = predecessors[number as usize];
-        path.push(step);
-        number = before;
-    }
-    path.reverse();
-    path
-}
-
 /// Replays a path and returns a description of each step.
 pub fn describe_path(config: &Config, path: &[Step]) -> Vec<String> {
-    let (mut lines, mut ms) = (Vec::new(), 0.0);
+    let mut lines = Vec::new();
+    let mut ms = 0.0;
     let mut store = Store::new(config.clone(), true);
     let Ok(mut world) = World::settled(&mut store) else {
         return lines;
     };
+
     for &step in path {
         lines.push(format!("{ms:>8.0} ms  {step}"));
-        ms += if step == Step::Tick {
-            config.tick_ns() as f64 / 1e6
-        } else {
-            0.0
-        };
+        if step == Step::Tick {
+            ms += config.tick_ns() as f64 / 1e6;
+        }
         if let Err(violation) = world.step(&mut store, step, &mut Some(&mut lines)) {
             lines.push(format!("VIOLATION: {violation}"));
         }

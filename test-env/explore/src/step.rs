@@ -132,6 +132,7 @@ impl Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let position = |n: u8| ["first", "second"][usize::from(n.min(1))];
+
         match *self {
             Step::Tick => write!(f, "half a heartbeat passes"),
             Step::Receive(link, n) => write!(f, "the {} report {link} arrives", position(n)),
@@ -143,6 +144,7 @@ impl fmt::Display for Step {
             Step::ReadKernelReply(host) => write!(f, "{} reads its kernel's reply", name(host)),
             Step::Drain(host) => write!(f, "the operator drains {}", name(host)),
             Step::Resume(host) => write!(f, "the operator resumes {}", name(host)),
+
             Step::Lose(link, n) => write!(f, "FAULT: the {} report {link} is lost", position(n)),
             Step::Duplicate(link, n) => {
                 write!(f, "FAULT: the {} report {link} is duplicated", position(n))
@@ -150,6 +152,7 @@ impl fmt::Display for Step {
             Step::DeliverDuplicate(link) => write!(f, "the duplicate {link} arrives"),
             Step::Disconnect(fault) => write!(f, "FAULT: {fault}"),
             Step::Reconnect(fault) => write!(f, "end of the fault in which {fault}"),
+
             Step::Pause(host) => write!(f, "FAULT: the agent of {} is paused", name(host)),
             Step::Continue(host) => write!(f, "the agent of {} continues", name(host)),
             Step::Crash(host, completes) => {

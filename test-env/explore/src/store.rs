@@ -8,13 +8,12 @@ use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 
-use onemac_core::node::Node;
 use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::view::{Cluster, View, ViewId};
 
-use crate::config::{Config, SERVICE};
+use crate::config::Config;
 use crate::fingerprint::Fingerprinter;
-use crate::host::{Host, HostEvent, KernelRequest, Message};
+use crate::host::{Host, HostEvent, KernelRequest, Message, includes_slice};
 use crate::invariants::Violation;
 use crate::network::{Link, MAX_HOSTS, MAX_LINKS, index_of};
 use crate::numbering::{Numbering, Reference};
@@ -29,11 +28,11 @@ pub const STALE: u32 = u32::MAX - 1;
 #[derive(Clone, Copy, Debug)]
 pub struct HostProperties {
     /// Whether an agent is running.
-    pub runs: bool,
+    pub has_agent: bool,
     /// Whether the agent is running and not paused.
-    pub awake: bool,
+    pub is_awake: bool,
     /// Whether the agent's timer is due.
-    pub due: bool,
+    pub is_timer_due: bool,
     /// Whether the kernel replied while the agent was paused.
     pub has_kernel_reply: bool,
     /// The kernel's oldest pending request, if any.
@@ -45,7 +44,7 @@ pub struct HostProperties {
     /// Whether the kernel accepts packets that another host relays.
     pub accepts_relayed: bool,
     /// Whether the agent agrees with all hosts that it knows of and no slice is moving.
-    pub settled: bool,
+    pub is_settled: bool,
     /// Whether the kernel accepts the slice although its agent does not claim it.
     pub accepts_unclaimed: bool,
 }
@@ -177,6 +176,7 @@ impl Store {
         if self.hosts.len() < self.max_hosts {
             return;
         }
+
         let before = std::mem::replace(self, Store::new(self.config.clone(), self.tracing));
         self.views = before.views;
         for (hosts, reports) in worlds {
@@ -187,6 +187,7 @@ impl Store {
                 *report = self.intern_report(before.reports[*report as usize].message.clone());
             }
         }
+
         self.max_hosts = self.max_hosts.max(self.hosts.len() * 2);
     }
 
@@ -215,14 +216,12 @@ impl Store {
         if let Some(&index) = self.host_indices.get(&fingerprint) {
             return index;
         }
+
         let mut references = host.references();
         let mut received = [Stamp::default(); MAX_HOSTS];
         if let Some(node) = &host.node {
             if let Some(view) = node.view() {
-                self.views
-                    .borrow_mut()
-                    .entry(view.id)
-                    .or_insert_with(|| view.clone());
+                self.intern_view(view);
             }
             for (report, stamp) in node.peer_reports() {
                 received[usize::from(index_of(&report.host))] = stamp;
@@ -231,7 +230,9 @@ impl Store {
         }
         references.sort_unstable();
         references.dedup();
-        let (index, properties) = (self.hosts.len() as u32, properties(&host, &self.config));
+
+        let index = self.hosts.len() as u32;
+        let properties = properties(&host, &self.config);
         self.hosts.push(StoredHost {
             fingerprint: fingerprint as u64,
             host,
@@ -249,15 +250,15 @@ impl Store {
         if let Some(&index) = self.report_indices.get(&fingerprint) {
             return index;
         }
-        let (link, report) = (message.link, &message.report);
+
+        let link = message.link;
+        let report = &message.report;
         let mut references = vec![Reference::Report(link, report.stamp)];
-        references.extend(
-            report
-                .heard
-                .values()
-                .map(|&ack| Reference::Report(link.reverse(), ack)),
-        );
+        for &ack in report.heard.values() {
+            references.push(Reference::Report(link.reverse(), ack));
+        }
         self.add_view_members(report, &mut references);
+
         let index = self.reports.len() as u32;
         self.reports.push(StoredReport {
             fingerprint: fingerprint as u64,
@@ -266,6 +267,11 @@ impl Store {
         });
         self.report_indices.insert(fingerprint, index);
         index
+    }
+
+    fn intern_view(&self, view: &View) {
+        let mut views = self.views.borrow_mut();
+        views.entry(view.id).or_insert_with(|| view.clone());
     }
 
     /// Adds the incarnations in the view that a report votes for. If they were forgotten,
@@ -282,44 +288,39 @@ impl Store {
         let index = match self.transition_indices.get(&(host, event)) {
             Some(&index) => index,
             None => {
-                let (index, transition) = (
-                    self.transitions.len() as u32,
-                    self.compute_transition(host, event),
-                );
+                let index = self.transitions.len() as u32;
+                let transition = self.compute_transition(host, event);
                 self.transitions.push(transition);
                 self.transition_indices.insert((host, event), index);
                 index
             }
         };
+
         self.transitions[index as usize]
             .as_ref()
             .map_err(Clone::clone)
     }
 
     fn compute_transition(&mut self, from: u32, event: HostEvent) -> Result<Transition, Violation> {
-        let mut host = self.hosts[from as usize].host.clone();
-        let received = match event {
-            HostEvent::Receive(reports, _) => {
-                let fresh = reports
-                    .into_iter()
-                    .flatten()
-                    .filter(|&report| report != STALE);
-                fresh
-                    .map(|report| self.reports[report as usize].message.clone())
-                    .collect()
+        let mut received = Vec::new();
+        if let HostEvent::Receive(reports, _) = event {
+            for report in reports.into_iter().flatten().filter(|it| *it != STALE) {
+                received.push(self.reports[report as usize].message.clone());
             }
-            _ => Vec::new(),
-        };
+        }
+
+        let mut host = self.hosts[from as usize].host.clone();
         let output = host.handle_event(&self.config, event, received, self.tracing)?;
         for view in output.views {
-            self.views.borrow_mut().entry(view.id).or_insert(view);
+            self.intern_view(&view);
         }
+
         let host = self.intern_host(host);
-        let sent = output
-            .sent
-            .into_iter()
-            .map(|message| (message.link, self.intern_report(message)));
-        let sent = sent.collect();
+        let mut sent = Vec::new();
+        for message in output.sent {
+            sent.push((message.link, self.intern_report(message)));
+        }
+
         Ok(Transition {
             host,
             sent,
@@ -330,49 +331,47 @@ impl Store {
 
     /// Returns whether a host would ignore a report as stale.
     pub fn is_stale(&self, host: u32, report: u32) -> bool {
-        report == STALE || {
-            let Message { link, report, .. } = &self.reports[report as usize].message;
-            report.stamp <= self.hosts[host as usize].received[usize::from(link.from)]
+        if report == STALE {
+            return true;
         }
+
+        let Message { link, report, .. } = &self.reports[report as usize].message;
+        report.stamp <= self.hosts[host as usize].received[usize::from(link.from)]
     }
 
     /// Computes new numbers for a state with these hosts and reports, which [`Self::renumber_host`]
     /// and [`Self::renumber_report`] then apply.
     pub fn start_renumbering(&mut self, hosts: &[u32], reports: impl Iterator<Item = u32>) {
-        let hosts = || hosts.iter().map(|&host| &self.hosts[host as usize]);
-        let reports = reports.filter(|&report| report != STALE);
-        let in_reports = reports.flat_map(|report| &self.reports[report as usize].references);
+        let hosts = hosts.iter().map(|&host| &self.hosts[host as usize]);
         let mut delivered = [Stamp::default(); MAX_LINKS];
-        for stored in hosts() {
+        for stored in hosts.clone() {
             for link in Link::inbound(stored.host.index, self.config.hosts) {
                 delivered[link.index()] = stored.received[usize::from(link.from)];
             }
         }
-        self.numbering.reset(
-            hosts().flat_map(|host| &host.references).chain(in_reports),
-            delivered,
-        );
+
+        let in_hosts = hosts.flat_map(|host| &host.references);
+        let in_reports = reports
+            .filter(|&report| report != STALE)
+            .flat_map(|report| &self.reports[report as usize].references);
+        self.numbering.reset(in_hosts.chain(in_reports), delivered);
     }
 
     /// Returns the index of a host after renumbering. If `tick` is set, its clock also advances by
     /// half a heartbeat.
     pub fn renumber_host(&mut self, index: u32, tick: bool) -> u32 {
         let stored = &self.hosts[index as usize];
-        let live = |link| {
-            self.numbering
-                .live_reports(link)
-                .iter()
-                .map(move |&it| Reference::Report(link, it))
-        };
-        let own = Link::outbound(stored.host.index, self.config.hosts).flat_map(live);
-        let key = (
-            index,
-            tick,
-            self.digest(stored.references.iter().copied().chain(own)),
-        );
+        let own_reports = Link::outbound(stored.host.index, self.config.hosts).flat_map(|link| {
+            let stamps = self.numbering.live_reports(link).iter();
+            stamps.map(move |&stamp| Reference::Report(link, stamp))
+        });
+        let references = stored.references.iter().copied().chain(own_reports);
+
+        let key = (index, tick, self.digest(references));
         if let Some(&renumbered) = self.renumbered_hosts.get(&key) {
             return renumbered;
         }
+
         let mut host = stored.host.clone();
         if tick {
             host.tick(&self.config);
@@ -380,6 +379,7 @@ impl Store {
         host.renumber(&self.config, &self.numbering, &|view| {
             self.rename_view(view)
         });
+
         let renumbered = self.intern_host(host);
         self.renumbered_hosts.insert(key, renumbered);
         renumbered
@@ -390,19 +390,22 @@ impl Store {
         if index == STALE {
             return index;
         }
+
         let stored = &self.reports[index as usize];
         let key = (index, self.digest(stored.references.iter().copied()));
         if let Some(&renumbered) = self.renumbered_reports.get(&key) {
             return renumbered;
         }
+
         let mut message = stored.message.clone();
-        let (link, report) = (message.link, Arc::make_mut(&mut message.report));
+        let link = message.link;
+        let report = Arc::make_mut(&mut message.report);
         report.stamp = self.numbering.stamp(link, report.stamp);
-        report
-            .heard
-            .values_mut()
-            .for_each(|ack| *ack = self.numbering.stamp(link.reverse(), *ack));
+        for ack in report.heard.values_mut() {
+            *ack = self.numbering.stamp(link.reverse(), *ack);
+        }
         report.view = report.view.map(|view| self.rename_view(view));
+
         let renumbered = self.intern_report(message);
         self.renumbered_reports.insert(key, renumbered);
         renumbered
@@ -411,27 +414,22 @@ impl Store {
     /// Returns a hash of the old and new numbers of these incarnations and reports.
     fn digest(&self, references: impl Iterator<Item = Reference>) -> u64 {
         let mut hasher = FastHasher::default();
-        references.for_each(|reference| match reference {
-            Reference::Incarnation(host, old) => {
-                hasher.write_u64(self.numbering.incarnation(host, old) + 1)
-            }
+        references.for_each(|reference| hasher.write_u64(self.pack_numbers(reference)));
+        hasher.finish()
+    }
+
+    /// Packs what renumbering does to a reference into one word, which is never zero.
+    fn pack_numbers(&self, reference: Reference) -> u64 {
+        match reference {
+            Reference::Incarnation(host, old) => self.numbering.incarnation(host, old) + 1,
             Reference::Report(link, old) => {
                 let new = self.numbering.stamp(link, old);
-                let numbers = [
-                    link.index() as u64,
-                    old.incarnation,
-                    old.seq,
-                    new.incarnation,
-                    new.seq,
-                ];
-                hasher.write_u64(
-                    numbers
-                        .into_iter()
-                        .fold(1, |packed, number| packed << 12 | number),
-                );
+                let link = link.index() as u64;
+
+                let numbers = [link, old.incarnation, old.seq, new.incarnation, new.seq];
+                numbers.iter().fold(1, |word, number| word << 12 | number)
             }
-        });
-        hasher.finish()
+        }
     }
 
     /// Renumbers the incarnations in a view and returns the view's new ID.
@@ -442,10 +440,10 @@ impl Store {
                 .numbering
                 .incarnation(index_of(name), member.incarnation);
         }
+
         let view = View::new(&self.cluster, members);
-        let id = view.id;
-        self.views.borrow_mut().entry(id).or_insert(view);
-        id
+        self.intern_view(&view);
+        view.id
     }
 }
 
@@ -453,32 +451,28 @@ fn properties(host: &Host, config: &Config) -> HostProperties {
     let now = host.now(config);
     let node = host.node.as_deref();
     let accepts = host.accepts(now);
-    let claims = |node: &Node| {
-        node.own_claims()
-            .get(SERVICE)
-            .is_some_and(|claims| !claims.is_empty())
-    };
+    let lacks_claim = node.is_some_and(|node| !includes_slice(&node.own_claims()));
+
+    let oldest_request = host.kernel.queue.front();
+    let pending_request = oldest_request.map(|(at, request)| PendingRequest {
+        is_change: matches!(request, KernelRequest::Apply { .. }),
+        is_overdue: host.tick - at >= config.max_delay,
+    });
+
     HostProperties {
-        runs: node.is_some(),
-        awake: host.active_node().is_some(),
-        due: host
+        has_agent: node.is_some(),
+        is_awake: host.active_node().is_some(),
+        is_timer_due: host
             .active_node()
             .is_some_and(|node| node.next_deadline() <= now),
         has_kernel_reply: !host.kernel_replies.is_empty(),
-        pending_request: host
-            .kernel
-            .queue
-            .front()
-            .map(|(at, request)| PendingRequest {
-                is_change: matches!(request, KernelRequest::Apply { .. }),
-                is_overdue: host.tick - at >= config.max_delay,
-            }),
+        pending_request,
         accepts,
         relays_to: std::array::from_fn(|to| host.relays_to(to as u8, now)),
         accepts_relayed: host.kernel.is_active_in(now, |held| held.incoming.clone()),
-        settled: node.is_some_and(|node| {
+        is_settled: node.is_some_and(|node| {
             node.is_settled() && matches!(node.state(), HostState::Serving | HostState::Draining)
         }),
-        accepts_unclaimed: accepts && host.knows_kernel && node.is_some_and(|node| !claims(node)),
+        accepts_unclaimed: accepts && host.knows_kernel && lacks_claim,
     }
 }

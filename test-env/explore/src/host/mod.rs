@@ -4,14 +4,16 @@
 //! A host's next step depends only on its own state and its input, so [`crate::store`] computes
 //! each step only once.
 
+mod actions;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use onemac_core::grade::Grade;
-use onemac_core::node::{
-    Action, Change, Checkpoint, ConnectionTracking, Event, Input, Node, Recipients, StartParams,
+use onemac_core::node::{Checkpoint, ConnectionTracking, Input, Node, StartParams};
+use onemac_core::report::{
+    Claims, Details, HostState, PROTOCOL_VERSION, ReceivedReport, Report, Stamp,
 };
-use onemac_core::report::{Details, HostState, PROTOCOL_VERSION, ReceivedReport, Report, Stamp};
 use onemac_core::slice_states::{ServiceSlices, SliceStates};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
@@ -19,7 +21,7 @@ use onemac_core::view::{View, ViewId};
 use serde::Serialize;
 
 use crate::config::{Config, SERVICE};
-use crate::invariants::{Invariant, Violation};
+use crate::invariants::Violation;
 use crate::network::{HostIndex, Link, MAX_HOSTS, index_of, name};
 use crate::numbering::{Numbering, Reference, SentReports};
 
@@ -40,7 +42,7 @@ pub enum KernelRequest {
     /// Install exactly these slice states.
     Apply {
         /// Whether this is the latest request of the running agent.
-        wanted: bool,
+        is_latest: bool,
         /// ID of the change.
         id: u64,
         /// States of the slices.
@@ -56,7 +58,7 @@ pub enum KernelRequest {
 #[derive(Clone, Debug, Default)]
 pub struct Kernel {
     /// States of the slices.
-    pub holds: Arc<SliceStates>,
+    pub installed: Arc<SliceStates>,
     /// When the lease expires.
     pub lease_until: Time,
     /// Pending requests, each with the tick in which it was made.
@@ -75,7 +77,7 @@ impl Kernel {
     pub fn is_active_in(&self, now: Time, set: impl Fn(&ServiceSlices) -> SliceSet) -> bool {
         self.is_lease_valid(now)
             && self
-                .holds
+                .installed
                 .get(SERVICE)
                 .is_some_and(|held| !set(held).is_empty())
     }
@@ -97,8 +99,10 @@ pub enum HostEvent {
     },
     /// The agent reads a reply that the kernel sent while the agent was paused.
     ReadKernelReply,
-    /// The operator drains the host, or resumes it.
-    Command(bool),
+    /// The operator drains the host.
+    Drain,
+    /// The operator resumes the host.
+    Resume,
     /// The agent is paused.
     Pause,
     /// The agent resumes after a pause.
@@ -147,7 +151,7 @@ pub struct Host {
     /// kernel's state.
     pub knows_kernel: bool,
     /// Whether the agent is paused.
-    pub paused: bool,
+    pub is_paused: bool,
     /// Replies that the kernel sent while the agent was paused, as pairs of change ID and success
     /// flag.
     pub kernel_replies: VecDeque<(u64, bool)>,
@@ -172,7 +176,7 @@ impl Host {
             node: None,
             kernel: Kernel::default(),
             knows_kernel: false,
-            paused: false,
+            is_paused: false,
             kernel_replies: VecDeque::new(),
             checkpoint: None,
             last_incarnation: 0,
@@ -187,7 +191,11 @@ impl Host {
 
     /// Returns the agent if it is running and not paused.
     pub fn active_node(&self) -> Option<&Node> {
-        self.node.as_deref().filter(|_| !self.paused)
+        if self.is_paused {
+            None
+        } else {
+            self.node.as_deref()
+        }
     }
 
     /// Applies an event. `received` holds the reports that it delivers, and `tracing` enables the
@@ -203,55 +211,30 @@ impl Host {
             trace: tracing.then(Vec::new),
             ..StepOutput::default()
         };
-        let frame = |host: &mut Host, output: &mut StepOutput, has_frame: bool| match has_frame {
-            true => host.feed(config, Input::Frame, output),
-            false => Ok(()),
-        };
+
         match event {
             HostEvent::Receive(_, has_frame) => {
-                for message in &received {
-                    self.receive_grade(config, message, &mut output)?;
-                }
-                let reports = received
-                    .into_iter()
-                    .map(|message| self.receive(message))
-                    .collect();
-                // Delivering the frame before the report would be a separate step, which would send
-                // a heartbeat that does not acknowledge the report.
-                self.feed(config, Input::ReportsReceived(reports), &mut output)?;
-                frame(self, &mut output, has_frame)?;
+                self.receive_batch(config, received, has_frame, &mut output)?
             }
             HostEvent::Wake(has_frame) => {
-                frame(self, &mut output, has_frame)?;
+                if has_frame {
+                    self.feed(config, Input::Frame, &mut output)?;
+                }
                 self.feed(config, Input::Tick, &mut output)?;
             }
+
             HostEvent::Commit { applied, ok } => self.commit(config, applied, ok, &mut output)?,
             HostEvent::ReadKernelReply => {
                 if let Some((change, ok)) = self.kernel_replies.pop_front() {
                     self.feed(config, Input::Committed { change, ok }, &mut output)?;
                 }
             }
-            HostEvent::Command(drain) => {
-                let service = None;
-                let command = if drain {
-                    Input::Drain { service }
-                } else {
-                    Input::Resume { service }
-                };
-                self.feed(config, command, &mut output)?;
-            }
-            HostEvent::Pause => self.paused = true,
-            HostEvent::Continue => self.paused = false,
-            HostEvent::Crash(completes) => {
-                let node = self.node.take();
-                (self.checkpoint, self.last_incarnation) = node.map_or((None, 0), |node| {
-                    (node.saved_checkpoint(), node.incarnation())
-                });
-                self.kernel.queue.truncate(usize::from(completes));
-                self.kernel_replies.clear();
-                self.knows_kernel = false;
-                self.supersede_requests();
-            }
+
+            HostEvent::Drain => self.feed(config, Input::Drain { service: None }, &mut output)?,
+            HostEvent::Resume => self.feed(config, Input::Resume { service: None }, &mut output)?,
+            HostEvent::Pause => self.is_paused = true,
+            HostEvent::Continue => self.is_paused = false,
+            HostEvent::Crash(completes_request) => self.crash(completes_request),
             HostEvent::Restart => self.start(config, &mut output)?,
         }
         Ok(output)
@@ -274,23 +257,20 @@ impl Host {
     pub fn references(&self) -> Vec<Reference> {
         let mut references = vec![Reference::Incarnation(self.index, self.last_incarnation)];
         let mut add = |host: &str, stamp: Stamp| {
-            references.push(match (index_of(host), stamp.seq) {
-                (host, 0) => Reference::Incarnation(host, stamp.incarnation),
-                (from, _) => Reference::Report(
-                    Link {
-                        from,
-                        to: self.index,
-                    },
-                    stamp,
-                ),
+            let from = index_of(host);
+            let to = self.index;
+            references.push(match stamp.seq {
+                0 => Reference::Incarnation(from, stamp.incarnation),
+                _ => Reference::Report(Link { from, to }, stamp),
             });
         };
-        self.checkpoint
-            .iter()
-            .for_each(|checkpoint| checkpoint.visit_stamps(&mut add));
-        self.node
-            .iter()
-            .for_each(|node| node.visit_stamps(&mut add));
+
+        if let Some(checkpoint) = &self.checkpoint {
+            checkpoint.visit_stamps(&mut add);
+        }
+        if let Some(node) = &self.node {
+            node.visit_stamps(&mut add);
+        }
         references
     }
 
@@ -309,9 +289,11 @@ impl Host {
             },
             (from, _) => numbering.stamp(Link { from, to: me }, stamp),
         };
+
         for link in Link::outbound(me, config.hosts) {
             self.sent[usize::from(link.to)].renumber(link, numbering);
         }
+
         if let Some(node) = self.node.as_mut().map(Arc::make_mut) {
             node.renumber(&rename, view);
             let incarnation = node.incarnation();
@@ -322,27 +304,33 @@ impl Host {
                 .map(|(sent, to)| (name(to), sent.agent_numbers(incarnation)));
             node.renumber_own_reports(&mut by_peer.collect::<Vec<_>>());
         }
+
         if let Some(checkpoint) = &mut self.checkpoint {
             checkpoint.renumber(name(me), &rename);
         }
         self.last_incarnation = numbering.incarnation(me, self.last_incarnation);
     }
 
-    /// Converts a report to the form in which it travels on one link. A receiver only reads its own
-    /// acknowledgement.
-    fn send(&mut self, link: Link, mut report: Report) -> Message {
-        report.stamp = self.sent[usize::from(link.to)].send(report.stamp);
-        report.heard.retain(|host, _| host == name(link.to));
-        let grade = self
-            .node
-            .as_ref()
-            .map(|node| node.grade_of(name(self.index)))
-            .unwrap_or_default();
-        Message {
-            link,
-            report: Arc::new(report),
-            grade,
+    fn receive_batch(
+        &mut self,
+        config: &Config,
+        messages: Vec<Message>,
+        has_frame: bool,
+        output: &mut StepOutput,
+    ) -> Result<(), Violation> {
+        for message in &messages {
+            self.receive_grade(config, message, output)?;
         }
+
+        let reports = messages.into_iter().map(|it| self.receive(it)).collect();
+        self.feed(config, Input::ReportsReceived(reports), output)?;
+
+        // Delivering the frame before the report would be a separate step, which would send a
+        // heartbeat that does not acknowledge the report.
+        if has_frame {
+            self.feed(config, Input::Frame, output)?;
+        }
+        Ok(())
     }
 
     /// Passes the sender's grade to the agent if the message is new and changes it.
@@ -353,13 +341,14 @@ impl Host {
         output: &mut StepOutput,
     ) -> Result<(), Violation> {
         let Message { report, grade, .. } = message;
-        let is_news = self.node.as_ref().is_some_and(|node| {
-            let is_stale = node
-                .peer_reports()
-                .any(|(last, stamp)| last.host == report.host && stamp >= report.stamp);
-            !is_stale && node.grade_of(&report.host) != *grade
-        });
-        if is_news {
+        let Some(node) = &self.node else {
+            return Ok(());
+        };
+
+        let is_stale = node
+            .peer_reports()
+            .any(|(last, stamp)| last.host == report.host && stamp >= report.stamp);
+        if !is_stale && node.grade_of(&report.host) != *grade {
             self.feed(config, details(&report.host, *grade), output)
         } else {
             Ok(())
@@ -374,13 +363,25 @@ impl Host {
         received
     }
 
+    fn crash(&mut self, completes_request: bool) {
+        if let Some(node) = self.node.take() {
+            self.checkpoint = node.saved_checkpoint();
+            self.last_incarnation = node.incarnation();
+        }
+
+        self.kernel.queue.truncate(usize::from(completes_request));
+        self.kernel_replies.clear();
+        self.knows_kernel = false;
+        self.supersede_requests();
+    }
+
     /// Marks the pending requests as superseded, and invalidates the queued replies by setting
     /// their ID to 0, which no change uses.
     fn supersede_requests(&mut self) {
         self.kernel_replies.iter_mut().for_each(|(id, _)| *id = 0);
         for (_, request) in &mut self.kernel.queue {
-            if let KernelRequest::Apply { wanted, .. } = request {
-                *wanted = false;
+            if let KernelRequest::Apply { is_latest, .. } = request {
+                *is_latest = false;
             }
         }
     }
@@ -391,16 +392,32 @@ impl Host {
         while !self.kernel.queue.is_empty() {
             self.commit(config, true, true, output)?;
         }
-        let (mut checkpoint, incarnation) = (
-            self.checkpoint.take(),
-            std::mem::take(&mut self.last_incarnation),
-        );
+
+        let mut node = Node::start(self.take_start_params(config), self.now(config));
+        if let Some(rule) = config.mutation {
+            node.disable_rule(rule);
+        }
+        for link in Link::inbound(self.index, config.hosts) {
+            node.handle(self.now(config), details(name(link.from), Grade::default()));
+        }
+
+        self.last_step_tick = self.tick;
+        self.knows_kernel = node.state() != HostState::Joining;
+        self.node = Some(Arc::new(node));
+        self.run_actions(config, output)?;
+        Ok(())
+    }
+
+    fn take_start_params(&mut self, config: &Config) -> StartParams {
+        let incarnation = std::mem::take(&mut self.last_incarnation);
+        let mut checkpoint = self.checkpoint.take();
         if let Some(checkpoint) = &mut checkpoint {
             // Sequence numbers are reserved in blocks of ten thousand, and earlier reports have
             // small numbers.
             checkpoint.seq_limit = 10_000;
         }
-        let start = StartParams {
+
+        StartParams {
             host: name(self.index).into(),
             mac: [0; 6],
             cluster: config.cluster(),
@@ -411,22 +428,10 @@ impl Host {
                 ..ConnectionTracking::default()
             },
             incarnation: incarnation + 1,
-            leftover: (*self.kernel.holds).clone(),
+            leftover: (*self.kernel.installed).clone(),
             lease_until: Some(self.kernel.lease_until),
             checkpoint,
-        };
-        let mut node = Node::start(start, self.now(config));
-        if let Some(rule) = config.mutation {
-            node.disable_rule(rule);
         }
-        for link in Link::inbound(self.index, config.hosts) {
-            node.handle(self.now(config), details(name(link.from), Grade::default()));
-        }
-        self.last_step_tick = self.tick;
-        self.knows_kernel = node.state() != HostState::Joining;
-        self.node = Some(Arc::new(node));
-        self.run_actions(config, output)?;
-        Ok(())
     }
 
     /// Handles the kernel's oldest request. `applied` specifies whether the kernel applies it, and
@@ -441,6 +446,7 @@ impl Host {
         let Some((_, request)) = self.kernel.queue.pop_front() else {
             return Ok(());
         };
+
         match request {
             KernelRequest::Renew(until) => {
                 self.kernel.lease_until = until;
@@ -449,138 +455,25 @@ impl Host {
                 }
             }
             KernelRequest::Apply {
-                wanted,
+                is_latest,
                 id,
                 slices,
                 lease_until,
             } => {
                 if applied {
-                    self.kernel.holds = slices;
+                    self.kernel.installed = slices;
                     self.kernel.lease_until = lease_until.unwrap_or_default();
-                    self.knows_kernel |= wanted;
+                    self.knows_kernel |= is_latest;
                 }
-                if wanted && self.active_node().is_some() {
+
+                if is_latest && self.active_node().is_some() {
                     self.feed(config, Input::Committed { change: id, ok }, output)?;
-                } else if wanted && self.node.is_some() {
+                } else if is_latest && self.node.is_some() {
                     self.kernel_replies.push_back((id, ok));
                 }
             }
         }
         Ok(())
-    }
-
-    /// Passes an input to the agent, and carries out its actions.
-    fn feed(
-        &mut self,
-        config: &Config,
-        input: Input,
-        output: &mut StepOutput,
-    ) -> Result<(), Violation> {
-        let now = self.now(config);
-        self.last_step_tick = self.tick;
-        let mut inputs = VecDeque::from([input]);
-        while let Some(input) = inputs.pop_front() {
-            if let Some(node) = &mut self.node {
-                Arc::make_mut(node).handle(now, input);
-            }
-            inputs.extend(self.run_actions(config, output)?);
-        }
-        Ok(())
-    }
-
-    /// Carries out the agent's actions and returns the inputs that result from them immediately.
-    fn run_actions(
-        &mut self,
-        config: &Config,
-        output: &mut StepOutput,
-    ) -> Result<Vec<Input>, Violation> {
-        let now = self.now(config);
-        let mut inputs = Vec::new();
-        while let Some(action) = self
-            .node
-            .as_mut()
-            .and_then(|node| Arc::make_mut(node).poll_action())
-        {
-            match action {
-                Action::Publish { report, to } => {
-                    if !inputs.contains(&Input::Sent { at: now }) {
-                        inputs.push(Input::Sent { at: now });
-                    }
-                    let claims = report
-                        .claims
-                        .get(SERVICE)
-                        .is_some_and(|claims| !claims.is_empty());
-                    if self.accepts(now) && (!claims || report.state == HostState::Left) {
-                        let text =
-                            format!("{} sends a report that does not claim it", name(self.index));
-                        return Err(Invariant::ClaimsCoverKernel.violated(text));
-                    }
-                    for link in Link::outbound(self.index, config.hosts) {
-                        if !matches!(&to, Recipients::One(host) if host != name(link.to)) {
-                            output.sent.push(self.send(link, (*report).clone()));
-                        }
-                    }
-                    output
-                        .views
-                        .extend(self.node.as_ref().and_then(|node| node.view().cloned()));
-                }
-                Action::Apply(change) => {
-                    output
-                        .log(|| format!("requests the slice state: {}", describe_change(&change)));
-                    self.supersede_requests();
-                    let Change {
-                        id,
-                        slices,
-                        lease_until,
-                    } = change;
-                    let request = KernelRequest::Apply {
-                        wanted: true,
-                        id,
-                        slices: Arc::new(slices),
-                        lease_until,
-                    };
-                    self.kernel.queue.push_back((self.tick, request));
-                }
-                Action::Renew { lease_until } => {
-                    if lease_until > now + config.timing.lease {
-                        let text = format!(
-                            "{} renews it for {:?}",
-                            name(self.index),
-                            lease_until.since(now)
-                        );
-                        return Err(Invariant::BoundedLease.violated(text));
-                    }
-                    // An idle kernel renews the lease immediately. A delayed renewal could only
-                    // make it accept less traffic.
-                    match self.kernel.queue.is_empty() && lease_until >= self.kernel.lease_until {
-                        true => {
-                            self.kernel.lease_until = lease_until;
-                            inputs.push(Input::Renewed { until: lease_until });
-                        }
-                        false => self
-                            .kernel
-                            .queue
-                            .push_back((self.tick, KernelRequest::Renew(lease_until))),
-                    }
-                }
-                Action::EmitEvent(event) => {
-                    output.log(|| format!("{event:?}"));
-                    if let Event::LeaseExpired
-                    | Event::RenewalFailed
-                    | Event::Stalled { .. }
-                    | Event::HostDown { .. } = event
-                    {
-                        output.fault_event = Some(format!("{}: {event:?}", name(self.index)));
-                    }
-                }
-                // The last checkpoint is fetched when the agent crashes.
-                Action::SaveCheckpoint(_)
-                | Action::RequestConnections { .. }
-                | Action::ConfigApplied(_)
-                | Action::Stop => {}
-            }
-        }
-        Ok(inputs)
     }
 
     /// Whether the kernel accepts the slice.
@@ -596,15 +489,6 @@ impl Host {
     }
 }
 
-/// Returns the requested state of the slice as a single word.
-fn describe_change(change: &Change) -> String {
-    let state = change
-        .slices
-        .get(SERVICE)
-        .map(|held| format!("{:?}", held.state(0)));
-    state.unwrap_or_else(|| "none".into()).to_lowercase()
-}
-
 /// Returns the input that describes a peer of this release.
 fn details(peer: &str, grade: Grade) -> Input {
     let details = Box::new(Details {
@@ -616,4 +500,9 @@ fn details(peer: &str, grade: Grade) -> Input {
         host: peer.into(),
         details,
     }
+}
+
+/// Returns whether the claims include the model's only slice.
+pub(crate) fn includes_slice(claims: &Claims) -> bool {
+    claims.get(SERVICE).is_some_and(|slices| !slices.is_empty())
 }
