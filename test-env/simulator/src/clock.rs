@@ -31,11 +31,8 @@ pub struct Clock {
 impl Clock {
     /// Returns the clock's reading at real time `at`.
     pub fn read(&self, at: SimTime) -> Time {
-        Time(
-            self.origin
-                + at.saturating_sub(self.stopped) * (1_000_000 + self.fast_ppm).unsigned_abs()
-                    / 1_000_000,
-        )
+        let running_time = at.saturating_sub(self.stopped);
+        Time(self.origin + running_time * self.rate_ppm() / 1_000_000)
     }
 
     /// Converts a duration measured by this clock to real time.
@@ -46,10 +43,11 @@ impl Clock {
     /// Returns the earliest real time at which the clock reads at least `time`.
     pub fn to_real_time(&self, time: Time) -> SimTime {
         let passed = time.0.saturating_sub(self.origin);
-        self.stopped
-            + passed
-                .saturating_mul(1_000_000)
-                .div_ceil((1_000_000 + self.fast_ppm).unsigned_abs())
+        self.stopped + passed.saturating_mul(1_000_000).div_ceil(self.rate_ppm())
+    }
+
+    fn rate_ppm(&self) -> u64 {
+        (1_000_000 + self.fast_ppm).unsigned_abs()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Checks whether a cluster has converged, meaning that every slice is accepted by the host that
 //! should own it.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use onemac_core::report::HostState;
@@ -9,68 +9,27 @@ use onemac_core::view::Member;
 
 use crate::mask::Mask;
 use crate::name::{index, name};
-use crate::world::{Host, World};
-
-/// Returns the slices that each host should accept, given which agents are running.
-fn expected_slices(world: &World) -> Rc<[Mask]> {
-    let c = &world.cluster;
-    let members = world.members(|_| true);
-    // A host with zero weight serves as a last resort only if all hosts support that.
-    let all_know = members
-        .keys()
-        .filter_map(|host| index(host))
-        .all(|h| !world.config.is_earlier_release(h));
-    let members = members.into_iter().map(|(name, m)| {
-        let weight = c.hosts[&name];
-        let mut member = Member {
-            weight,
-            eligible: true,
-            drained: BTreeSet::new(),
-            ..m
-        };
-        if weight == 0 && all_know {
-            member.set_last_resort();
-        }
-        (name, member)
-    });
-    let members = members.collect();
-    let mut known = world.wanted.borrow_mut();
-    if known.0 == members && known.1 == c.config {
-        return Rc::clone(&known.2);
-    }
-    let mut wanted = vec![Mask::default(); world.config.hosts];
-    for (i, service) in c.services.iter().enumerate() {
-        let table = service.table(c, &members);
-        for slice in 0..c.slices {
-            if let Some(owner) = table.owner(slice).and_then(index) {
-                wanted[owner].insert(i as u32 * c.slices + slice);
-            }
-        }
-    }
-    *known = (members, c.config, wanted.into());
-    Rc::clone(&known.2)
-}
+use crate::world::{ExpectedSlices, Host, World};
 
 /// Returns whether all hosts agree and every slice is accepted only by the owner in the slice
 /// table.
 pub fn is_converged(world: &World) -> bool {
-    let owned = || {
-        expected_slices(world)
-            .iter()
-            .enumerate()
-            .all(|(h, wanted)| world.accepted_slices(h) == *wanted)
-    };
     // The hosts that come back might not serve any service, but at least one agent must be running.
-    world.hosts.iter().any(|h| h.node.is_some()) && world.hosts.iter().all(is_settled) && owned()
+    let has_agent = world.hosts.iter().any(|host| host.node.is_some());
+    if !has_agent || !world.hosts.iter().all(is_settled) {
+        return false;
+    }
+
+    let expected = expected_slices(world);
+    (0..world.hosts.len()).all(|host| world.accepted_slices(host) == expected[host])
 }
 
 /// Returns whether every slice that can be served is accepted by some host.
 pub fn is_served(world: &World) -> bool {
-    let accepted =
-        (0..world.hosts.len()).fold(Mask::default(), |all, h| all.or(&world.accepted_slices(h)));
-    expected_slices(world)
-        .iter()
-        .all(|wanted| wanted.minus(&accepted).is_empty())
+    let hosts = 0..world.hosts.len();
+    let accepted: Mask = hosts.map(|host| world.accepted_slices(host)).collect();
+    let expected: Mask = expected_slices(world).iter().copied().collect();
+    expected.minus(&accepted).is_empty()
 }
 
 fn is_settled(host: &Host) -> bool {
@@ -82,29 +41,79 @@ fn is_settled(host: &Host) -> bool {
 /// Describes the hosts that accept too few or too many slices, including their own view of their
 /// state.
 pub fn describe_divergence(world: &World) -> String {
-    let wanted = expected_slices(world);
+    let expected = expected_slices(world);
     let mut lines = Vec::new();
-    for (h, host) in world.hosts.iter().enumerate() {
-        let accepts = world.accepted_slices(h);
-        if accepts == wanted[h] && is_settled(host) {
-            continue;
+
+    for (host, machine) in world.hosts.iter().enumerate() {
+        let accepted = world.accepted_slices(host);
+        if accepted != expected[host] || !is_settled(machine) {
+            lines.push(format!(
+                "{} ({}) lacks {:?} and has {:?} too much",
+                name(host),
+                describe_agent(world, machine),
+                expected[host].minus(&accepted),
+                accepted.minus(&expected[host]),
+            ));
         }
-        let state = match &host.node {
-            None => "does not run".to_string(),
-            Some(node) => {
-                let status = node.status(host.clock.read(world.now));
-                format!(
-                    "{:?}, hold {:?}, view {:?}, agreed {}",
-                    status.state, status.hold, status.view, status.agreed
-                )
-            }
-        };
-        lines.push(format!(
-            "{} ({state}) lacks {:?} and has {:?} too much",
-            name(h),
-            wanted[h].minus(&accepts).iter().collect::<Vec<_>>(),
-            accepts.minus(&wanted[h]).iter().collect::<Vec<_>>(),
-        ));
     }
     lines.join("; ")
+}
+
+fn describe_agent(world: &World, host: &Host) -> String {
+    let Some(node) = &host.node else {
+        return "does not run".into();
+    };
+
+    let status = node.status(host.clock.read(world.now));
+    format!(
+        "{:?}, hold {:?}, view {:?}, agreed {}",
+        status.state, status.hold, status.view, status.agreed
+    )
+}
+
+/// Returns the slices that each host should accept, given which agents are running.
+fn expected_slices(world: &World) -> Rc<[Mask]> {
+    let cluster = &world.cluster;
+    let members = expected_members(world);
+
+    let mut cache = world.expected_slices.borrow_mut();
+    if cache.members == members && cache.config == Some(cluster.config) {
+        return Rc::clone(&cache.by_host);
+    }
+
+    let mut by_host = vec![Mask::default(); world.config.hosts];
+    for (number, service) in cluster.services.iter().enumerate() {
+        let table = service.table(cluster, &members);
+        for slice in 0..cluster.slices {
+            if let Some(owner) = table.owner(slice).and_then(index) {
+                by_host[owner].insert(number as u32 * cluster.slices + slice);
+            }
+        }
+    }
+
+    *cache = ExpectedSlices {
+        members,
+        config: Some(cluster.config),
+        by_host: by_host.into(),
+    };
+    Rc::clone(&cache.by_host)
+}
+
+/// Returns the running hosts, without any drains or weights that the operator has set.
+fn expected_members(world: &World) -> BTreeMap<String, Member> {
+    let mut members = world.members(|_| true);
+    let all_support_last_resort = members
+        .keys()
+        .filter_map(|host| index(host))
+        .all(|host| !world.config.runs_first_release(host));
+
+    for (name, member) in &mut members {
+        member.weight = world.cluster.hosts[name];
+        member.eligible = true;
+        member.drained.clear();
+        if member.weight == 0 && all_support_last_resort {
+            member.set_last_resort();
+        }
+    }
+    members
 }

@@ -11,9 +11,9 @@ use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_decisions::configs::HashedConfig;
 
-use crate::config::{Config, ShareChanges};
+use crate::config::Config;
 use crate::name::name;
-use crate::rng::SimRng;
+use crate::rng::{SimRng, stream};
 use crate::world::VIPS;
 
 /// The cluster secret, which is also the key used to derive configuration IDs.
@@ -28,73 +28,43 @@ pub const NO_OP_CHANGE: u8 = 7;
 const IPV6_VIP: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53));
 
 static PLAIN: LazyLock<ClusterConfig> = LazyLock::new(|| {
-    let text = "cluster: sim\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{ name: a, gossip: '192.0.2.1:1', interface: eth0 }]";
-    onemac_config::parse("", text).expect("the definition is valid")
+    let text = "cluster: sim\nsecret_file: s\nvips: [192.0.2.53]\n\
+                hosts: [{ name: a, gossip: '192.0.2.1:1', interface: eth0 }]";
+    onemac_config::parse("", text).expect("the config is valid")
 });
 
 /// Returns the file with the given number. The run starts with file 0.
 pub fn file(config: &Config, number: u8) -> HashedConfig {
-    let mut rng = SimRng::new(config.seed, 10);
-    let mut other = SimRng::new(config.seed, 100 + u64::from(number));
-    let host = |i: usize| {
-        let first = if rng.chance(800) {
-            1
-        } else {
-            rng.below(4) as u8
-        };
-        let differs = ![0, NO_OP_CHANGE].contains(&number) && other.chance(500);
-        let weight = if i == 0 {
-            first.max(1)
-        } else if differs {
-            other.below(4) as u8
-        } else {
-            first
-        };
-        let gossip = SocketAddr::from(([10, 0, (i / 200) as u8, (i % 200 + 1) as u8], 7946));
-        Host {
-            name: name(i),
-            gossip,
-            weight,
-            ..PLAIN.hosts[0].clone()
-        }
+    let mut file = PLAIN.clone();
+    file.slices = config.slices;
+    file.hosts = hosts(config, number);
+    file.partition = match config.partition {
+        Partition::Serve => file::Partition::Serve,
+        Partition::Majority => file::Partition::Majority,
     };
-    let mut hosts: Vec<Host> = (0..config.hosts).map(host).collect();
-    if (FEWER_HOSTS..NO_OP_CHANGE).contains(&number) {
-        let stays = name(other.below(config.hosts as u64) as usize);
-        let left_out = other.pick(&[200, 400, 800]);
-        hosts.retain(|host| host.name == stays || !other.chance(left_out));
-        hosts[0].weight = hosts[0].weight.max(1);
-    }
-    let mut cluster_config = ClusterConfig {
-        slices: config.slices,
-        partition: match config.partition {
-            Partition::Serve => file::Partition::Serve,
-            Partition::Majority => file::Partition::Majority,
-        },
-        timing: file::Timing {
-            heartbeat: config.timing.heartbeat,
-            lease: config.timing.lease,
-            // Longer than any run, and different in each file.
-            drain_timeout: Duration::from_secs(600 + u64::from(number)),
-            reset_after: config.reset_after(),
-            ..file::Timing::default()
-        },
-        hosts,
-        services: config
-            .services
-            .iter()
-            .zip(1..)
-            .map(|(it, port)| service(config, it, port))
-            .collect(),
-        ..PLAIN.clone()
+
+    file.timing = file::Timing {
+        heartbeat: config.timing.heartbeat,
+        lease: config.timing.lease,
+        // Longer than any run, and different in each file.
+        drain_timeout: Duration::from_secs(600 + u64::from(number)),
+        reset_after: config.reset_after(),
+        ..file::Timing::default()
     };
+
+    let with_ports = config.services.iter().zip(1..);
+    file.services = with_ports
+        .map(|(it, port)| service(config, it, port))
+        .collect();
+
     if config.relay.is_some() {
-        (cluster_config.link, cluster_config.vips) = (file::Link::Relay, VIPS.into());
+        file.link = file::Link::Relay;
+        file.vips = VIPS.into();
     }
-    cluster_config
-        .vips
-        .extend(config.is_dual_stack.then_some(IPV6_VIP));
-    HashedConfig::new(cluster_config, &SECRET)
+    if config.is_dual_stack {
+        file.vips.push(IPV6_VIP);
+    }
+    HashedConfig::new(file, &SECRET)
 }
 
 /// Returns the config of a single-host cluster, copied from the first file but with a different
@@ -106,61 +76,80 @@ pub fn foreign_cluster_file(config: &Config, host: usize) -> HashedConfig {
     HashedConfig::new(cluster_config, &SECRET)
 }
 
-/// Converts a service to its config file representation. Every third run has a service with session
-/// tracking.
-fn service(config: &Config, service: &Service, port: u16) -> file::Service {
-    let (mode, preempt) = match service.mode {
-        Mode::Single { preempt } => (file::Mode::Single, preempt),
-        _ => (file::Mode::Shared, false),
-    };
-    let follows = match &service.mode {
-        Mode::Follows(leader) => Some(leader.clone()),
-        _ => None,
-    };
-    let slow_start = match config.shares {
-        _ if service.mode != Mode::Shared => None,
-        ShareChanges::None => None,
-        ShareChanges::Random => Some(Duration::from_secs(1)),
-        ShareChanges::Scripted { slow_start } => Some(slow_start),
-    };
-    let balance = if slow_start.is_some() {
-        file::Balance::Load
-    } else {
-        file::Balance::Fixed
-    };
+/// Returns the hosts of the file with the given number.
+fn hosts(config: &Config, number: u8) -> Vec<Host> {
+    let mut weights = SimRng::new(config.seed, stream::WEIGHTS);
+    let mut edits = SimRng::new(config.seed, stream::FILE_EDITS + u64::from(number));
+    let has_edits = ![0, NO_OP_CHANGE].contains(&number);
 
-    let has_ports = service.name != "default";
-    file::Service {
+    let mut hosts = Vec::new();
+    for index in 0..config.hosts {
+        let mut weight = if weights.chance(800) {
+            1
+        } else {
+            weights.below(4)
+        };
+        let is_edited = has_edits && edits.chance(500);
+        if is_edited && index > 0 {
+            weight = edits.below(4);
+        }
+        hosts.push(host(index, weight as u8));
+    }
+
+    if (FEWER_HOSTS..NO_OP_CHANGE).contains(&number) {
+        let kept_host = name(edits.index(config.hosts));
+        let omitted_permille = edits.pick(&[200, 400, 800]);
+        hosts.retain(|host| host.name == kept_host || !edits.chance(omitted_permille));
+    }
+
+    // At least one host must have a weight.
+    hosts[0].weight = hosts[0].weight.max(1);
+    hosts
+}
+
+fn host(index: usize, weight: u8) -> Host {
+    let address = [10, 0, (index / 200) as u8, (index % 200 + 1) as u8];
+    Host {
+        name: name(index),
+        gossip: SocketAddr::from((address, 7946)),
+        weight,
+        ..PLAIN.hosts[0].clone()
+    }
+}
+
+/// Converts a service to its entry in a config file.
+fn service(config: &Config, service: &Service, port: u16) -> file::Service {
+    let hosts = service.hosts.iter().cloned();
+    let mut entry = file::Service {
         name: service.name.clone(),
-        ports: has_ports
-            .then_some(PortRange::single(port))
-            .into_iter()
-            .collect(),
-        protocols: [Protocol::Tcp, Protocol::Udp]
-            .into_iter()
-            .filter(|_| has_ports)
-            .collect(),
-        mode,
-        preempt,
-        follows,
-        slow_start,
-        balance,
-        hosts: service
-            .hosts
-            .iter()
-            .cloned()
+        hosts: hosts
             .map(|(name, weight)| ServiceHost { name, weight })
             .collect(),
-        track: if has_ports && config.seed.is_multiple_of(3) {
-            Track::Sessions
-        } else {
-            Track::Auto
-        },
-        all_failed: if service.serve_when_all_unhealthy {
-            AllFailed::Serve
-        } else {
-            AllFailed::Silent
-        },
         ..file::Service::default()
+    };
+    if !service.serve_when_all_unhealthy {
+        entry.all_failed = AllFailed::Silent;
     }
+
+    match &service.mode {
+        Mode::Shared => entry.slow_start = config.shares.slow_start(),
+        Mode::Single { preempt } => {
+            entry.mode = file::Mode::Single;
+            entry.preempt = *preempt;
+        }
+        Mode::Follows(leader) => entry.follows = Some(leader.clone()),
+        Mode::Off => {}
+    }
+    if entry.slow_start.is_some() {
+        entry.balance = file::Balance::Load;
+    }
+
+    if service.name != "default" {
+        entry.ports = vec![PortRange::single(port)];
+        entry.protocols = vec![Protocol::Tcp, Protocol::Udp];
+        if config.has_sessions() {
+            entry.track = Track::Sessions;
+        }
+    }
+    entry
 }

@@ -2,10 +2,9 @@
 //! expiry time, applies changes one at a time, and keeps running without its agent.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use onemac_core::node::Change;
-use onemac_core::service::Service;
 use onemac_core::slice_states::{self, ServiceSlices, SliceStates};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
@@ -78,56 +77,47 @@ impl InstalledSlices {
     pub fn from_states(
         states: &SliceStates,
         elsewhere: RemoteConnections,
-        services: &[Service],
-        slices: u32,
+        config: &Config,
     ) -> Self {
-        let mask = |set: &dyn Fn(&ServiceSlices) -> SliceSet| {
-            Mask::from_claims(
-                &slice_states::select_per_service(states, set),
-                services,
-                slices,
-            )
+        let mask = |select: &dyn Fn(&ServiceSlices) -> SliceSet| {
+            config.mask(&slice_states::select_per_service(states, select))
         };
-        let mut hosts: Vec<&String> = states.values().flat_map(|h| h.relaying.keys()).collect();
-        hosts.sort_unstable();
-        hosts.dedup();
-        let to = |host: &String| mask(&|h| h.relaying.get(host).cloned().unwrap_or_default());
+
+        let targets: BTreeSet<&String> =
+            states.values().flat_map(|it| it.relaying.keys()).collect();
+        let mut relaying = Vec::new();
+        for target in targets {
+            let slices = mask(&|it| it.relaying.get(target).cloned().unwrap_or_default());
+            relaying.extend(index(target).map(|host| (host, slices)));
+        }
+
+        let accepted = mask(&|it| it.accepted.clone());
+        let shared = mask(&|it| it.shared.clone());
+        let successor = mask(&|it| it.successor.clone());
+        let taken_over = accepted.minus(&mask(&|it| it.taking.clone()));
+
         InstalledSlices {
-            accepted: mask(&|h| h.accepted.clone()),
-            resets: mask(&|h| h.accepted.difference(&h.shared).difference(&h.taking)),
-            successor: mask(&|h| h.accepted.intersection(&h.successor).difference(&h.taking)),
-            silent: mask(&|h| {
-                h.accepted
-                    .intersection(&h.shared)
-                    .difference(&h.successor)
-                    .difference(&h.taking)
-            }),
-            elsewhere,
-            incoming: mask(&|h| h.incoming.clone()),
-            relaying: hosts
-                .into_iter()
-                .filter_map(|host| Some((index(host)?, to(host))))
-                .collect(),
-            connections: mask(&|h| h.connection_only_slices()),
             requested: states.clone(),
+            accepted,
+            resets: taken_over.minus(&shared),
+            successor: taken_over.and(&successor),
+            silent: taken_over.and(&shared).minus(&successor),
+            elsewhere,
+            incoming: mask(&|it| it.incoming.clone()),
+            relaying,
+            connections: mask(&ServiceSlices::connection_only_slices),
         }
     }
 
-    /// Returns the slices of `alive` whose newest connection on host `i` is reset by a kernel with
-    /// this state.
-    pub fn resets_of(&self, alive: &Mask, i: usize, kernel: &Kernel) -> Mask {
+    /// Returns the slices of `alive` in which a kernel with these states resets the newest
+    /// connection of `peer`.
+    pub fn resets_of(&self, alive: &Mask, peer: usize, peer_kernel: &Kernel) -> Mask {
         let mut reset = alive.and(&self.resets);
-        let unsure = alive.and(&self.successor);
-        if !unsure.is_empty() {
-            let listed = |slice: u32| {
-                self.elsewhere
-                    .get(&(i, slice))
-                    .is_some_and(|&at| at >= kernel.newest_connection(slice))
-            };
-            unsure
-                .iter()
-                .filter(|&slice| !listed(slice))
-                .for_each(|slice| reset.insert(slice));
+        for slice in alive.and(&self.successor).iter() {
+            let newest_listed = self.elsewhere.get(&(peer, slice));
+            if newest_listed.is_none_or(|&at| at < peer_kernel.newest_connection(slice)) {
+                reset.insert(slice);
+            }
         }
         reset
     }
@@ -137,17 +127,17 @@ impl InstalledSlices {
 #[derive(Debug, Default)]
 pub struct Kernel {
     /// Slice states that are in effect while the lease is valid.
-    pub holds: InstalledSlices,
+    pub installed: InstalledSlices,
     /// The routes of relay mode.
     pub routes: Routes,
     /// Number of frames that the router has sent to this host in relay mode.
     pub client_frames: u64,
     /// Time at which the agent decided on these states.
-    pub decided: SimTime,
+    pub decided_at: SimTime,
     /// Lease expiry time, on the host's clock.
     pub lease_until: Time,
     /// Delay with which the kernel notices that a lease has expired, in nanoseconds.
-    pub late: u64,
+    pub expiry_delay: u64,
     /// Requests of this host's agents, each with the number of the agent.
     pub queue: VecDeque<(u64, KernelRequest)>,
     /// Maximum time to apply a change, in milliseconds.
@@ -160,21 +150,43 @@ pub struct Kernel {
     pub no_renewals_until: SimTime,
     /// Whether the wall clock has jumped. If so, the kernel accepts no traffic until it is given a
     /// new lease expiry time.
-    pub jumped: bool,
+    pub has_clock_jumped: bool,
     /// Whether the whole host is frozen.
     pub is_frozen: bool,
     /// Slices that have open connections on this host.
     pub alive: Mask,
     /// Start time of each slice's newest connection, whether or not it is still open.
-    pub began: Vec<SimTime>,
+    pub newest_connections: Vec<SimTime>,
 }
 
 impl Kernel {
+    /// The value of [`Kernel::slow_ms`] without a fault.
+    pub const USUAL_DELAY_MS: u64 = 3;
+
+    /// Removes the slice states, the routes and the lease.
+    pub fn clear(&mut self) {
+        self.installed = InstalledSlices::default();
+        self.routes = Routes::default();
+        self.lease_until = Time(0);
+    }
+
+    /// Sets the lease expiry time.
+    pub fn set_lease(&mut self, until: Time) {
+        self.lease_until = until;
+        self.has_clock_jumped = false;
+    }
+
+    /// Returns the lease in the last of an agent's queued requests that sets or removes it.
+    pub fn last_queued_lease(&self, agent: u64) -> Option<Option<Time>> {
+        let requests = self.queue.iter().filter(|(sender, _)| *sender == agent);
+        requests.rev().find_map(|(_, request)| request.lease())
+    }
+
     /// Returns whether the lease is valid when the host's clock reads `now`.
     pub fn is_lease_valid(&self, now: Time) -> bool {
-        now.0 < self.lease_until.0.saturating_add(self.late)
+        now.0 < self.lease_until.0.saturating_add(self.expiry_delay)
             && self.lease_until.0 > 0
-            && !self.jumped
+            && !self.has_clock_jumped
             && !self.is_frozen
     }
 
@@ -182,7 +194,7 @@ impl Kernel {
     pub fn has_pending_changes(&self) -> bool {
         self.queue
             .iter()
-            .any(|(_, work)| matches!(work, KernelRequest::Apply(..)))
+            .any(|(_, request)| matches!(request, KernelRequest::Apply(..)))
     }
 
     /// Returns whether a request that sets the lease is still queued.
@@ -198,39 +210,37 @@ impl Kernel {
         config: &Config,
     ) -> impl Iterator<Item = Cow<'_, InstalledSlices>> {
         let queued = self.queue.iter().filter_map(|(_, request)| match request {
-            KernelRequest::Apply(change, elsewhere, _) => {
-                Some(Cow::Owned(InstalledSlices::from_states(
-                    &change.slices,
-                    elsewhere.clone(),
-                    &config.services,
-                    config.slices,
-                )))
-            }
+            KernelRequest::Apply(change, elsewhere, _) => Some(Cow::Owned(
+                InstalledSlices::from_states(&change.slices, elsewhere.clone(), config),
+            )),
             _ => None,
         });
-        std::iter::once(Cow::Borrowed(&self.holds)).chain(queued)
+        std::iter::once(Cow::Borrowed(&self.installed)).chain(queued)
     }
 
     /// Returns the maximum time from `now` until all requests have been applied, assuming that none
     /// is rejected.
     pub fn max_latency(&self, now: SimTime) -> SimTime {
-        let one = (self.slow_ms + 1) * MS;
-        self.stuck_until.saturating_sub(now) + one * (self.queue.len() as u64 + 2)
+        let per_request = (self.slow_ms + 1) * MS;
+        self.stuck_until.saturating_sub(now) + per_request * (self.queue.len() as u64 + 2)
     }
 
     /// Returns the start time of a slice's newest connection.
     pub fn newest_connection(&self, slice: u32) -> SimTime {
-        self.began.get(slice as usize).copied().unwrap_or_default()
+        self.newest_connections
+            .get(slice as usize)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Opens connections in these slices.
     pub fn connect(&mut self, served: &Mask, now: SimTime) {
         self.alive = self.alive.or(served);
         for slice in served.iter() {
-            if self.began.len() <= slice as usize {
-                self.began.resize(slice as usize + 1, 0);
+            if self.newest_connections.len() <= slice as usize {
+                self.newest_connections.resize(slice as usize + 1, 0);
             }
-            self.began[slice as usize] = now;
+            self.newest_connections[slice as usize] = now;
         }
     }
 
@@ -238,7 +248,7 @@ impl Kernel {
     /// reads `now`.
     pub fn accepts(&self, now: Time) -> Mask {
         if self.is_lease_valid(now) {
-            self.holds.accepted
+            self.installed.accepted
         } else {
             Mask::default()
         }

@@ -14,7 +14,7 @@ use onemac_sim::run::run_to_end;
 use onemac_sim::scenarios::violations;
 use onemac_sim::shorten::shorten;
 use onemac_sim::summary::{Runs, Series, Summary, run_all};
-use onemac_sim::world::Severity;
+use onemac_sim::world::{Severity, Violation};
 use onemac_testkit::progress;
 
 /// Number of other seeds with which the faults of a failing run are replayed.
@@ -57,7 +57,10 @@ struct Arguments {
     shares: bool,
     /// Do the separate series of runs with `link: relay`, in which the router has a neighbour
     /// cache.
-    #[arg(long, conflicts_with_all = ["policy", "admin", "persistent", "without", "threads", "no_shrink"])]
+    #[arg(
+        long,
+        conflicts_with_all = ["policy", "admin", "persistent", "without", "threads", "no_shrink"]
+    )]
     relay: bool,
     /// Number of runs to execute in parallel. Defaults to one per CPU.
     #[arg(long)]
@@ -89,84 +92,144 @@ fn rules() -> impl TypedValueParser<Value = Mutation> {
         .try_map(|name| Mutation::without(&name))
 }
 
-fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    let threads = arguments
-        .threads
-        .or_else(|| std::thread::available_parallelism().ok().map(usize::from));
-    let series = Series {
-        from: arguments.from,
-        seeds: if arguments.tell { 1 } else { arguments.seeds },
-        hosts: arguments.hosts.map(usize::from),
-        partition: arguments.policy.map(|p| match p {
+impl Arguments {
+    fn series(&self) -> Series {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let partition = self.policy.map(|policy| match policy {
             Policy::Serve => Partition::Serve,
             Policy::Majority => Partition::Majority,
-        }),
-        runs: match (arguments.admin, arguments.persistent) {
-            (true, _) => Runs::Admin,
-            (_, true) => Runs::Persistent,
-            _ if arguments.pauses => Runs::Pauses,
-            _ if arguments.rate_limited => Runs::RateLimited,
-            _ if arguments.shares => Runs::Shares,
-            _ => Runs::Mixed,
-        },
-        mutation: arguments.without,
-        threads: threads.unwrap_or(1),
-        max_violations: arguments.enough,
-    };
-    if arguments.relay {
-        return run_relay_series(&series, arguments.tell);
-    }
-    let begun = std::time::Instant::now();
-    let shown = progress::show();
-    let summary = run_all(&series, |done| {
-        if done.is_multiple_of(100) {
-            progress::set_message(format!("{done} of {} runs", series.seeds));
+        });
+
+        Series {
+            from: self.from,
+            seeds: if self.tell { 1 } else { self.seeds },
+            hosts: self.hosts.map(usize::from),
+            partition,
+            runs: self.runs(),
+            mutation: self.without,
+            threads: self.threads.unwrap_or(cpus),
+            max_violations: self.enough,
         }
-    });
-    drop(shown);
-    let tell = |config: &Config, plan: &[PlannedFault]| {
-        if arguments.tell {
-            run_to_end(config, plan, true)
-                .trace
-                .iter()
-                .for_each(|line| println!("{line}"));
-        }
-    };
-    let worst = summary
-        .violations
-        .iter()
-        .min_by_key(|(_, violation)| violation.severity);
-    if let Some((seed, violation)) = worst.filter(|_| !arguments.no_shrink) {
-        let config = series.config(*seed);
-        let (short, how) = shorten(&config, &plan(&config), violation);
-        tell(&config, &short);
-        describe(&config);
-        println!("{violation}\nthe same with fewer faults:");
-        short.iter().for_each(|planned| println!("{planned}"));
-        println!("{how}");
-        // Any change to the core makes a seed produce a different run, but this fault list can
-        // still show whether the bug is fixed.
-        let others = violations(REPLAY_SEEDS, config.mutation, &short, &config);
-        println!(
-            "with other random schedules the same faults violate an invariant in {} of \
-             {REPLAY_SEEDS} runs\n",
-            others.len()
-        );
-    } else if arguments.tell {
-        let config = series.config(series.from);
-        tell(&config, &plan(&config));
-        describe(&config);
     }
-    print(&summary, begun.elapsed().as_secs_f64());
-    if summary.violations.is_empty() {
+
+    fn runs(&self) -> Runs {
+        if self.admin {
+            Runs::Admin
+        } else if self.persistent {
+            Runs::Persistent
+        } else if self.pauses {
+            Runs::Pauses
+        } else if self.rate_limited {
+            Runs::RateLimited
+        } else if self.shares {
+            Runs::Shares
+        } else {
+            Runs::Mixed
+        }
+    }
+}
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let violations = if arguments.relay {
+        run_relay_series(&arguments)
+    } else {
+        run_series(&arguments)
+    };
+
+    if violations == 0 {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     }
 }
 
-fn describe(config: &Config) {
+/// Runs the series, prints its results, and returns the number of violations.
+fn run_series(arguments: &Arguments) -> usize {
+    let series = arguments.series();
+    let started_at = std::time::Instant::now();
+
+    let progress_line = progress::show();
+    let summary = run_all(&series, |done| {
+        if done.is_multiple_of(100) {
+            progress::set_message(format!("{done} of {} runs", series.seeds));
+        }
+    });
+    drop(progress_line);
+
+    let worst = summary
+        .violations
+        .iter()
+        .min_by_key(|(_, violation)| violation.severity);
+    if let Some((seed, violation)) = worst
+        && !arguments.no_shrink
+    {
+        print_reduced_run(&series.config(*seed), violation, arguments.tell);
+    } else if arguments.tell {
+        let config = series.config(series.from);
+        print_trace(&config, &plan(&config));
+        print_config(&config);
+    }
+
+    print_counts(&summary, started_at.elapsed().as_secs_f64());
+    print_recovery(&summary);
+    print_violations(&summary);
+    summary.violations.len()
+}
+
+/// Runs the relay series, prints its violations, and returns their number.
+fn run_relay_series(arguments: &Arguments) -> usize {
+    let series = arguments.series();
+    let mut count = 0;
+
+    for seed in series.from..series.from + series.seeds {
+        if count >= series.max_violations {
+            break;
+        }
+
+        let (trace, violation) = onemac_sim::relay::run(seed, series.hosts, None, arguments.tell);
+        for line in trace {
+            println!("{line}");
+        }
+        if let Some(violation) = violation {
+            println!("seed {seed} {violation}");
+            count += 1;
+        }
+    }
+
+    println!("{count} violations");
+    count
+}
+
+fn print_reduced_run(config: &Config, violation: &Violation, with_trace: bool) {
+    let (reduced_plan, reduced_violation) = shorten(config, &plan(config), violation);
+    if with_trace {
+        print_trace(config, &reduced_plan);
+    }
+
+    print_config(config);
+    println!("{violation}\nthe same with fewer faults:");
+    for planned in &reduced_plan {
+        println!("{planned}");
+    }
+    println!("{reduced_violation}");
+
+    // Any change to the core makes a seed produce a different run, but this fault list can still
+    // show whether the bug is fixed.
+    let failures = violations(REPLAY_SEEDS, config.mutation, &reduced_plan, config).len();
+    println!(
+        "with other random schedules the same faults violate an invariant in {failures} of \
+         {REPLAY_SEEDS} runs\n"
+    );
+}
+
+fn print_trace(config: &Config, plan: &[PlannedFault]) {
+    for line in run_to_end(config, plan, true).trace {
+        println!("{line}");
+    }
+}
+
+fn print_config(config: &Config) {
     println!(
         "seed {}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip apart {}, router \
          {:?}, a client every {} ms",
@@ -181,33 +244,8 @@ fn describe(config: &Config) {
     );
 }
 
-fn run_relay_series(series: &Series, tell: bool) -> ExitCode {
-    let violation = |seed| {
-        let (trace, violation) = onemac_sim::relay::run(seed, series.hosts, None, tell);
-        trace.iter().for_each(|line| println!("{line}"));
-        violation.inspect(|violation| println!("seed {seed} {violation}"))
-    };
-    let seeds = series.from..series.from + series.seeds;
-    let count = seeds
-        .filter_map(violation)
-        .take(series.max_violations)
-        .count();
-    println!("{count} violations");
-    if count == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
-}
-
-fn print(summary: &Summary, seconds: f64) {
-    let at = |part: usize| {
-        let healed = &summary.healed;
-        healed
-            .get((healed.len() * part / 1000).min(healed.len().saturating_sub(1)))
-            .copied()
-            .unwrap_or(0)
-    };
+fn print_counts(summary: &Summary, seconds: f64) {
+    let counts = &summary.counts;
     println!(
         "{} runs, {:.0} s of cluster time in {seconds:.1} s",
         summary.runs,
@@ -215,52 +253,59 @@ fn print(summary: &Summary, seconds: f64) {
     );
     println!(
         "{} faults, {} datagrams, {} kernel changes, {} lost leases",
-        summary.counts.faults.values().sum::<u64>(),
-        summary.counts.datagrams,
-        summary.counts.commits,
-        summary.counts.lost_leases
+        counts.faults.values().sum::<u64>(),
+        counts.datagrams,
+        counts.commits,
+        counts.lost_leases
     );
-    let kinds: Vec<String> = summary
-        .counts
+
+    let kinds: Vec<String> = counts
         .faults
         .iter()
         .map(|(kind, count)| format!("{kind} {count}"))
         .collect();
     println!("faults by kind: {}", kinds.join(", "));
+
     println!(
         "{} runs with one host's faults, or an operator's commands, alone",
-        summary.counts.impact_checked
+        counts.impact_checked
     );
     println!(
         "{} lists of connections asked for, {} taken in, {} too late",
-        summary.counts.list_requests, summary.counts.lists, summary.counts.late_lists
+        counts.list_requests, counts.lists, counts.late_lists
     );
+}
+
+fn print_recovery(summary: &Summary) {
     println!(
         "healed: median {:.2}, 99 % {:.2}, all {:.2} of the bound; slowest {:.0} ms",
-        f64::from(at(500)) / 1000.0,
-        f64::from(at(990)) / 1000.0,
-        f64::from(at(1000)) / 1000.0,
+        summary.recovery_percentile(50),
+        summary.recovery_percentile(99),
+        summary.recovery_percentile(100),
         summary.slowest as f64 / MS as f64
     );
+
     let excused = summary.excused;
     println!(
         "{} total partitions with an owner on either side, {:.0} s in all",
         excused.times,
         excused.lasted as f64 / 1e9
     );
+}
+
+fn print_violations(summary: &Summary) {
     for (severity, title) in [
         (Severity::Safety, "safety violations"),
         (Severity::PermanentOutage, "permanent outages"),
         (Severity::Disruption, "disruptions of a healthy host"),
         (Severity::TimeBound, "exceeded time bounds"),
     ] {
-        let runs = || {
-            summary
-                .violations
-                .iter()
-                .filter(|(_, violation)| violation.severity == severity)
-        };
-        println!("{} {title}", runs().count());
-        runs().for_each(|(seed, violation)| println!("  seed {seed} {violation}"));
+        let mut violations = summary.violations.clone();
+        violations.retain(|(_, violation)| violation.severity == severity);
+
+        println!("{} {title}", violations.len());
+        for (seed, violation) in violations {
+            println!("  seed {seed} {violation}");
+        }
     }
 }

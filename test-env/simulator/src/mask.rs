@@ -1,28 +1,12 @@
 //! Compact, fast sets of slices across all services.
 
-use onemac_core::report::Claims;
-use onemac_core::service::Service;
+use std::fmt;
 
 /// A set of up to 256 slices across all services.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Mask([u64; 4]);
 
 impl Mask {
-    /// Converts claims into a mask, given that each of the `services` has `slices` slices.
-    pub fn from_claims(claims: &Claims, services: &[Service], slices: u32) -> Mask {
-        let mut mask = Mask::default();
-        for (i, service) in services.iter().enumerate() {
-            for slice in claims
-                .get(&service.name)
-                .into_iter()
-                .flat_map(|set| set.iter())
-            {
-                mask.insert(i as u32 * slices + slice);
-            }
-        }
-        mask
-    }
-
     /// Adds a slice.
     pub fn insert(&mut self, bit: u32) {
         self.0[(bit / 64) as usize] |= 1 << (bit % 64);
@@ -81,6 +65,29 @@ impl Mask {
             .zip(other.0)
             .for_each(|(a, b)| *a = f(*a, b));
         mask
+    }
+}
+
+impl Extend<u32> for Mask {
+    fn extend<T: IntoIterator<Item = u32>>(&mut self, slices: T) {
+        for slice in slices {
+            self.insert(slice);
+        }
+    }
+}
+
+/// Collects the union of several sets.
+impl FromIterator<Mask> for Mask {
+    fn from_iter<T: IntoIterator<Item = Mask>>(masks: T) -> Self {
+        masks
+            .into_iter()
+            .fold(Mask::default(), |all, mask| all.or(&mask))
+    }
+}
+
+impl fmt::Debug for Mask {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
     }
 }
 

@@ -12,6 +12,9 @@ use crate::rng::SimRng;
 /// Number of bytes in a frame in addition to its message.
 const FRAME_OVERHEAD: u64 = 52;
 
+/// The loss rate, in thousandths, of a link that delivers nothing.
+pub const TOTAL_LOSS: u64 = 1000;
+
 /// Request for a list of connections.
 #[derive(Clone, Debug)]
 pub struct ConnectionRequest {
@@ -33,9 +36,10 @@ pub enum Content {
     /// A datagram that is only valid for one specific agent on the receiving host. It carries a
     /// message, or is a greeting if it has none.
     Datagram {
-        /// Numbers of the sending agent and of the intended receiving agent. The latter is 0 if the
-        /// receiver is not known yet.
-        agents: (u64, u64),
+        /// Number of the sending agent.
+        sender: u64,
+        /// Number of the agent that it is meant for, if the sender knows that.
+        receiver: Option<u64>,
         /// The message.
         bytes: Option<Rc<[u8]>>,
     },
@@ -99,24 +103,43 @@ impl Impairment {
         at: SimTime,
         content: &Content,
     ) -> Option<SimTime> {
-        let is_datagram = !matches!(content, Content::Frame(_));
-        let is_lost = self.no_datagrams && is_datagram
-            || self.largest > 0 && content.size() > self.largest
-            || self.loss > 0 && rng.chance(self.loss);
-        let jitter = if self.jitter_ms > 0 {
-            rng.below(self.jitter_ms * 1000) * 1000
-        } else {
-            0
-        };
-        let at = at + self.late_ms * MS + jitter;
-        let burst = self.burst_ms * MS;
-        (!is_lost).then(|| {
-            if burst > 0 {
-                at.div_ceil(burst) * burst
-            } else {
-                at
-            }
-        })
+        let is_filtered = self.no_datagrams && !matches!(content, Content::Frame(_));
+        let is_too_large = self.largest > 0 && content.size() > self.largest;
+        let is_lost = is_filtered || is_too_large || (self.loss > 0 && rng.chance(self.loss));
+
+        let mut at = at + self.late_ms * MS;
+        if self.jitter_ms > 0 {
+            at += rng.below(self.jitter_ms * 1000) * 1000;
+        }
+        if self.burst_ms > 0 {
+            at = at.next_multiple_of(self.burst_ms * MS);
+        }
+
+        (!is_lost).then_some(at)
+    }
+
+    /// Returns an impairment that only loses packets, this many in a thousand.
+    pub fn lossy(loss: u64) -> Self {
+        Impairment {
+            loss,
+            ..Impairment::default()
+        }
+    }
+}
+
+/// The impairments of a host's switch port.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Port {
+    /// Applies to the packets for the host.
+    pub inbound: Impairment,
+    /// Applies to the packets from the host.
+    pub outbound: Impairment,
+}
+
+impl Port {
+    /// Returns whether either direction is impaired.
+    pub fn is_impaired(&self) -> bool {
+        *self != Port::default()
     }
 }
 
@@ -151,12 +174,18 @@ impl Network {
     }
 
     /// Adds or removes an impairment on a link.
-    pub fn set_impairment(&mut self, from: usize, to: usize, trouble: Impairment, begins: bool) {
+    pub fn set_impairment(
+        &mut self,
+        from: usize,
+        to: usize,
+        impairment: Impairment,
+        is_active: bool,
+    ) {
         let link = &mut self.links[from * self.hosts + to];
-        match link.iter().position(|&t| t == trouble) {
-            _ if begins => link.push(trouble),
-            Some(i) => drop(link.swap_remove(i)),
-            None => {}
+        if is_active {
+            link.push(impairment);
+        } else if let Some(position) = link.iter().position(|it| *it == impairment) {
+            link.swap_remove(position);
         }
     }
 
@@ -167,7 +196,9 @@ impl Network {
 
     /// Returns whether a link loses all packets.
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.impairments(from, to).iter().any(|it| it.loss == 1000)
+        self.impairments(from, to)
+            .iter()
+            .any(|it| it.loss == TOTAL_LOSS)
     }
 
     /// Clears all faults.

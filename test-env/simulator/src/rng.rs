@@ -1,6 +1,33 @@
 //! The simulator's random number generator. A seed produces the same run on every machine and in
 //! every version.
 
+/// The purposes for which a run draws random numbers. Each has a stream of its own, so that a new
+/// draw for one purpose leaves the rest of the run as it was.
+pub(crate) mod stream {
+    pub const CLUSTER: u64 = 1;
+    pub const PLAN: u64 = 2;
+    pub const WORLD: u64 = 3;
+    pub const RETURNING_HOSTS: u64 = 4;
+    pub const CONNECTION_LIFETIME: u64 = 5;
+    pub const KIND_AND_CLIENTS: u64 = 6;
+    pub const SERVICES: u64 = 7;
+    pub const HEALTH_FAILURES: u64 = 8;
+    pub const DELIVERY_FAILURES: u64 = 9;
+    pub const WEIGHTS: u64 = 10;
+    pub const FOREIGN_MACHINES: u64 = 11;
+    pub const IS_ADMIN_RUN: u64 = 12;
+    pub const ADMIN_RUN: u64 = 13;
+    pub const SITE: u64 = 14;
+    pub const IS_PERSISTENT_RUN: u64 = 15;
+    pub const PERSISTENT_PLAN: u64 = 16;
+    pub const IS_PAUSE_RUN: u64 = 17;
+    pub const PAUSED_HOST: u64 = 18;
+    pub const PAUSE_PLAN: u64 = 19;
+    pub const RELAY_RUN: u64 = 20;
+    /// The edits in a config file. Add the file's number.
+    pub const FILE_EDITS: u64 = 100;
+}
+
 /// A stream of random numbers, identified by a seed and a purpose.
 #[derive(Clone, Debug)]
 pub struct SimRng(onemac_testkit::Rng);
@@ -30,6 +57,11 @@ impl SimRng {
 
     /// Returns a random element of `from`.
     pub fn pick<T: Clone>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize].clone()
+        from[self.index(from.len())].clone()
+    }
+
+    /// Returns an index into a list of this length.
+    pub fn index(&mut self, len: usize) -> usize {
+        self.0.below(len)
     }
 }

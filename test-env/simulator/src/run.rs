@@ -7,10 +7,12 @@ use crate::clock::{MS, SimTime, nanos};
 use crate::config::{Config, Router, RunKind, on_slowest_clock};
 use crate::convergence::{describe_divergence, is_converged, is_served};
 use crate::fault::PlannedFault;
-use crate::mask::Mask;
 use crate::name::name;
-use crate::rng::SimRng;
+use crate::rng::{SimRng, stream};
 use crate::world::{Counts, Severity, ToleratedOverlaps, Violation, World, max_hold_down};
+
+/// The longest time that a command for another host may take to arrive, with a margin.
+const REMOTE_COMMAND_TIME: SimTime = 3300 * MS;
 
 /// Result of a run.
 #[derive(Clone, Debug)]
@@ -47,48 +49,51 @@ fn stability_period(config: &Config) -> SimTime {
 }
 
 /// Runs a plan until the first violation.
-pub fn run(config: &Config, plan: &[PlannedFault], tell: bool) -> Outcome {
-    execute(config, plan, tell, false)
+pub fn run(config: &Config, plan: &[PlannedFault], with_trace: bool) -> Outcome {
+    execute(config, plan, with_trace, Severity::TimeBound)
 }
 
 /// Runs a plan and returns its most severe violation. Only a safety violation or a permanent outage
 /// ends the run early, so that a lesser violation cannot hide either.
-pub fn run_to_end(config: &Config, plan: &[PlannedFault], tell: bool) -> Outcome {
-    execute(config, plan, tell, true)
+pub fn run_to_end(config: &Config, plan: &[PlannedFault], with_trace: bool) -> Outcome {
+    execute(config, plan, with_trace, Severity::PermanentOutage)
 }
 
-fn execute(config: &Config, plan: &[PlannedFault], tell: bool, goes_on: bool) -> Outcome {
+fn execute(
+    config: &Config,
+    plan: &[PlannedFault],
+    with_trace: bool,
+    stops_at: Severity,
+) -> Outcome {
+    let mut world = World::new(config.clone(), plan, Checks::new(config, plan));
+    world.trace = with_trace.then(Vec::new);
     let mut run = Run {
-        world: World::new(config.clone(), plan, Checks::new(config, plan)),
-        goes_on,
+        world,
+        stops_at,
         lesser: Vec::new(),
     };
-    run.world.trace = tell.then(Vec::new);
+
+    let last_fault = plan.last().map_or(0, |last| last.at);
     let result = run
-        .fault_phase(plan.last().map_or(0, |last| last.at))
+        .fault_phase(last_fault)
         .and_then(|()| run.recovery_phase());
-    let Run {
-        mut world, lesser, ..
-    } = run;
+
+    let worst_lesser = run.lesser.into_iter().min_by_key(|it| it.severity);
     Outcome {
-        counts: world.counts.clone(),
-        excused: world.tolerated_overlaps(),
+        excused: run.world.tolerated_overlaps(),
+        counts: run.world.counts,
         healed: result.as_ref().ok().copied(),
-        lasted: world.now,
-        violation: result.err().or_else(|| {
-            lesser
-                .into_iter()
-                .min_by_key(|violation| violation.severity)
-        }),
-        trace: world.trace.take().unwrap_or_default(),
+        lasted: run.world.now,
+        violation: result.err().or(worst_lesser),
+        trace: run.world.trace.unwrap_or_default(),
     }
 }
 
 /// A run in progress.
 struct Run {
     world: World,
-    /// Whether the run continues after a violation that is less severe than a permanent outage.
-    goes_on: bool,
+    /// The least severe class of violations that ends the run.
+    stops_at: Severity,
     /// The violations after which it has continued.
     lesser: Vec<Violation>,
 }
@@ -102,7 +107,8 @@ impl Run {
         {
             return Ok(());
         }
-        if !self.goes_on || violation.severity <= Severity::PermanentOutage {
+
+        if violation.severity <= self.stops_at {
             return Err(violation);
         }
         self.lesser.push(violation);
@@ -119,170 +125,210 @@ impl Run {
         }
     }
 
-    fn violation(&self, severity: Severity, property: &'static str, text: String) -> Violation {
-        Violation {
-            at: self.world.now,
-            severity,
-            property,
-            text,
-        }
+    /// Returns a violation that lists the hosts that do not have the expected slices.
+    fn divergence(&self, severity: Severity, property: &'static str) -> Violation {
+        let text = describe_divergence(&self.world);
+        self.world.violation(severity, property, text)
     }
 
     fn fault_phase(&mut self, last_fault: SimTime) -> Result<(), Violation> {
         let config = self.world.config.clone();
-        // At least one host must serve in whatever state an admin leaves the cluster. A command for
-        // another host may take up to three seconds to arrive.
-        let left_alone = if config.kind == RunKind::Admin {
-            (config.recovery_bound() * 5 / 4).max(3300 * MS)
-        } else {
-            0
-        };
-        self.advance(config.fault_phase_ms * MS + left_alone, |_| false)?;
-        if config.kind == RunKind::Persistent {
-            self.advance(
-                last_fault.max(self.world.now) + liveness::bound(&self.world) * 5 / 4,
-                |_| false,
-            )?;
+
+        // At least one host must serve in whatever state an admin leaves the cluster.
+        let mut end = config.fault_phase_ms * MS;
+        if config.kind == RunKind::Admin {
+            end += (config.recovery_bound() * 5 / 4).max(REMOTE_COMMAND_TIME);
         }
+        self.advance(end, |_| false)?;
+
+        if config.kind == RunKind::Persistent {
+            let end = last_fault.max(self.world.now) + liveness::bound(&self.world) * 5 / 4;
+            self.advance(end, |_| false)?;
+        }
+
         // Healing the faults now would hide whether the outage ever ends. No timer is longer than
         // the longest hold-down.
-        let end = self.world.now + max_hold_down();
-        if self.world.has_overdue_outage() && !self.advance(end, |w| !w.has_overdue_outage())? {
-            let text = describe_divergence(&self.world);
-            return Err(self.violation(
-                Severity::PermanentOutage,
-                "an outage ends while faults persist",
-                text,
-            ));
+        if self.world.has_overdue_outage() {
+            let end = self.world.now + max_hold_down();
+            if !self.advance(end, |world| !world.has_overdue_outage())? {
+                let property = "an outage ends while faults persist";
+                return Err(self.divergence(Severity::PermanentOutage, property));
+            }
         }
         Ok(())
     }
 
     /// Heals all faults, and returns the time until every slice had its owner.
     fn recovery_phase(&mut self) -> Result<SimTime, Violation> {
-        let config = self.world.config.clone();
-        let mut start = self.world.now;
         self.world.settle_config();
-        let returns = returning_hosts(&self.world, &mut SimRng::new(config.seed, 4));
-        self.world.heal(|host| returns.contains(&host));
-        if config.router == Router::RateLimited {
-            // Hosts whose probes this router drops keep yielding to the others, so the shares never
-            // settle.
-            self.advance(start + config.recovery_bound(), |_| false)?;
-            if !self.advance(start + max_hold_down() * 2, is_served)? {
-                let text = describe_divergence(&self.world);
-                return Err(self.violation(Severity::PermanentOutage, "healed in time", text));
-            }
-            return Ok(self.world.now - start);
+        let returning = returning_hosts(&self.world);
+        self.world.heal(|host| returning.contains(&host));
+
+        if self.world.config.router == Router::RateLimited {
+            return self.wait_until_served();
         }
-        // A host that received no VIP traffic or had a fault is held down for longer each time, and
-        // some faults only become apparent after they have healed. A reduced share returns in steps.
-        let is_held = |w: &World| {
-            (0..w.hosts.len()).any(|host| w.is_held_down(host) || w.has_reduced_share(host))
-        };
-        let held_until = start + max_hold_down();
-        let may_wait = |w: &World| is_held(w) && w.now < held_until;
-        // A slow start begins only once its host has joined, and the bound applies from its end.
-        let is_ramping = |w: &World| {
-            w.now < held_until && (0..w.hosts.len()).any(|host| w.has_reduced_share(host))
-        };
-        let mut is_late = false;
+
+        // A datagram sent before the faults healed may disturb the cluster once more, but not for
+        // longer than the bound.
+        let mut recovery = Recovery::new(&self.world);
         loop {
-            if may_wait(&self.world) {
-                self.advance(held_until, |w| !is_held(w))?;
-                start = self.world.now;
+            self.wait_until_converged(&mut recovery)?;
+            let recovery_time = self.world.now - recovery.bound_from;
+            if self.stays_converged()? {
+                return Ok(recovery_time);
             }
-            let end = if is_late {
-                held_until + max_hold_down()
-            } else {
-                start + config.recovery_bound()
-            };
-            let is_in_time = self.advance(end, |w| is_converged(w) || is_ramping(w))?;
-            if is_ramping(&self.world) {
-                continue;
+        }
+    }
+
+    /// Waits only until every slice is served, and returns how long that took. Hosts whose probes a
+    /// rate-limited router drops keep yielding to the others, so such a cluster never converges.
+    fn wait_until_served(&mut self) -> Result<SimTime, Violation> {
+        let healed_at = self.world.now;
+        self.advance(healed_at + self.world.config.recovery_bound(), |_| false)?;
+
+        if !self.advance(healed_at + max_hold_down() * 2, is_served)? {
+            return Err(self.divergence(Severity::PermanentOutage, "healed in time"));
+        }
+        Ok(self.world.now - healed_at)
+    }
+
+    /// Waits until the cluster has converged, and records a violation if that exceeds the bound.
+    fn wait_until_converged(&mut self, recovery: &mut Recovery) -> Result<(), Violation> {
+        loop {
+            if recovery.may_wait(&self.world) {
+                self.advance(recovery.waits_end_at, |world| !is_waiting(world))?;
+                recovery.bound_from = self.world.now;
             }
-            if !is_in_time {
-                if may_wait(&self.world) {
-                    continue;
-                }
-                let severity = if is_late {
+
+            // A slow start begins only once its host has joined.
+            let deadline = recovery.deadline(&self.world.config);
+            let is_in_time = self.advance(deadline, |world| {
+                is_converged(world) || recovery.is_ramping(world)
+            })?;
+            if is_in_time && !recovery.is_ramping(&self.world) {
+                return Ok(());
+            }
+
+            // Some faults only become apparent, and start a hold-down, after they have healed.
+            if !recovery.may_wait(&self.world) {
+                let severity = if recovery.is_overdue {
                     Severity::PermanentOutage
                 } else {
                     Severity::TimeBound
                 };
-                self.record(self.violation(
-                    severity,
-                    "healed in time",
-                    describe_divergence(&self.world),
-                ))?;
-                is_late = true;
-                continue;
-            }
-            let whole_since = self.world.now;
-            // A datagram sent before the faults healed may disturb the cluster once more, but not
-            // for longer than the bound.
-            let patience = reset_bound(&config);
-            let unanswered = |w: &World| {
-                w.now >= whole_since + patience && !w.missing_resets(patience).is_empty()
-            };
-            if !self.advance(whole_since + stability_period(&config), |w| {
-                !is_converged(w) || unanswered(w)
-            })? {
-                return Ok(whole_since - start);
-            }
-            if is_converged(&self.world) {
-                let text = describe_missing_resets(&self.world, patience);
-                self.record(self.violation(
-                    Severity::TimeBound,
-                    "clients of the dead are told",
-                    text,
-                ))?;
-                return Ok(whole_since - start);
+                self.record(self.divergence(severity, "healed in time"))?;
+                recovery.is_overdue = true;
             }
         }
     }
+
+    /// Returns whether no slice moves during the stability period. Meanwhile, clients must get
+    /// resets for the connections that were lost.
+    fn stays_converged(&mut self) -> Result<bool, Violation> {
+        let bound = reset_bound(&self.world.config);
+        let resets_due_at = self.world.now + bound;
+        let end = self.world.now + stability_period(&self.world.config);
+
+        let has_problem = self.advance(end, |world| {
+            let lacks_resets =
+                world.now >= resets_due_at && !world.missing_resets(bound).is_empty();
+            lacks_resets || !is_converged(world)
+        })?;
+        if !has_problem {
+            return Ok(true);
+        }
+        if !is_converged(&self.world) {
+            return Ok(false);
+        }
+
+        let text = describe_missing_resets(&self.world, bound);
+        let property = "clients of the dead are told";
+        self.record(self.world.violation(Severity::TimeBound, property, text))?;
+        Ok(true)
+    }
+}
+
+/// The time limits of a recovery phase.
+struct Recovery {
+    /// When the faults healed, or the last hold-down or ramp ended.
+    bound_from: SimTime,
+    /// When all hold-downs and ramps must have ended.
+    waits_end_at: SimTime,
+    /// Whether the bound has been exceeded, so that only a permanent outage is left to find.
+    is_overdue: bool,
+}
+
+impl Recovery {
+    fn new(world: &World) -> Self {
+        Recovery {
+            bound_from: world.now,
+            waits_end_at: world.now + max_hold_down(),
+            is_overdue: false,
+        }
+    }
+
+    fn deadline(&self, config: &Config) -> SimTime {
+        if self.is_overdue {
+            self.waits_end_at + max_hold_down()
+        } else {
+            self.bound_from + config.recovery_bound()
+        }
+    }
+
+    fn may_wait(&self, world: &World) -> bool {
+        world.now < self.waits_end_at && is_waiting(world)
+    }
+
+    fn is_ramping(&self, world: &World) -> bool {
+        world.now < self.waits_end_at && has_reduced_share(world)
+    }
+}
+
+fn is_waiting(world: &World) -> bool {
+    has_hold_down(world) || has_reduced_share(world)
+}
+
+fn has_hold_down(world: &World) -> bool {
+    (0..world.hosts.len()).any(|host| world.is_held_down(host))
+}
+
+fn has_reduced_share(world: &World) -> bool {
+    (0..world.hosts.len()).any(|host| world.has_reduced_share(host))
 }
 
 /// Chooses which hosts come back. In most runs all of them do. In the others, only as many return
 /// as the survivors need in order to serve.
-fn returning_hosts(world: &World, rng: &mut SimRng) -> Vec<usize> {
-    let all = world.config.hosts;
-    if rng.chance(700) {
-        return (0..all).collect();
+fn returning_hosts(world: &World) -> Vec<usize> {
+    let hosts = 0..world.config.hosts;
+    let all_return = SimRng::new(world.config.seed, stream::RETURNING_HOSTS).chance(700);
+    if all_return {
+        return hosts.collect();
     }
-    let mut runs: Vec<bool> = world
-        .hosts
-        .iter()
-        .map(|h| h.node.is_some() && !h.is_leaving())
-        .collect();
-    let mut returns = Vec::new();
-    for host in 0..all {
-        let weight: u32 = (0..all)
-            .filter(|&h| runs[h])
-            .map(|h| u32::from(world.cluster.hosts[&name(h)]))
-            .sum();
-        let count = runs.iter().filter(|&&r| r).count();
-        let enough = world.config.partition == Partition::Serve || count * 2 > all;
-        if (weight == 0 || !enough) && !runs[host] {
-            runs[host] = true;
-            returns.push(host);
+
+    let (mut running, stopped): (Vec<usize>, Vec<usize>) =
+        hosts.partition(|&host| world.hosts[host].is_staying());
+    let mut returning = Vec::new();
+    for host in stopped {
+        if !are_enough_to_serve(world, &running) {
+            running.push(host);
+            returning.push(host);
         }
     }
-    returns
+    returning
 }
 
-fn describe_missing_resets(world: &World, patience: SimTime) -> String {
-    let line = |(host, slices): (usize, Mask)| {
-        format!(
-            "{} is silent about {:?}",
-            name(host),
-            slices.iter().collect::<Vec<_>>()
-        )
-    };
-    world
-        .missing_resets(patience)
-        .into_iter()
-        .map(line)
-        .collect::<Vec<_>>()
-        .join("; ")
+fn are_enough_to_serve(world: &World, hosts: &[usize]) -> bool {
+    let has_weight = hosts
+        .iter()
+        .any(|&host| world.cluster.hosts[&name(host)] > 0);
+    let is_majority = hosts.len() * 2 > world.config.hosts;
+    has_weight && (is_majority || world.config.partition == Partition::Serve)
+}
+
+fn describe_missing_resets(world: &World, bound: SimTime) -> String {
+    let mut lines = Vec::new();
+    for (host, slices) in world.missing_resets(bound) {
+        lines.push(format!("{} is silent about {slices:?}", name(host)));
+    }
+    lines.join("; ")
 }

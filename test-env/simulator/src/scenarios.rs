@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use onemac_core::node::{Mutation, Node, Partition, Status};
+use onemac_core::service::Service;
+use onemac_core::time::Timing;
+
 use crate::check::Checks;
 use crate::clock::MS;
-use crate::config::{CONNECTIONS_CLOSE_PERMILLE, Config, Router, RunKind, ShareChanges};
+use crate::config::{CONNECTIONS_CLOSE_PERMILLE, Config, Router, RunKind, ShareChanges, Variants};
 use crate::convergence::is_converged;
 use crate::fault::{Fault, HostSet, PlannedFault};
 use crate::network::Impairment;
 use crate::run::run;
 use crate::world::{Violation, World};
-use onemac_core::node::{Mutation, Node, Partition, Status};
-use onemac_core::service::Service;
-use onemac_core::time::Timing;
 
 /// Returns the parameters of a fault-free cluster with the default timing.
 pub fn config(hosts: usize, partition: Partition) -> Config {
@@ -40,12 +41,13 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         mutation: None,
         relay: None,
         shares: ShareChanges::None,
+        variants: Variants::default(),
     }
 }
 
 /// Schedules a fault at the given time in milliseconds.
 pub fn at(ms: u64, fault: Fault) -> PlannedFault {
-    PlannedFault { at: ms * MS, fault }
+    PlannedFault::at_ms(ms, fault)
 }
 
 /// Runs the same faults with several seeds and returns the violations.
@@ -60,6 +62,7 @@ pub fn violations(
         mutation,
         ..config.clone()
     });
+
     configs
         .filter_map(|config| run(&config, plan, false).violation)
         .collect()
@@ -67,7 +70,7 @@ pub fn violations(
 
 /// Returns the set of these hosts.
 pub fn bits(hosts: &[usize]) -> HostSet {
-    hosts.iter().map(|h| 1 << h).sum()
+    hosts.iter().map(|host| 1 << host).sum()
 }
 
 /// Returns a fault that drops all datagrams from `from` to `to`.
@@ -102,19 +105,14 @@ pub fn no_datagrams(hosts: usize) -> Vec<PlannedFault> {
         no_datagrams: true,
         ..Impairment::default()
     };
-    (0..hosts)
-        .map(|host| {
-            at(
-                3900,
-                Fault::Port {
-                    host,
-                    into,
-                    out: Impairment::default(),
-                    ms: 6000,
-                },
-            )
-        })
-        .collect()
+
+    let faults = (0..hosts).map(|host| Fault::Port {
+        host,
+        into,
+        out: Impairment::default(),
+        ms: 6000,
+    });
+    faults.map(|fault| at(3900, fault)).collect()
 }
 
 /// Returns a cluster that has converged, so that every slice has its owner, and has then been idle
@@ -124,7 +122,7 @@ pub fn converged_cluster(config: &Config) -> World {
     assert_eq!(
         world.run(6000 * MS, is_converged),
         Ok(true),
-        "the cluster never came to be"
+        "the cluster did not converge"
     );
     advance(&mut world, 2000);
     world

@@ -11,38 +11,38 @@ use crate::world::Violation;
 pub fn shorten(
     config: &Config,
     plan: &[PlannedFault],
-    first: &Violation,
+    original: &Violation,
 ) -> (Vec<PlannedFault>, Violation) {
-    let fails = |plan: &[PlannedFault]| {
-        run(config, plan, false)
-            .violation
-            .filter(|v| v.property == first.property)
-    };
-    let mut best = (plan.to_vec(), first.clone());
+    let mut plan = plan.to_vec();
+    let mut violation = original.clone();
     let mut parts = 2;
-    while best.0.len() >= 2 {
-        let size = best.0.len().div_ceil(parts);
-        let without = |i: usize| -> Vec<PlannedFault> {
-            let part = i * size..((i + 1) * size).min(best.0.len());
-            best.0
-                .iter()
-                .enumerate()
-                .filter(|(n, _)| !part.contains(n))
-                .map(|(_, p)| p.clone())
-                .collect()
-        };
-        let shorter = (0..best.0.len().div_ceil(size)).find_map(|i| {
-            let plan = without(i);
-            fails(&plan).map(|violation| (plan, violation))
-        });
-        match shorter {
+
+    while plan.len() >= 2 {
+        let part_size = plan.len().div_ceil(parts);
+        match remove_one_part(config, &plan, part_size, original.property) {
             Some(shorter) => {
-                best = shorter;
+                (plan, violation) = shorter;
                 parts = (parts - 1).max(2);
             }
-            None if size == 1 => break,
-            None => parts = (parts * 2).min(best.0.len()),
+            None if part_size == 1 => break,
+            None => parts = (parts * 2).min(plan.len()),
         }
     }
-    best
+    (plan, violation)
+}
+
+/// Returns the plan without the first part that is not needed to violate `property`.
+fn remove_one_part(
+    config: &Config,
+    plan: &[PlannedFault],
+    part_size: usize,
+    property: &str,
+) -> Option<(Vec<PlannedFault>, Violation)> {
+    (0..plan.len()).step_by(part_size).find_map(|start| {
+        let end = plan.len().min(start + part_size);
+        let shorter = [&plan[..start], &plan[end..]].concat();
+
+        let violation = run(config, &shorter, false).violation?;
+        (violation.property == property).then_some((shorter, violation))
+    })
 }

@@ -8,7 +8,7 @@ use onemac_core::node::{Mutation, Partition};
 use crate::clock::SimTime;
 use crate::config::{Config, Router, ShareChanges};
 use crate::fault::plan;
-use crate::run::run_to_end;
+use crate::run::{Outcome, run_to_end};
 use crate::world::{Counts, ToleratedOverlaps, Violation};
 
 /// The kinds of runs in a series.
@@ -66,6 +66,7 @@ impl Series {
             Runs::Pauses => Config::pauses_from_seed(seed, self.hosts),
             Runs::Persistent => Config::persistent_from_seed(seed, self.hosts, self.partition),
         };
+
         Config {
             mutation: self.mutation,
             ..config
@@ -93,57 +94,74 @@ pub struct Summary {
     pub violations: Vec<(u64, Violation)>,
 }
 
+impl Summary {
+    /// Returns a percentile of the recovery times, as a fraction of the bound.
+    pub fn recovery_percentile(&self, percent: usize) -> f64 {
+        let rank = self.healed.len() * percent / 100;
+        let permille = self.healed.get(rank).or(self.healed.last());
+        permille.map_or(0.0, |permille| f64::from(*permille) / 1000.0)
+    }
+
+    fn add(&mut self, config: &Config, outcome: Outcome) {
+        self.runs += 1;
+        self.counts.add(&outcome.counts);
+        self.lasted += u128::from(outcome.lasted);
+        self.excused.times += outcome.excused.times;
+        self.excused.lasted += outcome.excused.lasted;
+
+        if let Some(recovery_time) = outcome.healed {
+            let permille = recovery_time * 1000 / config.recovery_bound();
+            self.healed.push(permille as u32);
+            self.slowest = self.slowest.max(recovery_time);
+        }
+
+        if let Some(violation) = outcome.violation {
+            self.violations.push((config.seed, violation));
+        }
+    }
+}
+
 /// Executes all runs, periodically calling `progress` with the number of completed runs.
 pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
-    let next = AtomicU64::new(0);
-    let total = Mutex::new(Summary::default());
-    let work = || {
-        loop {
-            let n = next.fetch_add(1, Ordering::Relaxed);
-            if n >= series.seeds {
-                return;
-            }
-            let seed = series.from + n;
-            let config = series.config(seed);
-            let outcome = run_to_end(&config, &plan(&config), false);
-            let Ok(mut total) = total.lock() else { return };
-            total.runs += 1;
-            for (kind, count) in &outcome.counts.faults {
-                *total.counts.faults.entry(kind.clone()).or_default() += count;
-            }
-            total.counts.impact_checked += outcome.counts.impact_checked;
-            total.counts.datagrams += outcome.counts.datagrams;
-            total.counts.router_probes += outcome.counts.router_probes;
-            total.counts.lost_leases += outcome.counts.lost_leases;
-            total.counts.commits += outcome.counts.commits;
-            total.counts.list_requests += outcome.counts.list_requests;
-            total.counts.lists += outcome.counts.lists;
-            total.counts.late_lists += outcome.counts.late_lists;
-            total.lasted += u128::from(outcome.lasted);
-            total.excused.times += outcome.excused.times;
-            total.excused.lasted += outcome.excused.lasted;
-            if let Some(healed) = outcome.healed {
-                total
-                    .healed
-                    .push((healed * 1000 / config.recovery_bound()) as u32);
-                total.slowest = total.slowest.max(healed);
-            }
-            if let Some(violation) = outcome.violation {
-                total.violations.push((seed, violation));
-                if total.violations.len() >= series.max_violations {
-                    next.store(series.seeds, Ordering::Relaxed);
-                }
-            }
-            progress(total.runs);
-        }
-    };
+    let next_run = AtomicU64::new(0);
+    let summary = Mutex::new(Summary::default());
+
     std::thread::scope(|scope| {
         for _ in 0..series.threads.max(1) {
-            scope.spawn(work);
+            scope.spawn(|| run_worker(series, &next_run, &summary, &progress));
         }
     });
-    let mut total = total.into_inner().unwrap_or_default();
-    total.violations.sort_by_key(|(seed, _)| *seed);
-    total.healed.sort_unstable();
-    total
+
+    let mut summary = summary.into_inner().unwrap_or_default();
+    summary.violations.sort_by_key(|(seed, _)| *seed);
+    summary.healed.sort_unstable();
+    summary
+}
+
+/// Executes runs until none is left, or the series has found enough violations.
+fn run_worker(
+    series: &Series,
+    next_run: &AtomicU64,
+    summary: &Mutex<Summary>,
+    progress: impl Fn(u64),
+) {
+    loop {
+        let number = next_run.fetch_add(1, Ordering::Relaxed);
+        if number >= series.seeds {
+            return;
+        }
+
+        let config = series.config(series.from + number);
+        let outcome = run_to_end(&config, &plan(&config), false);
+        let has_failed = outcome.violation.is_some();
+
+        let Ok(mut summary) = summary.lock() else {
+            return;
+        };
+        summary.add(&config, outcome);
+        if has_failed && summary.violations.len() >= series.max_violations {
+            next_run.store(series.seeds, Ordering::Relaxed);
+        }
+        progress(summary.runs);
+    }
 }

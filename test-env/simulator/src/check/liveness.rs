@@ -7,14 +7,11 @@
 use std::time::Duration;
 
 use onemac_core::node::{LOSSY_PEER_TIMEOUT, Partition};
-use onemac_core::service::Service;
 use onemac_core::view::Cluster;
 
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::{Config, on_slowest_clock};
-use crate::mask::Mask;
 use crate::name::index;
-use crate::network::Impairment;
 use crate::world::{Host, Severity, Violation, World};
 
 /// Loss of incoming frames, in permille, from which a host is of no use to its clients.
@@ -37,20 +34,29 @@ pub fn cut_off_bound(config: &Config) -> SimTime {
 /// Returns the time bound that applies under the world's current faults.
 pub fn bound(world: &World) -> SimTime {
     let config = &world.config;
-    let agents = || world.hosts.iter().filter(|host| host.node.is_some());
-    let isolation_timeout = on_slowest_clock(config.timing.isolation_timeout());
-    let more = |host: &Host| match () {
-        () if host.port != Default::default() || (1..1000).contains(&host.uplink_loss) => {
-            on_slowest_clock(LOSSY_PEER_TIMEOUT)
-        }
-        () if host.cannot_receive > 0 && !host.unplugged => isolation_timeout,
-        // The wait for client frames begins when the probes have failed.
-        () if host.uplink_loss > 0 => cut_off_bound(config) + isolation_timeout,
-        () if host.has_broken_client_path() && !host.unplugged => cut_off_bound(config),
-        () => 0,
-    };
+    let running = world.hosts.iter().filter(|host| host.node.is_some());
+    let slowest_detection = running.map(|host| detection_time(config, host)).max();
+
     // On an idle network, the first client frame arrives later.
-    config.recovery_bound() + config.frames_every_ms * MS + agents().map(more).max().unwrap_or(0)
+    config.recovery_bound() + config.frames_every_ms * MS + slowest_detection.unwrap_or(0)
+}
+
+/// Returns how long a host may take to notice its current network fault.
+fn detection_time(config: &Config, host: &Host) -> SimTime {
+    let isolation_timeout = on_slowest_clock(config.timing.isolation_timeout());
+
+    if host.port.is_impaired() || host.has_lossy_uplink() {
+        on_slowest_clock(LOSSY_PEER_TIMEOUT)
+    } else if host.cannot_receive > 0 && !host.unplugged {
+        isolation_timeout
+    } else if host.uplink_loss > 0 {
+        // The wait for client frames begins when the probes have failed.
+        cut_off_bound(config) + isolation_timeout
+    } else if host.has_broken_client_path() && !host.unplugged {
+        cut_off_bound(config)
+    } else {
+        0
+    }
 }
 
 impl Liveness {
@@ -60,30 +66,28 @@ impl Liveness {
 
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
         // Every bound is at least one heartbeat, so the computation can usually be skipped.
-        if world.now - self.since < nanos(world.config.timing.heartbeat) {
+        let elapsed = world.now - self.since;
+        if elapsed < nanos(world.config.timing.heartbeat) {
             return Ok(());
         }
-        let unserved = if is_covered(world) {
-            unserved(world)
-        } else {
-            Vec::new()
-        };
+
+        let unserved = unserved(world);
         if unserved.is_empty() {
-            (self.since, self.is_overdue) = (world.now, false);
-        } else if !self.is_overdue && world.now - self.since > bound(world) {
-            self.is_overdue = true;
-            let text = format!(
-                "slices {unserved:?} are unserved for {} ms",
-                (world.now - self.since) / MS
-            );
-            return Err(Violation {
-                at: world.now,
-                severity: Severity::TimeBound,
-                property: "clients of a healthy host are served",
-                text,
-            });
+            self.since = world.now;
+            self.is_overdue = false;
+            return Ok(());
         }
-        Ok(())
+        if self.is_overdue || elapsed <= bound(world) {
+            return Ok(());
+        }
+
+        self.is_overdue = true;
+        let text = format!("slices {unserved:?} are unserved for {} ms", elapsed / MS);
+        Err(world.violation(
+            Severity::TimeBound,
+            "clients of a healthy host are served",
+            text,
+        ))
     }
 }
 
@@ -92,7 +96,7 @@ fn is_covered(world: &World) -> bool {
     world.has_clients()
         && world.foreign_owners == 0
         && !world.has_unmodelled_machines
-        && !world.config.has_unsupported_release()
+        && !world.config.has_first_release()
 }
 
 /// Returns whether nothing is wrong with a host or with its path to the clients.
@@ -102,20 +106,14 @@ fn is_healthy(world: &World, host: &Host) -> bool {
         && host.kernel.stuck_until.max(host.kernel.no_renewals_until) <= world.now
         && !host.is_leaving()
         && !host.has_broken_client_path()
-        && host.port == <(Impairment, Impairment)>::default()
+        && !host.port.is_impaired()
 }
 
 /// Returns whether two hosts have the same secret, protocol version and config, so that they can
 /// serve together.
 fn are_compatible(a: &Host, b: &Host) -> bool {
-    let side = |host: &Host| {
-        (
-            host.uses_old_secret,
-            host.version,
-            host.node.as_ref().map(|it| it.config()),
-        )
-    };
-    side(a) == side(b)
+    let [config_a, config_b] = [a, b].map(|host| host.node.as_ref().map(|agent| agent.config()));
+    a.uses_old_secret == b.uses_old_secret && a.version == b.version && config_a == config_b
 }
 
 /// Returns whether the clients of a host count as served.
@@ -125,117 +123,108 @@ fn are_compatible(a: &Host, b: &Host) -> bool {
 /// can hosts behind a failed uplink tell that from an idle network if they have never learned of a
 /// machine outside the cluster.
 fn is_reachable(world: &World, host: &Host) -> bool {
-    host.uplink_loss > 0 && !world.has_probe_target(host)
-        || !host.has_broken_client_path()
-            && (host.port.0.loss < UNUSABLE_LOSS || !world.can_probe(host))
+    let seems_idle = host.uplink_loss > 0 && !world.has_probe_target(host);
+    let knows_of_heavy_loss = host.port.inbound.loss >= UNUSABLE_LOSS && world.can_probe(host);
+    seems_idle || (!host.has_broken_client_path() && !knows_of_heavy_loss)
 }
 
 /// Returns the slices that a healthy host could serve and that no reachable host serves.
 fn unserved(world: &World) -> Vec<u32> {
-    let (serves, slices, all) = (
-        world.served_slices(),
-        world.config.slices,
-        0..world.hosts.len(),
-    );
-    let reachable = || {
-        all.clone()
-            .filter(|host| is_reachable(world, &world.hosts[*host]))
-    };
-    let served = reachable().fold(Mask::default(), |served, host| served.or(&serves[host]));
-    if served.len() == slices * world.config.services.len() as u32 {
+    let served = world.slices_served_by(|host| is_reachable(world, host));
+    if !is_covered(world) || served.len() == world.config.total_slices() {
         return Vec::new();
     }
-    // Hosts that cannot agree with a serving host must stand by, even if a service's `hosts` are
-    // all among them.
-    let is_serving = |host: &usize| !serves[*host].is_empty();
-    let serving = all.clone().find(is_serving).map(|host| &world.hosts[host]);
-    let mut healthy = all
-        .clone()
-        .filter(|host| is_healthy(world, &world.hosts[*host]))
-        .peekable();
-    let first = healthy.peek().map(|host| &world.hosts[*host]);
-    let Some(side) = serving.or(first) else {
+
+    servable_services(world, &available_hosts(world))
+        .into_iter()
+        .flat_map(|service| world.config.slices_of(service))
+        .filter(|slice| !served.contains(*slice))
+        .collect()
+}
+
+/// Returns the healthy hosts that are free to serve. Hosts that cannot agree with a serving host
+/// must stand by, even if a service's `hosts` are all among them.
+fn available_hosts(world: &World) -> Vec<usize> {
+    let mut hosts: Vec<usize> = (0..world.hosts.len()).collect();
+    hosts.retain(|&host| is_healthy(world, &world.hosts[host]));
+
+    let first_serving = world.served_slices().iter().position(|it| !it.is_empty());
+    let Some(reference) = first_serving.or(hosts.first().copied()) else {
         return Vec::new();
     };
-    let is_blocked_by = |host: usize, other: usize| {
-        let h = &world.hosts[other];
-        let loses_frames_unknowingly = h.port != Default::default() && !world.can_probe(h);
-        h.node
-            .as_ref()
-            .is_some_and(|agent| agent.state().is_serving())
-            && (world.network.is_cut(host, other) || loses_frames_unknowingly)
-    };
-    let can_agree = |host: &usize| {
-        are_compatible(side, &world.hosts[*host])
-            && !reachable().any(|other| is_blocked_by(*host, other))
-    };
-    let servable = servable(world, &healthy.filter(can_agree).collect::<Vec<_>>());
-    servable
-        .into_iter()
-        .flat_map(|i| i * slices..(i + 1) * slices)
-        .filter(|it| !served.contains(*it))
-        .collect()
+
+    hosts.retain(|&host| are_compatible(&world.hosts[reference], &world.hosts[host]));
+    hosts.retain(|&host| !is_unheard_by_a_serving_peer(world, host));
+    hosts
+}
+
+fn is_unheard_by_a_serving_peer(world: &World, host: usize) -> bool {
+    world.hosts.iter().enumerate().any(|(peer, machine)| {
+        let is_serving = machine.state().is_some_and(|state| state.is_serving());
+        let loses_frames_unknowingly = machine.port.is_impaired() && !world.can_probe(machine);
+        let cannot_hear = world.network.is_cut(host, peer) || loses_frames_unknowingly;
+        is_serving && is_reachable(world, machine) && cannot_hear
+    })
 }
 
 /// Returns the indexes of the services that the config allows these hosts to serve without the
 /// others.
-fn servable(world: &World, hosts: &[usize]) -> Vec<u32> {
+fn servable_services(world: &World, hosts: &[usize]) -> Vec<usize> {
     let Some(agent) = hosts
         .first()
         .and_then(|host| world.hosts[*host].node.as_ref())
     else {
         return Vec::new();
     };
+
     let cluster = agent.configs.start_params().cluster;
     let hosts = match world.config.partition {
         Partition::Serve => hosts.to_vec(),
         Partition::Majority => largest_quorum(world, &cluster, hosts),
     };
+
     let mut members = world.members(|host| hosts.contains(&host));
-    members
-        .values_mut()
-        .for_each(|member| (member.eligible, member.no_delivery) = (true, false));
-    members
-        .values_mut()
-        .for_each(|member| member.set_last_resort());
-    let has_owner = |service: &Service| service.table(&cluster, &members).owner(0).is_some();
-    cluster
-        .services
-        .iter()
-        .zip(0..)
-        .filter(|(service, _)| has_owner(service))
-        .map(|(_, i)| i)
+    for member in members.values_mut() {
+        member.eligible = true;
+        member.no_delivery = false;
+        member.set_last_resort();
+    }
+
+    let services = cluster.services.iter().enumerate();
+    services
+        .filter(|(_, service)| service.table(&cluster, &members).owner(0).is_some())
+        .map(|(index, _)| index)
         .collect()
 }
 
 /// Returns the largest quorum among these hosts whose links to each other all work, or no hosts if
 /// there is none.
 fn largest_quorum(world: &World, cluster: &Cluster, hosts: &[usize]) -> Vec<usize> {
-    let is_quorum = |group: &Vec<usize>| {
-        Partition::Majority.allows_serving(cluster, |host| {
-            index(host).is_some_and(|it| group.contains(&it))
-        })
-    };
-    let has_link = |a: usize, b: usize| world.network.impairments(a, b).is_empty();
-    // Grow a group from each host. This is exact for the cuts that persistent runs use.
-    let group_of = |first: &usize| {
-        hosts
-            .iter()
-            .filter(|host| *host != first)
-            .fold(vec![*first], |mut group, host| {
-                if group
-                    .iter()
-                    .all(|member| has_link(*member, *host) && has_link(*host, *member))
-                {
-                    group.push(*host);
-                }
-                group
-            })
-    };
-    hosts
+    let groups = hosts
         .iter()
-        .map(group_of)
-        .filter(is_quorum)
-        .max_by_key(Vec::len)
-        .unwrap_or_default()
+        .map(|&first| connected_group(world, first, hosts));
+    let quorums = groups.filter(|group| {
+        Partition::Majority.allows_serving(cluster, |host| {
+            index(host).is_some_and(|host| group.contains(&host))
+        })
+    });
+    quorums.max_by_key(Vec::len).unwrap_or_default()
+}
+
+/// Grows a group of hosts whose links to each other all work. Doing so greedily is exact for the
+/// cuts that persistent runs use.
+fn connected_group(world: &World, first: usize, candidates: &[usize]) -> Vec<usize> {
+    let network = &world.network;
+    let mut group = vec![first];
+
+    for &host in candidates.iter().filter(|&&host| host != first) {
+        let reaches_all = group.iter().all(|&member| {
+            network.impairments(member, host).is_empty()
+                && network.impairments(host, member).is_empty()
+        });
+        if reaches_all {
+            group.push(host);
+        }
+    }
+    group
 }

@@ -12,14 +12,14 @@ use crate::world::{Severity, Violation, World};
 
 #[derive(Debug, Default)]
 pub(super) struct Majority {
-    asked: bool,
+    is_required: bool,
     lease: SimTime,
 }
 
 impl Majority {
     pub(super) fn new(config: &Config) -> Self {
         Majority {
-            asked: config.partition == Partition::Majority,
+            is_required: config.partition == Partition::Majority,
             // The lease in real time on the slowest clock, plus the delay with which kernels notice
             // that it has expired.
             lease: on_slowest_clock(config.timing.lease) + 12 * MS,
@@ -27,18 +27,21 @@ impl Majority {
     }
 
     pub(super) fn check(&self, world: &World, host: usize) -> Result<(), Violation> {
-        if !self.asked || world.accepted_slices(host).is_empty() {
+        if !self.is_required || world.accepted_slices(host).is_empty() {
             return Ok(());
         }
+
         let all = world.hosts.len();
         let since = world.now.saturating_sub(self.lease);
-        let fresh =
+        let has_heard =
             |other: usize| other == host || world.knowledge.last_report_time(host, other) >= since;
-        let count = (0..all).filter(|&h| fresh(h)).count();
+        let count = (0..all).filter(|&other| has_heard(other)).count();
+
         // Host 0 sorts first by name, because there are at most ten hosts.
-        if count * 2 > all || count * 2 == all && fresh(0) {
+        if count * 2 > all || (count * 2 == all && has_heard(0)) {
             return Ok(());
         }
+
         Err(Violation {
             at: world.now,
             severity: Severity::Safety,

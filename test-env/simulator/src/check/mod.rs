@@ -8,6 +8,7 @@ mod majority;
 mod owners;
 mod pauses;
 mod resets;
+mod run_class;
 mod served;
 
 use onemac_core::node::Event as Decision;
@@ -25,7 +26,7 @@ use crate::world::{Observer, ToleratedOverlaps, Violation, World, WorldChange};
 pub struct Checks {
     owners: OwnershipChecker,
     majority: majority::Majority,
-    share: blast_radius::BlastRadiusChecker,
+    blast_radius: blast_radius::BlastRadiusChecker,
     pauses: pauses::Pauses,
     served: served::Served,
     liveness: liveness::Liveness,
@@ -36,12 +37,17 @@ impl Checks {
     /// Creates the checkers for a run with this plan.
     pub fn new(config: &Config, plan: &[PlannedFault]) -> Self {
         Checks {
-            owners: OwnershipChecker::new(config, plan.iter().any(|p| p.fault.can_partition())),
+            owners: OwnershipChecker::new(config, plan.iter().any(|it| it.fault.can_partition())),
             majority: majority::Majority::new(config),
-            share: blast_radius::BlastRadiusChecker::new(config, plan),
+            blast_radius: blast_radius::BlastRadiusChecker::new(config, plan),
             pauses: pauses::Pauses::new(config, plan),
             ..Checks::default()
         }
+    }
+
+    /// Keeps a violation for the next check to return, unless there is an earlier one.
+    fn keep_first(&mut self, violation: Option<Violation>) {
+        self.found = self.found.take().or(violation);
     }
 }
 
@@ -50,15 +56,17 @@ impl Observer for Checks {
         self.found.is_some() || self.owners.has_overlap()
     }
 
-    fn check(&mut self, world: &World, moved: WorldChange) -> Result<(), Violation> {
+    fn check(&mut self, world: &World, change: WorldChange) -> Result<(), Violation> {
         if let Some(found) = self.found.take() {
             return Err(found);
         }
+
         self.owners.check(world)?;
-        if moved != WorldChange::Nothing {
+        if change != WorldChange::Nothing {
             resets::check(world)?;
         }
-        let hosts = match moved {
+
+        let hosts = match change {
             WorldChange::Nothing => return Ok(()),
             WorldChange::Kernel(host) => host..host + 1,
             WorldChange::Time => 0..world.hosts.len(),
@@ -68,13 +76,14 @@ impl Observer for Checks {
             claims::check(world, host)?;
             self.majority.check(world, host)?;
         }
+
         // These checks come last and report each finding once, so that a run can go on without
         // missing anything else.
-        if let Err(violation) = self.share.check(world, moved) {
-            self.share.disarm();
+        if let Err(violation) = self.blast_radius.check(world, change) {
+            self.blast_radius.disarm();
             return Err(violation);
         }
-        if moved == WorldChange::Time {
+        if change == WorldChange::Time {
             self.served.check(world)?;
             self.liveness.check(world)?;
         }
@@ -86,43 +95,37 @@ impl Observer for Checks {
     }
 
     fn on_disturbance(&mut self, world: &World) {
-        self.share.on_disturbance(world);
+        self.blast_radius.on_disturbance(world);
         self.served.on_disturbance(world.now);
         self.liveness.on_disturbance(world.now);
     }
 
     fn on_heal(&mut self) -> bool {
         self.pauses.disarm();
-        self.share.disarm()
+        self.blast_radius.disarm()
     }
 
     fn on_agent_exit(&mut self, host: usize) {
-        self.share.on_agent_exit(host);
+        self.blast_radius.on_agent_exit(host);
     }
 
     fn on_decision(&mut self, host: usize, decision: &Decision, now: SimTime) {
-        self.share.on_decision(host, decision, now);
+        self.blast_radius.on_decision(host, decision, now);
         let violation = self.pauses.on_decision(host, decision, now);
-        self.found = self.found.take().or(violation);
+        self.keep_first(violation);
     }
 
     fn on_publish(&mut self, world: &World, host: usize, report: &Report) {
-        self.found = self
-            .found
-            .take()
-            .or(claims::check_published_report(world, host, report));
+        self.keep_first(claims::check_published_report(world, host, report).err());
     }
 
     fn on_connections_cut(&mut self, host: usize, cut: &Mask, now: SimTime) {
-        self.share.on_connections_cut(host, cut, now);
+        self.blast_radius.on_connections_cut(host, cut, now);
         self.on_connections_reset(host, cut, now);
     }
 
     fn on_connections_reset(&mut self, host: usize, reset: &Mask, now: SimTime) {
-        self.found = self
-            .found
-            .take()
-            .or(self.pauses.on_connections_lost(host, reset, now));
+        self.keep_first(self.pauses.on_connections_lost(host, reset, now));
     }
 
     fn tolerated_overlaps(&self) -> ToleratedOverlaps {

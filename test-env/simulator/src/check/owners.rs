@@ -19,18 +19,18 @@ use crate::world::{Severity, ToleratedOverlaps, Violation, World};
 /// Checker for slices that have two owners.
 #[derive(Debug, Default)]
 pub struct OwnershipChecker {
-    excuses: bool,
+    tolerates_partitions: bool,
     /// Start of the current tolerated overlap between two hosts.
-    overlap: Option<SimTime>,
+    overlap_since: Option<SimTime>,
     excused: ToleratedOverlaps,
 }
 
 impl OwnershipChecker {
-    /// Creates the checker. `partitions` specifies whether the run may cut links.
-    pub fn new(config: &Config, partitions: bool) -> Self {
+    /// Creates the checker. `can_partition` specifies whether the run may cut links.
+    pub fn new(config: &Config, can_partition: bool) -> Self {
         OwnershipChecker {
-            excuses: partitions && config.partition == Partition::Serve,
-            overlap: None,
+            tolerates_partitions: can_partition && config.partition == Partition::Serve,
+            overlap_since: None,
             excused: ToleratedOverlaps::default(),
         }
     }
@@ -43,108 +43,99 @@ impl OwnershipChecker {
     /// Returns whether two hosts currently accept the same slice, which requires rechecking. An
     /// overlap can only start with a kernel change, but it can stop being tolerated at any time.
     pub(super) fn has_overlap(&self) -> bool {
-        self.overlap.is_some()
+        self.overlap_since.is_some()
     }
 
     /// Checks all hosts, because a change in one kernel can make another host serve a slice by
     /// relaying packets to it.
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
-        let all = world.hosts.len();
-        let accepts: Vec<Mask> = world.served_slices();
-        let mut overlap = false;
-        for a in (0..all).filter(|&a| !accepts[a].is_empty()) {
-            for b in (0..all).filter(|&b| b != a) {
-                let both = accepts[a].and(&accepts[b]);
-                if both.is_empty() {
-                    continue;
-                }
-                overlap = true;
-                let is_partitioned =
-                    || both.iter().all(|slice| self.is_excused(world, slice, a, b));
-                if has_outdated_lease(world, [a, b]) || self.excuses && is_partitioned() {
-                    continue;
-                }
-                let slices: Vec<u32> = both.iter().collect();
-                return Err(Violation {
-                    at: world.now,
-                    severity: Severity::Safety,
-                    property: "never two owners",
-                    text: format!(
-                        "{} and {} both accept {slices:?}",
-                        name(a.min(b)),
-                        name(a.max(b))
-                    ),
-                });
+        let served = world.served_slices();
+        let mut has_overlap = false;
+
+        for (a, b) in pairs(served.len()) {
+            let both = served[a].and(&served[b]);
+            if both.is_empty() {
+                continue;
+            }
+
+            has_overlap = true;
+            if !both
+                .iter()
+                .all(|slice| self.is_tolerated(world, (a, slice), (b, slice)))
+            {
+                let text = format!("{} and {} both accept {both:?}", name(a), name(b));
+                return Err(world.violation(Severity::Safety, "never two owners", text));
             }
         }
-        self.check_single(world, &accepts)?;
-        match (overlap, self.overlap) {
-            (true, None) => {
-                self.overlap = Some(world.now);
-                self.excused.times += 1;
+
+        for (index, service) in world.config.services.iter().enumerate() {
+            if matches!(service.mode, Mode::Single { .. }) {
+                self.check_single(world, index, &served)?;
             }
-            (false, Some(since)) => {
-                self.excused.lasted += world.now - since;
-                self.overlap = None;
-            }
-            _ => {}
         }
+
+        self.count_overlap(has_overlap, world.now);
         Ok(())
+    }
+
+    fn count_overlap(&mut self, has_overlap: bool, now: SimTime) {
+        if has_overlap && self.overlap_since.is_none() {
+            self.overlap_since = Some(now);
+            self.excused.times += 1;
+        } else if !has_overlap && let Some(since) = self.overlap_since.take() {
+            self.excused.lasted += now - since;
+        }
     }
 
     /// Checks that only one host serves a service with `mode: single`, regardless of which slices
     /// it holds.
-    fn check_single(&self, world: &World, serves: &[Mask]) -> Result<(), Violation> {
-        for (i, service) in world.config.services.iter().enumerate() {
-            if !matches!(service.mode, Mode::Single { .. }) {
-                continue;
-            }
-            let of_service = i as u32 * world.config.slices..(i as u32 + 1) * world.config.slices;
-            let one = |mask: &Mask| of_service.clone().find(|slice| mask.contains(*slice));
-            let serving: Vec<(usize, u32)> = serves
-                .iter()
-                .enumerate()
-                .filter_map(|(host, mask)| Some((host, one(mask)?)))
-                .collect();
-            for (j, &(a, of_a)) in serving.iter().enumerate() {
-                for &(b, of_b) in &serving[j + 1..] {
-                    if has_outdated_lease(world, [a, b])
-                        || self.excuses
-                            && are_partitioned(
-                                world,
-                                &world.responsible_hosts(of_a, a),
-                                &world.responsible_hosts(of_b, b),
-                            )
-                    {
-                        continue;
-                    }
-                    return Err(Violation {
-                        at: world.now,
-                        severity: Severity::Safety,
-                        property: "one host serves a service of mode single",
-                        text: format!("{} and {} both serve {}", name(a), name(b), service.name),
-                    });
-                }
+    fn check_single(
+        &self,
+        world: &World,
+        service: usize,
+        served: &[Mask],
+    ) -> Result<(), Violation> {
+        let config = &world.config;
+        let first_slices: Vec<Option<u32>> = served
+            .iter()
+            .map(|mask| config.slices_of(service).find(|it| mask.contains(*it)))
+            .collect();
+
+        for (a, b) in pairs(served.len()) {
+            if let Some(slice_a) = first_slices[a]
+                && let Some(slice_b) = first_slices[b]
+                && !self.is_tolerated(world, (a, slice_a), (b, slice_b))
+            {
+                let service = &config.services[service].name;
+                let text = format!("{} and {} both serve {service}", name(a), name(b));
+                let property = "one host serves a service of mode single";
+                return Err(world.violation(Severity::Safety, property, text));
             }
         }
         Ok(())
     }
 
-    /// Returns whether the hosts responsible for `a` and `b` serving a slice were partitioned from
-    /// each other. The responsible host is the serving host itself if it accepts the slice, and
-    /// otherwise the host that relays it.
-    fn is_excused(&self, world: &World, slice: u32, a: usize, b: usize) -> bool {
-        let (for_a, for_b) = (
-            world.responsible_hosts(slice, a),
-            world.responsible_hosts(slice, b),
-        );
-        are_partitioned(world, &for_a, &for_b)
+    /// Returns whether an exception lets two hosts serve conflicting slices. For a relayed slice,
+    /// it is the relaying host that must be partitioned.
+    fn is_tolerated(
+        &self,
+        world: &World,
+        (a, slice_a): (usize, u32),
+        (b, slice_b): (usize, u32),
+    ) -> bool {
+        if has_outdated_lease(world, [a, b]) {
+            return true;
+        }
+
+        let side_a = world.responsible_hosts(slice_a, a);
+        let side_b = world.responsible_hosts(slice_b, b);
+        self.tolerates_partitions && are_partitioned(world, &side_a, &side_b)
     }
 }
 
 /// Returns whether one of two hosts has woken up with a stopped clock, and the lease that it had
 /// then has not ended yet.
-fn has_outdated_lease(world: &World, hosts: [usize; 2]) -> bool {
+pub(super) fn has_outdated_lease(world: &World, hosts: [usize; 2]) -> bool {
     hosts
         .iter()
         .any(|host| world.now <= world.hosts[*host].outdated_lease_until)
@@ -157,4 +148,9 @@ fn are_partitioned(world: &World, these: &[usize], those: &[usize]) -> bool {
             .iter()
             .all(|&y| world.knowledge.is_tolerated(x, y, world.now))
     })
+}
+
+/// Returns every pair of hosts once.
+fn pairs(hosts: usize) -> impl Iterator<Item = (usize, usize)> {
+    (0..hosts).flat_map(move |a| (a + 1..hosts).map(move |b| (a, b)))
 }

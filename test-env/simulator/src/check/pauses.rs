@@ -8,7 +8,7 @@ use onemac_decisions::core_config::connection_tracking;
 
 use crate::clock::{MS, SimTime};
 use crate::config::{Config, Router, RunKind};
-use crate::fault::{Fault, PlannedFault, TOLERATED_MS};
+use crate::fault::{PlannedFault, TOLERATED_MS};
 use crate::files;
 use crate::mask::Mask;
 use crate::name::name;
@@ -35,36 +35,13 @@ impl Pauses {
         if config.router == Router::RateLimited {
             return Pauses::default();
         }
-        // Pauses with less than a second between them count as one, because the host may not get to
-        // serve in between.
-        let end = |it: &PlannedFault| it.at + it.fault.duration_ms() * MS;
-        let mut series = plan.chunk_by(|a, b| b.at < end(a) + 1000 * MS);
-        let are_short = series.all(|it| end(&it[it.len() - 1]) - it[0].at <= TOLERATED_MS * MS);
-        let stopped = plan.iter().filter(|it| {
-            matches!(
-                it.fault,
-                Fault::Freeze {
-                    stops_clock: true,
-                    ..
-                }
-            )
-        });
-        let waits = connection_tracking(&files::file(config, 0).config).reset_after;
-        let mut protected = Mask::default();
-        for (_, index) in config
-            .services
-            .iter()
-            .zip(0..)
-            .filter(|(it, _)| waits.contains_key(&it.name))
-        {
-            (index * config.slices..(index + 1) * config.slices)
-                .for_each(|slice| protected.insert(slice));
-        }
+
+        let stopped_clocks = plan.iter().filter(|it| it.fault.stops_clock()).count();
         Pauses {
             frozen: Some((host, first.at)),
-            are_short,
-            allowed_losses: vec![stopped.count(); config.hosts],
-            protected,
+            are_short: are_short(plan),
+            allowed_losses: vec![stopped_clocks; config.hosts],
+            protected: protected_slices(config),
         }
     }
 
@@ -78,10 +55,12 @@ impl Pauses {
         if host == frozen || now < since || !matches!(decision, Decision::Started { .. }) {
             return None;
         }
+
         if self.allowed_losses[host] > 0 {
             self.allowed_losses[host] -= 1;
             return None;
         }
+
         let text = format!("{} begins a new incarnation", name(host));
         Some(Violation {
             at: now,
@@ -98,8 +77,10 @@ impl Pauses {
         now: SimTime,
     ) -> Option<Violation> {
         let (frozen, _) = self.frozen?;
-        let slices: Vec<u32> = lost.and(&self.protected).iter().collect();
-        (!slices.is_empty() && (host != frozen || self.are_short)).then(|| Violation {
+        let slices = lost.and(&self.protected);
+        let must_keep_them = host != frozen || self.are_short;
+
+        (must_keep_them && !slices.is_empty()).then(|| Violation {
             at: now,
             severity: Severity::Safety,
             property: "no connection is reset if its host serves again in time",
@@ -111,4 +92,25 @@ impl Pauses {
     pub(super) fn disarm(&mut self) {
         self.frozen = None;
     }
+}
+
+/// Pauses with less than a second between them count as one, because the host may not get to serve
+/// in between.
+fn are_short(pauses: &[PlannedFault]) -> bool {
+    pauses
+        .chunk_by(|earlier, later| later.at < earlier.end() + 1000 * MS)
+        .all(|series| series[series.len() - 1].end() - series[0].at <= TOLERATED_MS * MS)
+}
+
+/// Returns the slices of the services to which `reset_after` applies.
+fn protected_slices(config: &Config) -> Mask {
+    let tracking = connection_tracking(&files::file(config, 0).config);
+
+    let mut protected = Mask::default();
+    for (index, service) in config.services.iter().enumerate() {
+        if tracking.reset_after.contains_key(&service.name) {
+            protected.extend(config.slices_of(index));
+        }
+    }
+    protected
 }

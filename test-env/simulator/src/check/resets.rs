@@ -14,43 +14,50 @@
 //! - One of the two hosts has woken up with a stopped clock, and the lease that it had then has not
 //!   ended yet.
 
-use onemac_decisions::agent::Agent;
-
+use super::owners::has_outdated_lease;
 use crate::name::name;
 use crate::world::{Severity, Violation, World};
 
 pub(super) fn check(world: &World) -> Result<(), Violation> {
-    for (i, host) in world.hosts.iter().enumerate() {
-        let alive = host.kernel.alive.and(&host.kernel.holds.connections);
-        if alive.is_empty() || !host.kernel.is_lease_valid(host.clock.read(world.now)) {
+    for (holder, machine) in world.hosts.iter().enumerate() {
+        let kernel = &machine.kernel;
+        let alive = kernel.alive.and(&kernel.installed.connections);
+        if alive.is_empty() || !machine.has_lease(world.now) {
             continue;
         }
-        for (o, other) in world.hosts.iter().enumerate().filter(|&(o, _)| o != i) {
-            let both = other.kernel.holds.resets_of(&alive, i, &host.kernel);
-            let knew_nothing = || {
-                other.kernel.has_pending_changes()
-                    && world.knowledge.could_not_know(o, i, other.kernel.decided)
-            };
-            let names_it = |agent: &Agent| agent.configs.active().host(&name(i)).is_some();
-            let is_unheard_of =
-                || host.node.is_none() && other.node.as_ref().is_some_and(|a| !names_it(a));
-            if both.is_empty()
-                || world.now <= other.outdated_lease_until.max(host.outdated_lease_until)
-                || is_unheard_of()
-                || knew_nothing()
-                || !other.kernel.is_lease_valid(other.clock.read(world.now))
-                || world.knowledge.could_not_know(o, i, world.now)
+
+        for (owner, peer) in world.other_hosts(holder) {
+            let reset = peer.kernel.installed.resets_of(&alive, holder, kernel);
+            if !reset.is_empty() && peer.has_lease(world.now) && !is_tolerated(world, owner, holder)
             {
-                continue;
+                let text = format!(
+                    "{} resets what lives on {}: {reset:?}",
+                    name(owner),
+                    name(holder)
+                );
+                return Err(world.violation(
+                    Severity::Safety,
+                    "no living connection is reset",
+                    text,
+                ));
             }
-            let slices: Vec<u32> = both.iter().collect();
-            return Err(Violation {
-                at: world.now,
-                severity: Severity::Safety,
-                property: "no living connection is reset",
-                text: format!("{} resets what lives on {}: {slices:?}", name(o), name(i)),
-            });
         }
     }
     Ok(())
+}
+
+/// Returns whether a slice's owner cannot know about the connections on `holder`.
+fn is_tolerated(world: &World, owner: usize, holder: usize) -> bool {
+    let kernel = &world.hosts[owner].kernel;
+    let is_partitioned = world.knowledge.could_not_know(owner, holder, world.now);
+    let has_old_decision = kernel.has_pending_changes()
+        && world
+            .knowledge
+            .could_not_know(owner, holder, kernel.decided_at);
+
+    let agent = world.hosts[owner].node.as_ref();
+    let is_unlisted = agent.is_some_and(|it| it.configs.active().host(&name(holder)).is_none());
+    let is_unknown = is_unlisted && world.hosts[holder].node.is_none();
+
+    is_partitioned || has_old_decision || is_unknown || has_outdated_lease(world, [owner, holder])
 }

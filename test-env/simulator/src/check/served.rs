@@ -1,11 +1,8 @@
 //! Checks that at least one host is serving regardless of what an admin does, and that a cluster
 //! never starts serving while a foreign host owns the VIP.
 
-use onemac_core::report::HostState;
-
 use crate::clock::{MS, SimTime};
 use crate::config::RunKind;
-use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Host, Severity, Violation, World};
 
@@ -27,54 +24,46 @@ impl Served {
 
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
         self.was_free |= world.foreign_owners == 0;
-        if self.was_free && world.config.kind != RunKind::Admin {
+
+        if !self.was_free {
+            self.since = world.now;
+            check_nothing_is_served(world)
+        } else if world.config.kind == RunKind::Admin {
+            self.check_everything_is_served(world)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn check_everything_is_served(&mut self, world: &World) -> Result<(), Violation> {
+        let unserved = world.config.total_slices() - world.slices_served_by(|_| true).len();
+        let running_host = match world.hosts.iter().position(Host::is_staying) {
+            Some(host) if unserved > 0 => name(host),
+            _ => {
+                self.since = world.now;
+                self.is_overdue = false;
+                return Ok(());
+            }
+        };
+
+        let elapsed = world.now - self.since;
+        if self.is_overdue || elapsed <= world.config.recovery_bound() {
             return Ok(());
         }
-        let served = world
-            .served_slices()
-            .iter()
-            .fold(Mask::default(), |all, one| all.or(one));
-        if !self.was_free && !served.is_empty() {
-            let text =
-                "the cluster has begun to serve while another machine has its address".into();
-            return Err(Violation {
-                at: world.now,
-                severity: Severity::Safety,
-                property: "never two owners",
-                text,
-            });
-        }
-        let all = world.config.slices * world.config.services.len() as u32;
-        let stays = |host: &Host| {
-            host.node
-                .as_ref()
-                .is_some_and(|agent| agent.state() != HostState::Leaving)
-        };
-        match world
-            .hosts
-            .iter()
-            .position(stays)
-            .filter(|_| served.len() < all && self.was_free)
-        {
-            Some(host)
-                if !self.is_overdue && world.now - self.since > world.config.recovery_bound() =>
-            {
-                self.is_overdue = true;
-                let (unserved, ms) = (all - served.len(), (world.now - self.since) / MS);
-                let text = format!(
-                    "{unserved} slices are unserved for {ms} ms, though {} runs",
-                    name(host)
-                );
-                return Err(Violation {
-                    at: world.now,
-                    severity: Severity::TimeBound,
-                    property: "somebody serves",
-                    text,
-                });
-            }
-            Some(_) => {}
-            None => (self.since, self.is_overdue) = (world.now, false),
-        }
-        Ok(())
+
+        self.is_overdue = true;
+        let ms = elapsed / MS;
+        let text =
+            format!("{unserved} slices are unserved for {ms} ms, though {running_host} runs");
+        Err(world.violation(Severity::TimeBound, "somebody serves", text))
     }
+}
+
+fn check_nothing_is_served(world: &World) -> Result<(), Violation> {
+    if world.slices_served_by(|_| true).is_empty() {
+        return Ok(());
+    }
+
+    let text = "the cluster has begun to serve while another machine has its address".into();
+    Err(world.violation(Severity::Safety, "never two owners", text))
 }

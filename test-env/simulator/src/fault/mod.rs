@@ -17,6 +17,11 @@ use crate::rng::SimRng;
 /// A set of hosts, in which bit `i` represents host `i`.
 pub type HostSet = u64;
 
+/// Returns the set of a run's hosts, or of as many as fit.
+pub fn all_hosts(config: &Config) -> HostSet {
+    HostSet::MAX >> HostSet::BITS.saturating_sub(config.hosts as u32)
+}
+
 /// A fault or an operator action.
 ///
 /// `host` is the affected host, `from` and `to` are the senders and receivers, and `ms` is the
@@ -93,7 +98,7 @@ pub enum Fault {
     CannotReceive { host: usize, ms: u64 },
     /// A host cannot send datagrams or frames, but still receives them.
     CannotSend { host: usize, ms: u64 },
-    /// Client frames do not reach a host, but gossip does. With `by_nobody`, the other hosts'
+    /// Client frames do not reach a host, but gossip does. With `peer_frames_too`, the other hosts'
     /// frames do not reach it either, and gossip uses a different network.
     NoDelivery {
         host: usize,
@@ -183,6 +188,19 @@ impl Fault {
         }
     }
 
+    /// Returns the start of an agent that has no state from an earlier one.
+    pub fn boot(host: usize) -> Self {
+        Fault::Start {
+            host,
+            incarnation: Incarnation::Later,
+        }
+    }
+
+    /// Returns whether the fault freezes a host together with its clock.
+    pub fn stops_clock(&self) -> bool {
+        matches!(self, Fault::Freeze { stops_clock, .. } if *stops_clock)
+    }
+
     /// Returns the name of the fault's kind.
     pub fn kind(&self) -> String {
         format!("{self:?}")
@@ -195,7 +213,8 @@ impl Fault {
     /// Returns the hosts that could each be the sole cause of the fault. The set is empty if no
     /// single host can be.
     pub fn culprits(&self, all: HostSet) -> HostSet {
-        let one = |hosts: HostSet| if hosts.count_ones() == 1 { hosts } else { 0 };
+        let if_alone = |hosts: HostSet| if hosts.count_ones() == 1 { hosts } else { 0 };
+
         match *self {
             Fault::DegradedNetwork { .. } | Fault::RouterDown { .. } | Fault::OldSecret { .. } => 0,
             Fault::ForeignCluster { .. } | Fault::ForeignOwner { .. } => all,
@@ -206,9 +225,9 @@ impl Fault {
                 // hosts are up. Conversely, a host that receives client packets but nothing from
                 // its peers cannot know that they are up and can hear it. It then serves all
                 // slices, so they must not.
-                if from | to == all { one(from) } else { 0 }
+                if from | to == all { if_alone(from) } else { 0 }
             }
-            Fault::Uplink { far, .. } => one(far),
+            Fault::Uplink { far, .. } => if_alone(far),
             Fault::Replay { of, .. } => 1 << of,
             Fault::Kill { host }
             | Fault::PowerCut { host }
@@ -341,6 +360,18 @@ pub struct PlannedFault {
     pub at: SimTime,
     /// The fault.
     pub fault: Fault,
+}
+
+impl PlannedFault {
+    /// Schedules a fault at a time in milliseconds.
+    pub fn at_ms(ms: u64, fault: Fault) -> Self {
+        PlannedFault { at: ms * MS, fault }
+    }
+
+    /// Returns when the fault ends, or its start if it has no duration.
+    pub fn end(&self) -> SimTime {
+        self.at + self.fault.duration_ms() * MS
+    }
 }
 
 /// Formats the fault in the syntax used by scenario tests, so that a failing run can be turned into

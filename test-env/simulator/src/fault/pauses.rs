@@ -2,9 +2,8 @@
 //! freezes one host.
 
 use super::{Fault, PlannedFault};
-use crate::clock::MS;
 use crate::config::Config;
-use crate::rng::SimRng;
+use crate::rng::{SimRng, stream};
 
 /// The longest pause that must cost no connection with the default `reset_after`, in milliseconds.
 pub const TOLERATED_MS: u64 = 3000;
@@ -14,31 +13,64 @@ pub(super) const QUEUES: [usize; 4] = [0, 3, 12, usize::MAX];
 /// Returns a plan with one pause, a few pauses, or a series of stalls that are shorter than the
 /// lease.
 pub(super) fn plan(config: &Config, host: usize) -> Vec<PlannedFault> {
-    let mut rng = SimRng::new(config.seed, 19);
-    let (lease, heartbeat) = (
-        config.timing.lease.as_millis() as u64,
-        config.timing.heartbeat.as_millis() as u64,
-    );
-    let (stops_clock, queue) = (rng.chance(300), rng.pick(&QUEUES));
-    let (count, longest, rest) = match rng.below(3) {
-        _ if stops_clock => (1, TOLERATED_MS, 0),
-        0 => (1, 8000, 0),
-        1 => (3, TOLERATED_MS, 1000 + heartbeat * 5),
-        _ => (8, lease, heartbeat * 2),
-    };
-    let mut at = config.quiet_ms() + rng.below(1000);
-    let freeze = |_| {
-        let (from, ms) = (at, rng.between(longest / 10, longest));
-        at += ms + rest + rng.below(rest + 1);
-        (at < config.fault_phase_ms).then_some(PlannedFault {
-            at: from * MS,
-            fault: Fault::Freeze {
-                host,
-                ms,
-                stops_clock,
-                queue,
+    let mut rng = SimRng::new(config.seed, stream::PAUSE_PLAN);
+    let stops_clock = rng.chance(300);
+    let queue = rng.pick(&QUEUES);
+    let pattern = Pattern::random(&mut rng, config, stops_clock);
+
+    let mut plan = Vec::new();
+    let mut start_ms = config.quiet_ms() + rng.below(1000);
+    for _ in 0..pattern.count {
+        let ms = rng.between(pattern.longest_ms / 10, pattern.longest_ms);
+        let gap_ms = rng.between(pattern.min_gap_ms, pattern.min_gap_ms * 2);
+        if start_ms + ms + gap_ms >= config.fault_phase_ms {
+            break;
+        }
+
+        let freeze = Fault::Freeze {
+            host,
+            ms,
+            stops_clock,
+            queue,
+        };
+        plan.push(PlannedFault::at_ms(start_ms, freeze));
+        start_ms += ms + gap_ms;
+    }
+    plan
+}
+
+/// The number and spacing of a run's pauses.
+struct Pattern {
+    count: usize,
+    longest_ms: u64,
+    min_gap_ms: u64,
+}
+
+impl Pattern {
+    fn random(rng: &mut SimRng, config: &Config, stops_clock: bool) -> Self {
+        let heartbeat_ms = config.timing.heartbeat.as_millis() as u64;
+
+        match rng.below(3) {
+            _ if stops_clock => Pattern::single(TOLERATED_MS),
+            0 => Pattern::single(8000),
+            1 => Pattern {
+                count: 3,
+                longest_ms: TOLERATED_MS,
+                min_gap_ms: 1000 + heartbeat_ms * 5,
             },
-        })
-    };
-    (0..count).map_while(freeze).collect()
+            _ => Pattern {
+                count: 8,
+                longest_ms: config.lease_ms(),
+                min_gap_ms: heartbeat_ms * 2,
+            },
+        }
+    }
+
+    fn single(longest_ms: u64) -> Self {
+        Pattern {
+            count: 1,
+            longest_ms,
+            min_gap_ms: 0,
+        }
+    }
 }

@@ -25,72 +25,75 @@ pub(super) struct RelayChecker {
 
 impl RelayChecker {
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
-        let fail = |severity, property, text| {
-            Err(Violation {
-                at: world.now,
-                severity,
-                property,
-                text,
-            })
-        };
-        let all = world.config.slices * world.config.services.len() as u32;
-        let flooded = world
-            .served_slices()
-            .iter()
-            .fold(Mask::default(), |all, one| all.or(one));
-        self.flooding_serves_since =
-            (flooded.len() == all).then(|| self.flooding_serves_since.unwrap_or(world.now));
-        let is_overdue = world.now > self.excused_until
-            && self
-                .flooding_serves_since
-                .is_some_and(|since| world.now > since + FAILOVER_MARGIN);
+        let served_with_flooding = world.slices_served_by(|_| true);
+        if served_with_flooding.len() == world.config.total_slices() {
+            self.flooding_serves_since.get_or_insert(world.now);
+        } else {
+            self.flooding_serves_since = None;
+        }
+
         self.serves_all = true;
-        for (vip, address) in VIPS.iter().enumerate() {
-            for host in world.answering_hosts(vip) {
-                let (h, text) = (
-                    &world.hosts[host],
-                    format!("ns{host} answers for {address}"),
-                );
-                let is_requested = h.kernel.has_pending_renewal();
-                if !h.kernel.is_lease_valid(h.clock.read(world.now)) && !is_requested {
-                    return fail(Severity::Safety, "no answer without a lease", text);
-                }
-                if self
-                    .receivers
-                    .as_ref()
-                    .is_some_and(|receivers| !receivers[vip].contains(&host))
-                {
-                    return fail(Severity::Disruption, "a restart moves no VIP", text);
-                }
-            }
-            let cached = world.neighbours.entries[vip].map(|(host, _)| host);
-            for slice in 0..all {
-                let Trace { accepted_by, loops } = cached
-                    .map(|host| trace(world, host, slice))
-                    .unwrap_or_default();
-                let text = || {
-                    format!(
-                        "slice {slice} of {address}, sent to {cached:?}, is accepted by \
-                         {accepted_by:?}"
-                    )
-                };
-                let is_lost = accepted_by.is_empty();
-                self.serves_all &= !is_lost;
-                if loops {
-                    return fail(Severity::Safety, "no loop", text());
-                } else if accepted_by.len() > 1 {
-                    return fail(Severity::Safety, "no duplicate", text());
-                } else if is_lost && self.is_planned && flooded.contains(slice) {
-                    return fail(
-                        Severity::Disruption,
-                        "planned operations lose nothing",
-                        text(),
-                    );
-                } else if is_lost && is_overdue {
-                    return fail(Severity::TimeBound, "served after a failover", text());
-                }
+        for vip in 0..VIPS.len() {
+            self.check_arp_replies(world, vip)?;
+            for slice in 0..world.config.total_slices() {
+                self.check_packet(world, vip, slice, &served_with_flooding)?;
             }
         }
         Ok(())
+    }
+
+    fn check_arp_replies(&self, world: &World, vip: usize) -> Result<(), Violation> {
+        for host in world.answering_hosts(vip) {
+            let machine = &world.hosts[host];
+            let text = format!("ns{host} answers for {}", VIPS[vip]);
+
+            if !machine.has_lease(world.now) && !machine.kernel.has_pending_renewal() {
+                return Err(world.violation(Severity::Safety, "no answer without a lease", text));
+            }
+            if let Some(receivers) = &self.receivers
+                && !receivers[vip].contains(&host)
+            {
+                return Err(world.violation(Severity::Disruption, "a restart moves no VIP", text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks what becomes of a SYN that the router sends now.
+    fn check_packet(
+        &mut self,
+        world: &World,
+        vip: usize,
+        slice: u32,
+        served_with_flooding: &Mask,
+    ) -> Result<(), Violation> {
+        let receiver = world.neighbours.entries[vip].map(|(host, _)| host);
+        let Trace { accepted_by, loops } = receiver
+            .map(|host| trace(world, host, slice))
+            .unwrap_or_default();
+        let is_lost = accepted_by.is_empty();
+        self.serves_all &= !is_lost;
+
+        let (severity, property) = if loops {
+            (Severity::Safety, "no loop")
+        } else if accepted_by.len() > 1 {
+            (Severity::Safety, "no duplicate")
+        } else if is_lost && self.is_planned && served_with_flooding.contains(slice) {
+            (Severity::Disruption, "planned operations lose nothing")
+        } else if is_lost && self.is_failover_overdue(world.now) {
+            (Severity::TimeBound, "served after a failover")
+        } else {
+            return Ok(());
+        };
+
+        let vip = VIPS[vip];
+        let text =
+            format!("slice {slice} of {vip}, sent to {receiver:?}, is accepted by {accepted_by:?}");
+        Err(world.violation(severity, property, text))
+    }
+
+    fn is_failover_overdue(&self, now: SimTime) -> bool {
+        let since = self.flooding_serves_since;
+        now > self.excused_until && since.is_some_and(|since| now > since + FAILOVER_MARGIN)
     }
 }

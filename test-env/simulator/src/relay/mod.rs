@@ -12,10 +12,10 @@ use crate::check::Checks;
 use crate::clock::{MS, SimTime};
 use crate::config::Config;
 use crate::convergence::{describe_divergence, is_converged};
-use crate::fault::{AdminCommand, Fault, Incarnation};
-use crate::rng::SimRng;
+use crate::fault::{AdminCommand, Fault};
+use crate::rng::{SimRng, stream};
 use crate::scenarios;
-use crate::world::{ENTRY_LIFETIME, Severity, Violation, World, max_hold_down};
+use crate::world::{ENTRY_LIFETIME, Severity, VIPS, Violation, World, max_hold_down};
 
 /// The longest pause between two announcements, with a margin for a slow clock and a late timer.
 const ANNOUNCEMENT_GAP: SimTime = 4400 * MS;
@@ -56,16 +56,17 @@ enum Scenario {
     Pause,
 }
 
-/// Executes the run for a seed. Returns the trace, which is empty unless `tell` is set, and the
-/// first violation.
+/// Executes the run for a seed. Returns the trace, which is empty unless `with_trace` is set, and
+/// the first violation.
 pub fn run(
     seed: u64,
     hosts: Option<usize>,
     mutation: Option<Mutation>,
-    tell: bool,
+    with_trace: bool,
 ) -> (Vec<String>, Option<Violation>) {
     use Scenario::{Crash, Drain, Pause, PowerCut, Restart, Stop};
-    let mut rng = SimRng::new(seed, 20);
+
+    let mut rng = SimRng::new(seed, stream::RELAY_RUN);
     let hosts = hosts.unwrap_or(rng.pick(&[2, 4]));
     let config = Config {
         seed,
@@ -74,20 +75,21 @@ pub fn run(
         reads_together: rng.chance(800),
         ..scenarios::config(hosts, Partition::Serve)
     };
+
     let mut run = Run {
         world: World::new(config.clone(), &[], Checks::new(&config, &[])),
         checker: RelayChecker::default(),
     };
-    run.world.trace = tell.then(Vec::new);
+    run.world.trace = with_trace.then(Vec::new);
+
     let scenario = rng.pick(&[
         Drain, Stop, Stop, Restart, PowerCut, PowerCut, PowerCut, Crash, Pause,
     ]);
-    let violation = run.execute(scenario, &mut rng).err();
-    let describe = |it: Violation| Violation {
-        text: format!("{scenario:?}, {hosts} hosts: {}", it.text),
-        ..it
-    };
-    (run.world.trace.unwrap_or_default(), violation.map(describe))
+    let mut violation = run.execute(scenario, &mut rng).err();
+    if let Some(violation) = &mut violation {
+        violation.text = format!("{scenario:?}, {hosts} hosts: {}", violation.text);
+    }
+    (run.world.trace.unwrap_or_default(), violation)
 }
 
 struct Run {
@@ -100,28 +102,41 @@ impl Run {
         self.checker.excused_until = SimTime::MAX;
         self.settle(|_| true)?;
         self.advance(rng.between(2000, 10_000) * MS, |_, _| false)?;
-        let receivers = [0, 1].map(|vip| self.world.answering_hosts(vip));
-        let any = rng.below(self.world.hosts.len() as u64) as usize;
-        let host = receivers[0]
-            .first()
-            .copied()
-            .filter(|_| rng.chance(700))
-            .unwrap_or(any);
-        let ignored = rng.pick(&[0, 0, 0, 1500, 3000, 7000, 60_000]) * MS;
-        self.world.neighbours.ignores_until = self.world.now + ignored;
-        self.checker.excused_until = self.world.now
-            + match ignored {
-                0 => 0,
-                _ if ignored < LAST_ANNOUNCEMENT => ignored + ANNOUNCEMENT_GAP,
-                _ => ENTRY_LIFETIME + 200 * MS,
-            };
+
+        // Most runs pick the host that receives the first VIP.
+        let any_host = rng.index(self.world.hosts.len());
+        let host = match self.world.answering_hosts(0).first() {
+            Some(&receiver) if rng.chance(700) => receiver,
+            _ => any_host,
+        };
+        self.ignore_announcements(rng.pick(&[0, 0, 0, 1500, 3000, 7000, 60_000]) * MS);
+        self.play(scenario, host)?;
+
+        self.advance(3000 * MS, |_, _| false)?;
+        self.settle(|world| (0..VIPS.len()).all(|vip| world.answering_hosts(vip).len() == 1))
+    }
+
+    /// Makes the router ignore gratuitous ARP for a while, and excuses the outage that this causes.
+    fn ignore_announcements(&mut self, duration: SimTime) {
+        let outage = match duration {
+            0 => 0,
+            1..LAST_ANNOUNCEMENT => duration + ANNOUNCEMENT_GAP,
+            _ => ENTRY_LIFETIME + 200 * MS,
+        };
+
+        self.world.neighbours.ignores_until = self.world.now + duration;
+        self.checker.excused_until = self.world.now + outage;
+    }
+
+    fn play(&mut self, scenario: Scenario, host: usize) -> Result<(), Violation> {
         self.checker.is_planned = matches!(
             scenario,
             Scenario::Drain | Scenario::Stop | Scenario::Restart
         );
+
         match scenario {
             Scenario::Restart => {
-                self.checker.receivers = Some(receivers);
+                self.checker.receivers = Some([0, 1].map(|vip| self.world.answering_hosts(vip)));
                 self.world.inject_fault(Fault::Restart { host });
             }
             Scenario::Pause => self.world.inject_fault(Fault::Pause {
@@ -130,50 +145,43 @@ impl Run {
                 kernel_continues: true,
             }),
             Scenario::Drain => {
-                self.world.inject_fault(Fault::Command {
-                    host,
-                    command: AdminCommand::Drain,
-                });
+                self.command(host, AdminCommand::Drain);
                 self.advance(3000 * MS, |_, _| false)?;
-                self.world.inject_fault(Fault::Command {
-                    host,
-                    command: AdminCommand::Resume,
-                });
+                self.command(host, AdminCommand::Resume);
             }
             Scenario::Stop => self.remove_and_start(host, Fault::Leave { host })?,
             Scenario::PowerCut => self.remove_and_start(host, Fault::PowerCut { host })?,
             Scenario::Crash => self.remove_and_start(host, Fault::Kill { host })?,
         }
-        self.advance(3000 * MS, |_, _| false)?;
-        self.settle(|world| (0..2).all(|vip| world.answering_hosts(vip).len() == 1))
+        Ok(())
+    }
+
+    fn command(&mut self, host: usize, command: AdminCommand) {
+        self.world.inject_fault(Fault::Command { host, command });
     }
 
     fn remove_and_start(&mut self, host: usize, fault: Fault) -> Result<(), Violation> {
         self.world.inject_fault(fault);
         self.settle(|world| world.hosts[host].node.is_none())?;
         self.advance(500 * MS, |_, _| false)?;
+
         self.checker.is_planned = true;
-        self.world.inject_fault(Fault::Start {
-            host,
-            incarnation: Incarnation::Later,
-        });
+        self.world.inject_fault(Fault::boot(host));
         Ok(())
     }
 
     /// Runs until the cluster has converged, every client is served and `is_done` holds.
     fn settle(&mut self, is_done: impl Fn(&World) -> bool) -> Result<(), Violation> {
-        if self.advance(max_hold_down(), |world, serves_all| {
+        let has_settled = self.advance(max_hold_down(), |world, serves_all| {
             serves_all && is_done(world) && is_converged(world)
-        })? {
+        })?;
+        if has_settled {
             return Ok(());
         }
-        let (at, text) = (self.world.now, describe_divergence(&self.world));
-        Err(Violation {
-            at,
-            severity: Severity::PermanentOutage,
-            property: "the cluster settles",
-            text,
-        })
+
+        let world = &self.world;
+        let text = describe_divergence(world);
+        Err(world.violation(Severity::PermanentOutage, "the cluster settles", text))
     }
 
     /// Runs for `time` or until `is_done`, which is also told whether every client is served.
@@ -182,7 +190,9 @@ impl Run {
         time: SimTime,
         is_done: impl Fn(&World, bool) -> bool,
     ) -> Result<bool, Violation> {
-        let (Run { world, checker }, mut result) = (self, Ok(()));
+        let Run { world, checker } = self;
+        let mut result = Ok(());
+
         let ended = world.run(world.now + time, |world| {
             result = checker.check(world);
             result.is_err() || is_done(world, checker.serves_all)

@@ -1,8 +1,8 @@
 //! Simulates an operator who issues commands and changes config files, using the production code.
 
 use onemac_config::ClusterConfig;
-use onemac_decisions::agent::{Agent, Requester};
-use onemac_decisions::commands::{AdminCommand as Shipped, Edit};
+use onemac_decisions::agent::Requester;
+use onemac_decisions::commands::{AdminCommand as AgentCommand, Edit};
 use onemac_decisions::configs::HashedConfig;
 use onemac_decisions::core_config;
 
@@ -34,47 +34,47 @@ impl World {
     /// Issues a command for a host. A paused agent does not receive it.
     pub(super) fn command(&mut self, host: usize, command: AdminCommand) {
         let is_remote = self.config.kind == RunKind::Admin && self.rng.chance(500);
-        let at = (host + usize::from(is_remote)) % self.hosts.len();
+        let issuer = (host + usize::from(is_remote)) % self.hosts.len();
         let command = match command {
-            AdminCommand::Drain => Shipped::Drain { service: None },
-            AdminCommand::Resume => Shipped::Resume { service: None },
-            AdminCommand::Weight(weight) => Shipped::Weight { weight },
+            AdminCommand::Drain => AgentCommand::Drain { service: None },
+            AdminCommand::Resume => AgentCommand::Resume { service: None },
+            AdminCommand::Weight(weight) => AgentCommand::Weight { weight },
         };
-        if self.hosts[at].is_running(self.now) {
-            self.step(at, |agent, now| {
+
+        if self.hosts[issuer].is_running(self.now) {
+            self.step(issuer, |agent, now| {
                 agent.submit_command(now, is_remote.then(|| name(host)).as_deref(), command)
             });
         }
     }
 
     /// Installs a config file and reloads it.
-    pub(super) fn stage(&mut self, host: usize, number: u8, meant: bool) {
-        if !self.hosts[host].restarting {
+    pub(super) fn stage(&mut self, host: usize, number: u8, force: bool) {
+        if !self.hosts[host].is_restarting {
             self.hosts[host].file = number;
             let file = self.file(number);
-            self.reload(host, &file.config, meant);
+            self.reload(host, &file.config, force);
         }
     }
 
     /// Makes a running agent load a configuration, as `onemac reload` does.
-    pub fn reload(&mut self, host: usize, config: &ClusterConfig, meant: bool) {
-        let h = &mut self.hosts[host];
-        let now = h.clock.read(self.now);
-        let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else {
+    pub fn reload(&mut self, host: usize, config: &ClusterConfig, force: bool) {
+        let Some((agent, now)) = self.hosts[host].running_agent(self.now) else {
             return;
         };
-        let said = agent
+
+        let result = agent
             .configs
-            .admit(agent, config, meant)
+            .admit(agent, config, force)
             .map(|()| agent.reload(now, config.clone()));
-        self.log(|| format!("{} reloads: {said:?}", name(host)));
+        self.log(|| format!("{} reloads: {result:?}", name(host)));
         self.follow_up(host);
     }
 
     /// Sends a config file to all hosts that one host can hear. Unlike `onemac apply`, this does
     /// not roll back if a host rejects it.
     pub(super) fn apply(&mut self, host: usize, number: u8) {
-        let command = Shipped::Apply {
+        let command = AgentCommand::Apply {
             config: self.file(number).config.to_yaml(),
             force: false,
         };
@@ -86,42 +86,41 @@ impl World {
     }
 
     /// Writes a config file that an agent has accepted, and reloads it.
-    pub(super) fn edit(&mut self, host: usize, asker: Requester, edit: &Edit) {
-        let is_it =
-            |(_, file): &(&u8, &HashedConfig)| *edit == Edit::Replace(file.config.to_yaml());
+    pub(super) fn edit(&mut self, host: usize, requester: Requester, edit: &Edit) {
         let (number, file) = self
             .files
             .iter()
-            .find(is_it)
+            .find(|(_, file)| *edit == Edit::Replace(file.config.to_yaml()))
             .expect("the admin applies only the run's files");
-        let h = &mut self.hosts[host];
-        h.file = *number;
-        if let Some(agent) = &mut h.node {
-            let said = agent.reload(h.clock.read(self.now), ClusterConfig::clone(&file.config));
-            agent.reply(asker, Ok(said));
+
+        let machine = &mut self.hosts[host];
+        machine.file = *number;
+        if let Some(agent) = &mut machine.node {
+            let result = agent.reload(
+                machine.clock.read(self.now),
+                ClusterConfig::clone(&file.config),
+            );
+            agent.reply(requester, Ok(result));
         }
     }
 
     /// Records which hosts are unknown to an agent's socket.
     pub(super) fn update_unknown_peers(&mut self, host: usize) {
-        let peers = self.hosts[host]
-            .node
-            .as_ref()
-            .map(|agent: &Agent| agent.configs.peers())
-            .unwrap_or_default();
-        let is_unknown =
-            |other: &usize| *other != host && !peers.values().any(|peer| *peer == name(*other));
-        let all = if peers.len() + 1 < self.hosts.len() {
-            self.hosts.len()
-        } else {
-            0
-        };
-        self.hosts[host].unknown = (0..all).filter(is_unknown).collect();
+        let agent = self.hosts[host].node.as_ref();
+        let peers = agent.map(|it| it.configs.peers()).unwrap_or_default();
+
+        // Comparing names is slow with hundreds of hosts, and usually none is missing.
+        let mut unknown = Vec::new();
+        if peers.len() + 1 < self.hosts.len() {
+            unknown.extend(self.other_hosts(host).map(|(other, _)| other));
+            unknown.retain(|other| !peers.values().any(|peer| *peer == name(*other)));
+        }
+        self.hosts[host].unknown_peers = unknown;
     }
 
     /// Returns the number of the newest installed config file that lists all hosts.
     pub(super) fn newest_file(&self) -> u8 {
-        let files = self.hosts.iter().map(|h| h.file);
+        let files = self.hosts.iter().map(|machine| machine.file);
         files
             .filter(|number| !(FEWER_HOSTS..=NO_OP_CHANGE).contains(number))
             .max()

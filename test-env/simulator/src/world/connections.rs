@@ -8,25 +8,30 @@ use super::World;
 use crate::config::CONNECTIONS_CLOSE_PERMILLE;
 use crate::mask::Mask;
 
+/// The probability that an agent with moving slices scans conntrack in one check interval.
+const SCAN_PERMILLE: u64 = 200;
+
 impl World {
     /// Drops the connections of a host whose lease has expired, because other hosts may have
     /// responded to them by now.
     ///
     /// In a run with nothing but pauses, they last until another host resets them.
     pub(super) fn drop_connections_if_expired(&mut self, host: usize) {
-        let h = &self.hosts[host];
-        if h.kernel.is_lease_valid(h.clock.read(self.now)) {
+        let machine = &self.hosts[host];
+        if machine.has_lease(self.now) {
             return;
         }
+
         let lost = if self.keeps_paused_connections {
             self.reset_connections(host)
         } else {
-            h.kernel.alive
+            machine.kernel.alive
         };
         self.counts.connection_losses += u64::from(!lost.is_empty());
         if self.keeps_paused_connections && !lost.is_empty() {
             self.observer.on_connections_reset(host, &lost, self.now);
         }
+
         let kernel = &mut self.hosts[host].kernel;
         kernel.alive = kernel.alive.minus(&lost);
     }
@@ -36,82 +41,79 @@ impl World {
     /// for resets.
     fn reset_connections(&self, host: usize) -> Mask {
         let kernel = &self.hosts[host].kernel;
-        let has_lease = |it: &super::Host| {
-            it.kernel.is_lease_valid(it.clock.read(self.now)) || it.kernel.has_pending_renewal()
-        };
-        let others = self
-            .hosts
-            .iter()
-            .enumerate()
-            .filter(|(i, other)| *i != host && has_lease(other))
-            .filter(|(_, other)| self.now > other.outdated_lease_until);
-        let states = others.flat_map(|(_, other)| other.kernel.current_and_queued(&self.config));
-        states.fold(Mask::default(), |reset, states| {
-            reset.or(&states.resets_of(&kernel.alive, host, kernel))
-        })
+
+        self.other_hosts(host)
+            .map(|(_, peer)| peer)
+            .filter(|peer| peer.has_lease(self.now) || peer.kernel.has_pending_renewal())
+            .filter(|peer| self.now > peer.outdated_lease_until)
+            .flat_map(|peer| peer.kernel.current_and_queued(&self.config))
+            .map(|states| states.resets_of(&kernel.alive, host, kernel))
+            .collect()
     }
 
     /// Opens and closes connections, and lets agents scan conntrack.
     pub(super) fn churn_connections(&mut self) {
-        let serves = self.served_slices();
-        for (host, served) in serves.iter().enumerate() {
+        for (host, served) in self.served_slices().iter().enumerate() {
             self.drop_connections_if_expired(host);
-            // A leaving host waits for its last connection to close, which takes forever in runs
-            // where connections never close.
-            let leaves = self.hosts[host].is_leaving() && self.config.connections_end > 0;
-            let least = if leaves {
-                CONNECTIONS_CLOSE_PERMILLE
-            } else {
-                0
-            };
-            let gone = self.rng.chance(self.config.connections_end.max(least));
-            let kernel = &mut self.hosts[host].kernel;
-            // Connections in slices that are neither accepted nor moving are refused and
-            // permanently lost.
-            let reached = kernel
-                .holds
-                .accepted
-                .or(&kernel.holds.connections)
-                .or(&kernel.holds.incoming);
-            let cut = kernel.alive.minus(&reached);
-            if !cut.is_empty() {
-                self.counts.connection_losses += 1;
-                self.observer.on_connections_cut(host, &cut, self.now);
+            self.drop_refused_connections(host);
+
+            self.hosts[host].kernel.connect(served, self.now);
+            if self.rng.chance(self.close_permille(host)) {
+                self.hosts[host].kernel.alive = Mask::default();
             }
-            kernel.alive = kernel.alive.and(&reached);
-            kernel.connect(served, self.now);
-            if gone {
-                kernel.alive = Mask::default();
-            }
-            let moves = |h: &super::Host| {
-                h.node
-                    .as_ref()
-                    .is_some_and(|n| n.moving_slices().values().any(|slices| !slices.is_empty()))
-            };
-            if moves(&self.hosts[host])
-                && self.hosts[host].is_running(self.now)
-                && self.rng.chance(200)
-            {
+
+            if self.wants_scan(host) && self.rng.chance(SCAN_PERMILLE) {
                 self.scan_conntrack(host);
             }
         }
     }
 
+    /// Drops the connections in slices that are neither accepted nor moving.
+    fn drop_refused_connections(&mut self, host: usize) {
+        let kernel = &mut self.hosts[host].kernel;
+        let open_slices = kernel.installed.accepted.or(&kernel.installed.connections);
+        let cut = kernel.alive.minus(&open_slices);
+
+        if !cut.is_empty() {
+            kernel.alive = kernel.alive.minus(&cut);
+            self.counts.connection_losses += 1;
+            self.observer.on_connections_cut(host, &cut, self.now);
+        }
+    }
+
+    /// Returns the probability that a host's connections close now. A leaving host waits for its
+    /// last one, so slow connections are hurried there.
+    fn close_permille(&self, host: usize) -> u64 {
+        let usual = self.config.connections_end;
+        if usual > 0 && self.hosts[host].is_leaving() {
+            usual.max(CONNECTIONS_CLOSE_PERMILLE)
+        } else {
+            usual
+        }
+    }
+
+    fn wants_scan(&self, host: usize) -> bool {
+        let machine = &self.hosts[host];
+        let mut moving = machine
+            .node
+            .iter()
+            .flat_map(|it| it.moving_slices().values());
+        machine.is_running(self.now) && moving.any(|slices| !slices.is_empty())
+    }
+
     fn scan_conntrack(&mut self, host: usize) {
-        let h = &self.hosts[host];
-        let slices = self.config.slices;
-        let of = |i: usize| {
-            h.kernel
-                .alive
-                .iter()
-                .filter(move |bit| bit / slices == i as u32)
-        };
-        let services = self.config.services.iter().enumerate();
-        let alive: Claims = services
-            .map(|(i, s)| (s.name.clone(), of(i).map(|bit| bit % slices).collect()))
-            .collect();
+        let machine = &self.hosts[host];
+
+        let mut alive = Claims::new();
+        for (index, service) in self.config.services.iter().enumerate() {
+            let bits = self.config.slices_of(index);
+            let in_use = machine.kernel.alive.iter().filter(|bit| bits.contains(bit));
+            let slices = in_use.map(|bit| bit - bits.start).collect();
+            alive.insert(service.name.clone(), slices);
+        }
+
         let scan = ConntrackScan {
-            at: h.clock.read(self.now),
+            at: machine.clock.read(self.now),
             alive,
             ..ConntrackScan::default()
         };

@@ -8,8 +8,7 @@ use std::rc::Rc;
 
 use onemac_core::connection_lists::{List, StoreOutcome};
 use onemac_core::node::Event as Decision;
-use onemac_core::report::{Claims, Report};
-use onemac_core::service::Service;
+use onemac_core::report::Claims;
 use onemac_core::slice_states::SliceStates;
 use onemac_core::slices::SliceSet;
 
@@ -38,31 +37,39 @@ impl World {
     }
 
     /// Sends an agent's request for a connection list to another host.
-    pub(super) fn request_list(&mut self, host: usize, of: &str, ask: ConnectionRequest) {
+    pub(super) fn request_list(&mut self, host: usize, of: &str, request: ConnectionRequest) {
         self.log(|| {
             format!(
                 "{} asks {of} for its connections: {:?} {}",
                 name(host),
-                ask.round,
-                describe_claims(&ask.slices)
+                request.round,
+                describe_claims(&request.slices)
             )
         });
+
         self.counts.list_requests += 1;
-        self.send_to(host, of, Content::ConnectionRequest(Rc::new(ask)));
+        self.send_to(host, of, Content::ConnectionRequest(Rc::new(request)));
     }
 
     /// Starts a conntrack scan in response to a request. The agent replies when the scan has
     /// finished.
-    pub(super) fn handle_list_request(&mut self, host: usize, by: usize, ask: &ConnectionRequest) {
-        let h = &mut self.hosts[host];
-        let Some(node) = &h.node else { return };
-        let now = h.clock.read(self.now);
-        if !h
+    pub(super) fn handle_list_request(
+        &mut self,
+        host: usize,
+        requester: usize,
+        request: &ConnectionRequest,
+    ) {
+        let machine = &mut self.hosts[host];
+        let Some(node) = &machine.node else { return };
+        let now = machine.clock.read(self.now);
+        let slices = request.slices.clone();
+        let needs_scan = machine
             .lists
-            .request(node, now, name(by), ask.round, ask.slices.clone())
-        {
+            .request(node, now, name(requester), request.round, slices);
+        if !needs_scan {
             return;
         }
+
         self.drop_connections_if_expired(host);
         let kernel = &self.hosts[host].kernel;
         let newest = kernel
@@ -70,43 +77,49 @@ impl World {
             .iter()
             .map(|slice| ((host, slice), kernel.newest_connection(slice)))
             .collect();
-        let (agent, seen) = (
-            self.hosts[host].agent,
-            ScanResult {
-                at: self.now,
-                newest,
-            },
-        );
+        let scan = ScanResult {
+            at: self.now,
+            newest,
+        };
+
+        let agent = self.hosts[host].agent;
         let at = self.now + self.rng.between(100, SCAN_US) * 1000;
-        self.schedule(at, Event::ScanFinished { host, agent, seen });
+        self.schedule(at, Event::ScanFinished { host, agent, scan });
     }
 
     /// Sends the connection lists after a scan, using one message per service.
-    pub(super) fn finish_scan(&mut self, host: usize, agent: u64, seen: ScanResult) {
-        let h = &mut self.hosts[host];
-        let Some(node) = h.node.as_ref().filter(|_| h.agent == agent) else {
-            return;
+    pub(super) fn finish_scan(&mut self, host: usize, agent: u64, scan: ScanResult) {
+        let machine = &mut self.hosts[host];
+        let node = match &machine.node {
+            Some(node) if machine.agent == agent => node,
+            _ => return,
         };
-        if h.paused_until > self.now {
-            let at = h.paused_until + 1;
-            return self.schedule(at, Event::ScanFinished { host, agent, seen });
+        if machine.is_paused(self.now) {
+            let at = machine.paused_until + 1;
+            self.schedule(at, Event::ScanFinished { host, agent, scan });
+            return;
         }
-        for (by, round, wanted) in h.lists.take_requests(node, h.clock.read(seen.at)) {
+
+        for (requester, round, wanted) in machine
+            .lists
+            .take_requests(node, machine.clock.read(scan.at))
+        {
             for (service, slices) in wanted {
-                let connections = self.service_connections(&service, &slices, &seen.newest);
+                let connections = self.service_connections(&service, &slices, &scan.newest);
                 self.log(|| {
                     format!(
-                        "{} lists for {by}: {round:?} {service}: {slices:?}",
+                        "{} lists for {requester}: {round:?} {service}: {slices:?}",
                         name(host)
                     )
                 });
+
                 let list = Rc::new(List {
                     round,
                     service,
                     slices,
                     connections,
                 });
-                self.send_to(host, &by, Content::List(list));
+                self.send_to(host, &requester, Content::List(list));
             }
         }
     }
@@ -118,33 +131,37 @@ impl World {
         slices: &SliceSet,
         newest: &[NewestConnection],
     ) -> BTreeMap<u32, Vec<NewestConnection>> {
-        let place = self
-            .config
-            .services
-            .iter()
-            .position(|s| s.name == service)
-            .unwrap_or_default();
-        let first = place as u32 * self.config.slices;
-        let found = newest
-            .iter()
-            .filter_map(|found| Some((found.0.1.checked_sub(first)?, vec![*found])));
-        found.filter(|(slice, _)| slices.contains(*slice)).collect()
+        let mut services = self.config.services.iter();
+        let index = services.position(|it| it.name == service).unwrap_or(0);
+        let first_bit = self.config.slices_of(index).start;
+
+        let mut by_slice = BTreeMap::new();
+        for &connection in newest {
+            let ((_, bit), _) = connection;
+            if let Some(slice) = bit.checked_sub(first_bit)
+                && slices.contains(slice)
+            {
+                by_slice.insert(slice, vec![connection]);
+            }
+        }
+        by_slice
     }
 
     /// Delivers a connection list to an agent.
     pub(super) fn handle_list(&mut self, host: usize, from: usize, list: &List<NewestConnection>) {
-        let h = &mut self.hosts[host];
-        let Some(node) = &h.node else { return };
-        let kept = h.lists.handle_list(node, name(from), list.clone());
+        let machine = &mut self.hosts[host];
+        let Some(node) = &machine.node else { return };
+        let outcome = machine.lists.handle_list(node, name(from), list.clone());
         self.log(|| {
             format!(
-                "{} gets a list of {}: {:?} {kept:?}",
+                "{} gets a list of {}: {:?} {outcome:?}",
                 name(host),
                 name(from),
                 list.round
             )
         });
-        match kept {
+
+        match outcome {
             StoreOutcome::Stored(input) => {
                 self.counts.lists += 1;
                 self.feed(host, input);
@@ -156,67 +173,67 @@ impl World {
     /// Records the slices whose connections an agent could know to be lost, based on the last
     /// reports of the hosts that it has seen fail.
     pub(super) fn record_host_failures(&mut self, host: usize, decision: &Decision) {
-        let h = &mut self.hosts[host];
+        let machine = &mut self.hosts[host];
         match decision {
             // The new incarnation has not received any reports yet, and sends new requests.
-            Decision::Started { .. } => h.deaths_known_since = self.now,
-            Decision::HostAlive { host: back, .. } => {
-                if let Some(back) = index(back) {
-                    h.down_hosts.remove(&back);
+            Decision::Started { .. } => machine.failures_known_since = self.now,
+            Decision::HostAlive { host: peer, .. } => {
+                if let Some(peer) = index(peer) {
+                    machine.down_hosts.remove(&peer);
                 }
             }
-            Decision::HostDown { host: gone, .. } => {
-                let Some(gone) = index(gone) else { return };
-                h.down_hosts.insert(gone);
-                let Some(last) = h.latest_reports.get(&gone) else {
+            Decision::HostDown { host: peer, .. } => {
+                let Some(peer) = index(peer) else { return };
+                machine.down_hosts.insert(peer);
+
+                let Some(last_report) = machine.latest_reports.get(&peer) else {
                     return;
                 };
-                let died = slices_with_connections(last, &self.config.services, self.config.slices);
-                h.orphaned = h.orphaned.or(&died);
-                h.deaths_known_since = self.now;
+                let lost: Mask = last_report
+                    .connection_slices()
+                    .map(|it| self.config.mask(it))
+                    .collect();
+                machine.orphaned = machine.orphaned.or(&lost);
+                machine.failures_known_since = self.now;
             }
             _ => {}
         }
     }
 
     /// Returns the slices with lost connections whose owner does not send resets to the clients,
-    /// although it has known about the loss for `patience` and all other hosts with connections are
+    /// although it has known about the loss for `bound` and all other hosts with connections are
     /// able to reply.
-    pub fn missing_resets(&self, patience: SimTime) -> Vec<(usize, Mask)> {
-        let knows = |h: &Host| h.node.is_some() && h.deaths_known_since + patience <= self.now;
-        let hosts = self.hosts.iter().enumerate().filter(|(_, h)| knows(h));
-        hosts
-            .map(|(i, h)| (i, self.slices_without_resets(h)))
+    pub fn missing_resets(&self, bound: SimTime) -> Vec<(usize, Mask)> {
+        self.hosts
+            .iter()
+            .enumerate()
+            .filter(|(_, machine)| {
+                machine.node.is_some() && machine.failures_known_since + bound <= self.now
+            })
+            .map(|(host, machine)| (host, self.slices_without_resets(machine)))
             .filter(|(_, slices)| !slices.is_empty())
             .collect()
     }
 
-    fn slices_without_resets(&self, h: &Host) -> Mask {
-        let holds = &h.kernel.holds;
-        let mut silent = holds.silent;
-        let listed_by_the_dead = holds
-            .elsewhere
-            .keys()
-            .filter(|(of, _)| h.down_hosts.contains(of));
-        listed_by_the_dead.for_each(|&(_, slice)| silent.insert(slice));
-        let silent = silent.and(&h.orphaned);
-        if silent.is_empty() {
-            return silent;
+    fn slices_without_resets(&self, machine: &Host) -> Mask {
+        let installed = &machine.kernel.installed;
+        let mut silent = installed.silent;
+
+        // The list of a host that has failed since then protects connections that no longer exist.
+        for (peer, slice) in installed.elsewhere.keys() {
+            if machine.down_hosts.contains(peer) {
+                silent.insert(*slice);
+            }
         }
-        let unnoticed =
-            |other: usize| self.hosts[other].node.is_none() && !h.down_hosts.contains(&other);
-        let missing = h
-            .latest_reports
-            .iter()
-            .filter(|&(&other, _)| unnoticed(other))
-            .map(|(_, last)| &last.moving);
-        missing.fold(silent, |silent, moving| {
-            silent.minus(&Mask::from_claims(
-                moving,
-                &self.config.services,
-                self.config.slices,
-            ))
-        })
+
+        // The owner rightly waits for the list of a host whose failure it has not noticed yet.
+        for (peer, report) in &machine.latest_reports {
+            if self.hosts[*peer].node.is_none() && !machine.down_hosts.contains(peer) {
+                silent = silent.minus(&self.config.mask(&report.moving));
+            }
+        }
+
+        silent.and(&machine.orphaned)
     }
 }
 
@@ -226,15 +243,6 @@ pub struct ScanResult {
     /// Start of the scan.
     at: SimTime,
     newest: Vec<NewestConnection>,
-}
-
-/// Returns the slices in which a host may have had connections, according to its report.
-fn slices_with_connections(report: &Report, services: &[Service], slices: u32) -> Mask {
-    report
-        .connection_slices()
-        .fold(Mask::default(), |mask, claims| {
-            mask.or(&Mask::from_claims(claims, services, slices))
-        })
 }
 
 fn describe_claims(claims: &Claims) -> String {

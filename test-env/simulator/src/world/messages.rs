@@ -21,30 +21,34 @@ impl World {
     pub(super) fn publish(&mut self, host: usize, report: &Report, outgoing: Outgoing) -> bool {
         self.with_observer(|observer, world| observer.on_publish(world, host, report));
         self.hosts[host].report_times.insert(report.stamp, self.now);
-        let agent = self.hosts[host].node.iter().filter(|_| outgoing.broadcast);
-        let frames = agent.flat_map(|agent| {
-            outgoing
-                .messages
-                .iter()
-                .flat_map(|message| agent.frames.sign(message))
-        });
-        for frame in frames.map(Rc::from).collect::<Vec<_>>() {
-            self.record(host, &frame);
-            for other in (0..self.config.hosts).filter(|other| *other != host) {
-                self.send(
-                    other,
-                    Datagram {
-                        from: host,
-                        content: Content::Frame(Rc::clone(&frame)),
-                    },
-                );
-            }
+
+        if outgoing.broadcast {
+            self.broadcast(host, &outgoing);
         }
+
         let messages: Vec<Rc<[u8]>> = outgoing.messages.into_iter().map(Rc::from).collect();
         for other in outgoing.unicast_to.iter().filter_map(|to| index(to)) {
             self.send_messages(host, other, &messages);
         }
         self.config.hosts > 1
+    }
+
+    fn broadcast(&mut self, host: usize, outgoing: &Outgoing) {
+        let Some(agent) = &self.hosts[host].node else {
+            return;
+        };
+        let signed = outgoing
+            .messages
+            .iter()
+            .flat_map(|it| agent.frames.sign(it));
+        let frames: Vec<Rc<[u8]>> = signed.map(Rc::from).collect();
+
+        for frame in frames {
+            self.record_for_replay(host, &frame);
+            for peer in (0..self.config.hosts).filter(|peer| *peer != host) {
+                self.send(host, peer, Content::Frame(Rc::clone(&frame)));
+            }
+        }
     }
 
     /// Sends an agent's reply to a single host, or the messages that it relays for another host.
@@ -56,66 +60,73 @@ impl World {
     }
 
     fn send_messages(&mut self, from: usize, to: usize, messages: &[Rc<[u8]>]) {
-        let agents = (
-            self.hosts[from].agent,
-            self.hosts[from]
-                .agents
-                .get(&to)
-                .copied()
-                .unwrap_or_default(),
-        );
-        for bytes in messages {
+        let sender = self.hosts[from].agent;
+        let receiver = self.hosts[from].peer_agents.get(&to).copied();
+
+        for message in messages {
             // Until the handshake has completed, a greeting is sent instead of the message.
-            let bytes = Some(Rc::clone(bytes)).filter(|_| agents.1 != 0);
-            self.send(
-                to,
-                Datagram {
-                    from,
-                    content: Content::Datagram { agents, bytes },
-                },
-            );
+            let bytes = receiver.is_some().then(|| Rc::clone(message));
+            let content = Content::Datagram {
+                sender,
+                receiver,
+                bytes,
+            };
+            self.send(from, to, content);
         }
     }
 
     /// Authenticates a datagram as the real binary does. A datagram addressed to a different agent
     /// gets a greeting in reply.
-    fn authenticate(&mut self, host: usize, from: usize, agents: (u64, u64)) -> bool {
-        let h = &mut self.hosts[host];
-        let is_ours = agents.1 == h.agent;
-        if is_ours {
-            h.agents.insert(from, agents.0);
-        } else {
-            let content = Content::Datagram {
-                agents: (h.agent, agents.0),
-                bytes: None,
-            };
-            self.send(
-                from,
-                Datagram {
-                    from: host,
-                    content,
-                },
-            );
+    fn authenticate(
+        &mut self,
+        host: usize,
+        from: usize,
+        sender: u64,
+        receiver: Option<u64>,
+    ) -> bool {
+        let machine = &mut self.hosts[host];
+        if machine.node.is_none() {
+            return false;
         }
-        is_ours
+        if receiver == Some(machine.agent) {
+            machine.peer_agents.insert(from, sender);
+            return true;
+        }
+
+        let greeting = Content::Datagram {
+            sender: machine.agent,
+            receiver: Some(sender),
+            bytes: None,
+        };
+        self.send(host, from, greeting);
+        false
     }
 
     /// Makes an agent read its queued packets. All reports in them are passed to the core in one
     /// batch.
     pub(super) fn receive(&mut self, host: usize, packets: Vec<Datagram>) {
-        let (mut frames, mut messages) = (Vec::new(), Vec::new());
+        let mut frames = Vec::new();
+        let mut messages = Vec::new();
+
         for Datagram { from, content } in packets {
             match content {
                 Content::Frame(frame) => frames.push(frame),
                 _ if self.hosts[host].uses_old_secret != self.hosts[from].uses_old_secret => {
                     self.fails_authentication(host, from);
                 }
-                Content::Datagram { agents, bytes } => {
-                    if self.hosts[host].node.is_some() && self.authenticate(host, from, agents) {
+                Content::Datagram {
+                    sender,
+                    receiver,
+                    bytes,
+                } => {
+                    if self.authenticate(host, from, sender, receiver) {
                         messages.extend(bytes.map(|bytes| (name(from), bytes)));
                     }
                 }
-                Content::ConnectionRequest(ask) => self.handle_list_request(host, from, &ask),
+
+                Content::ConnectionRequest(request) => {
+                    self.handle_list_request(host, from, &request)
+                }
                 Content::List(list) => self.handle_list(host, from, &list),
                 Content::Command(id, command) => self.step(host, |agent, now| {
                     agent.handle_forwarded_command(now, name(from), id, command)
@@ -125,31 +136,36 @@ impl World {
                 }
             }
         }
-        let h = &mut self.hosts[host];
-        let Some(agent) = h
-            .node
-            .as_mut()
-            .filter(|_| messages.len() + frames.len() > 0)
-        else {
+
+        if !frames.is_empty() || !messages.is_empty() {
+            self.receive_reports(host, &frames, &messages);
+        }
+    }
+
+    fn receive_reports(
+        &mut self,
+        host: usize,
+        frames: &[Rc<[u8]>],
+        messages: &[(String, Rc<[u8]>)],
+    ) {
+        let machine = &mut self.hosts[host];
+        let Some(agent) = &mut machine.node else {
             return;
         };
-        let now = h.clock.read(self.now);
+        let now = machine.clock.read(self.now);
+
+        let in_frames = agent.frames.read(now, frames).into_iter();
+        let in_frames = in_frames.map(|message| (Via::Frame, message));
+        let in_datagrams = messages
+            .iter()
+            .map(|(from, bytes)| (Via::Datagram(from), &**bytes));
+
+        // The recording shows which of the reports get as far as the core.
         agent.set_recording(true);
-        let framed = agent
-            .frames
-            .read(now, &frames)
-            .into_iter()
-            .map(|message| (Via::Frame, message));
-        agent.receive(
-            now,
-            framed.chain(
-                messages
-                    .iter()
-                    .map(|(from, bytes)| (Via::Datagram(from), &**bytes)),
-            ),
-        );
+        agent.receive(now, in_frames.chain(in_datagrams));
         let inputs = agent.take_recording();
         agent.set_recording(false);
+
         for (_, input) in inputs {
             self.record_received(host, input);
         }
@@ -177,6 +193,7 @@ impl World {
                     let Some(of) = index(&heard.report.host) else {
                         continue;
                     };
+
                     self.update_knowledge(host, of, heard.stamp);
                     self.log(|| format!("  {} hears {} {:?}", name(host), name(of), heard.stamp));
                     self.hosts[host]
@@ -197,16 +214,17 @@ impl World {
     }
 
     fn update_knowledge(&mut self, host: usize, of: usize, stamp: Stamp) {
-        let takes = self.kernel_latency(host);
-        if let Some(&said) = self.hosts[of].report_times.get(&stamp) {
+        let latency = self.kernel_latency(host);
+        if let Some(&sent_at) = self.hosts[of].report_times.get(&stamp) {
             self.knowledge
-                .record_update(host, of, (stamp.incarnation, said), self.now, takes);
+                .record_update(host, of, (stamp.incarnation, sent_at), self.now, latency);
         }
     }
 
     /// Records some of a host's frames for later replay.
-    fn record(&mut self, host: usize, bytes: &Rc<[u8]>) {
-        if let Some(records) = self.records.get_mut(host).filter(|r| r.len() < RECORDS)
+    fn record_for_replay(&mut self, host: usize, bytes: &Rc<[u8]>) {
+        if let Some(records) = self.recorded_frames.get_mut(host)
+            && records.len() < RECORDS
             && self.rng.chance(300)
         {
             records.push(Rc::clone(bytes));
@@ -215,10 +233,11 @@ impl World {
 
     /// Delivers a host's old frames again, in their original order.
     pub(super) fn replay(&mut self, of: usize, to: usize, ms: u64) {
-        let records = self.records.get(of).cloned().unwrap_or_default();
+        let records = self.recorded_frames.get(of).cloned().unwrap_or_default();
         // The fault that delayed the frames releases them almost simultaneously.
-        let all = nanos(self.config.timing.heartbeat) / 3;
-        let gap = all.min(ms * MS) / (records.len() as u64 + 1);
+        let burst = nanos(self.config.timing.heartbeat) / 3;
+        let gap = burst.min(ms * MS) / (records.len() as u64 + 1);
+
         for (i, bytes) in records.into_iter().enumerate() {
             let datagram = Datagram {
                 from: of,

@@ -76,7 +76,7 @@ pub trait Observer {
     }
 
     /// Checks the world after an event.
-    fn check(&mut self, _world: &World, _moved: WorldChange) -> Result<(), Violation> {
+    fn check(&mut self, _world: &World, _change: WorldChange) -> Result<(), Violation> {
         Ok(())
     }
 
@@ -123,6 +123,16 @@ struct NoopObserver;
 impl Observer for NoopObserver {}
 
 impl World {
+    /// Returns a violation that occurs now.
+    pub fn violation(&self, severity: Severity, property: &'static str, text: String) -> Violation {
+        Violation {
+            at: self.now,
+            severity,
+            property,
+            text,
+        }
+    }
+
     /// Returns whether an outage has exceeded its time bound and has not ended yet.
     pub fn has_overdue_outage(&self) -> bool {
         self.observer.has_overdue_outage()
@@ -131,11 +141,11 @@ impl World {
     /// Calls the observer with the world.
     pub(super) fn with_observer<T>(
         &mut self,
-        look: impl FnOnce(&mut dyn Observer, &World) -> T,
+        call: impl FnOnce(&mut dyn Observer, &World) -> T,
     ) -> T {
         let mut observer = std::mem::replace(&mut self.observer, Box::new(NoopObserver));
-        let seen = look(&mut *observer, self);
+        let result = call(&mut *observer, self);
         self.observer = observer;
-        seen
+        result
     }
 }

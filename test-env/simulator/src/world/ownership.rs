@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use onemac_core::service::Service;
 use onemac_core::view::Member;
 
 use super::{Host, World};
@@ -10,65 +9,68 @@ use crate::mask::Mask;
 use crate::name::{index, name};
 
 impl World {
-    /// Returns, for each service, whether the hosts other than `lone` are allowed to serve it and
-    /// would take over its slices.
-    pub fn could_be_served_without(&self, lone: Option<usize>) -> Vec<bool> {
-        let counts = |host: &String| index(host) != lone;
-        let suffice = self.config.partition.allows_serving(&self.cluster, counts);
-        let members = self.members(|host| Some(host) != lone);
-        let takes = |service: &Service| service.table(&self.cluster, &members).owner(0).is_some();
-        self.cluster
-            .services
-            .iter()
-            .map(|service| suffice && takes(service))
+    /// Returns, for each service, whether the hosts other than `excluded` are allowed to serve it
+    /// and would take over its slices.
+    pub fn could_be_served_without(&self, excluded: Option<usize>) -> Vec<bool> {
+        let cluster = &self.cluster;
+        let has_quorum = self
+            .config
+            .partition
+            .allows_serving(cluster, |host| index(host) != excluded);
+        let members = self.members(|host| Some(host) != excluded);
+
+        let services = cluster.services.iter();
+        services
+            .map(|service| has_quorum && service.table(cluster, &members).owner(0).is_some())
             .collect()
     }
 
-    /// Returns a view's members for the running hosts that `counts` selects, based on their actual
-    /// state rather than their reports.
-    pub fn members(&self, counts: impl Fn(usize) -> bool) -> BTreeMap<String, Member> {
-        let unhealthy = |host: &Host| {
-            let failing = self
-                .config
-                .services
-                .iter()
-                .zip(&host.health_failures)
-                .filter(|(_, reasons)| **reasons > 0);
-            failing.map(|(service, _)| service.name.clone()).collect()
-        };
-        let member = |host: &Host| {
-            let node = host.node.as_ref()?;
-            Some(Member {
-                eligible: node.state().is_serving(),
-                unhealthy: unhealthy(host),
-                ..node.as_member()
-            })
-        };
-        let hosts = self.hosts.iter().enumerate().filter(|(i, _)| counts(*i));
-        hosts
-            .filter_map(|(i, host)| Some((name(i), member(host)?)))
+    /// Returns a view's members for the running hosts that `includes` selects, based on their
+    /// actual state rather than their reports.
+    pub fn members(&self, includes: impl Fn(usize) -> bool) -> BTreeMap<String, Member> {
+        (0..self.hosts.len())
+            .filter(|&host| includes(host))
+            .filter_map(|host| Some((name(host), self.member(&self.hosts[host])?)))
             .collect()
+    }
+
+    fn member(&self, host: &Host) -> Option<Member> {
+        let node = host.node.as_ref()?;
+        let services = self.config.services.iter().zip(&host.health_failures);
+        let failing = services.filter(|(_, faults)| **faults > 0);
+
+        Some(Member {
+            eligible: node.state().is_serving(),
+            unhealthy: failing.map(|(service, _)| service.name.clone()).collect(),
+            ..node.as_member()
+        })
     }
 
     /// Returns the slices for which each host currently serves new flows, whether its kernel
     /// accepts them directly or relayed from another host.
     pub fn served_slices(&self) -> Vec<Mask> {
-        let open = |host: &&Host| host.kernel.is_lease_valid(host.clock.read(self.now));
-        let mut serves: Vec<Mask> = (0..self.hosts.len())
-            .map(|h| self.accepted_slices(h))
-            .collect();
-        for (to, slices) in self
-            .hosts
-            .iter()
-            .filter(open)
-            .flat_map(|h| &h.kernel.holds.relaying)
-        {
-            let other = &self.hosts[*to];
-            if open(&other) {
-                serves[*to] = serves[*to].or(&slices.and(&other.kernel.holds.incoming));
+        let hosts = 0..self.hosts.len();
+        let mut served: Vec<Mask> = hosts.map(|host| self.accepted_slices(host)).collect();
+
+        for sender in &self.hosts {
+            for (to, slices) in &sender.kernel.installed.relaying {
+                let receiver = &self.hosts[*to];
+                if sender.has_lease(self.now) && receiver.has_lease(self.now) {
+                    let relayed = slices.and(&receiver.kernel.installed.incoming);
+                    served[*to] = served[*to].or(&relayed);
+                }
             }
         }
-        serves
+        served
+    }
+
+    /// Returns the slices that any of the selected hosts serves.
+    pub fn slices_served_by(&self, includes: impl Fn(&Host) -> bool) -> Mask {
+        let hosts = self.hosts.iter().zip(self.served_slices());
+        hosts
+            .filter(|(host, _)| includes(host))
+            .map(|(_, slices)| slices)
+            .collect()
     }
 
     /// Returns the hosts whose kernel state currently causes `host` to serve a slice.
@@ -76,26 +78,21 @@ impl World {
         if self.accepted_slices(host).contains(slice) {
             return vec![host];
         }
-        let sends = |other: &Host| {
-            let open = other.kernel.is_lease_valid(other.clock.read(self.now));
-            open && other
-                .kernel
-                .holds
-                .relaying
-                .iter()
-                .any(|(to, slices)| *to == host && slices.contains(slice))
-        };
-        self.hosts
-            .iter()
-            .enumerate()
-            .filter(|(_, other)| sends(other))
-            .map(|(i, _)| i)
-            .collect()
+
+        let mut senders = Vec::new();
+        for (peer, machine) in self.other_hosts(host) {
+            let mut relaying = machine.kernel.installed.relaying.iter();
+            let relays_it = relaying.any(|(to, slices)| *to == host && slices.contains(slice));
+            if relays_it && machine.has_lease(self.now) {
+                senders.push(peer);
+            }
+        }
+        senders
     }
 
     /// Returns the slices that a host's kernel currently accepts directly.
     pub fn accepted_slices(&self, host: usize) -> Mask {
-        let h = &self.hosts[host];
-        h.kernel.accepts(h.clock.read(self.now))
+        let machine = &self.hosts[host];
+        machine.kernel.accepts(machine.clock.read(self.now))
     }
 }

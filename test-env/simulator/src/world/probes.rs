@@ -43,6 +43,43 @@ impl DeliveryProbes {
             is_tap_open: false,
         }
     }
+
+    /// Returns the evidence that the monitor asked for in its previous tick and still wants, and
+    /// starts to collect the next. `clients` are the IP versions whose client frames reach the
+    /// host.
+    fn collect_evidence(
+        &mut self,
+        now: Time,
+        agent: &Agent,
+        clients: PerVersion<bool>,
+    ) -> Evidence {
+        let wanted = self.monitor.wanted_evidence(now, agent);
+
+        // The simulated faults drop probes before they reach the host, so its counters see none of
+        // them.
+        let counters = if wanted.counters {
+            self.counters.replace(CounterReading {
+                at: now,
+                ..CounterReading::default()
+            })
+        } else {
+            self.counters = None;
+            None
+        };
+
+        let tapped = if self.is_tap_open {
+            clients
+        } else {
+            PerVersion::default()
+        };
+        self.is_tap_open = wanted.client_frames;
+
+        Evidence {
+            counters,
+            client_frames: wanted.client_frames.then_some(tapped),
+            cannot_serve: PerVersion::default(),
+        }
+    }
 }
 
 fn probe_config(agent: &Agent) -> ProbeConfig {
@@ -62,7 +99,7 @@ impl World {
         on_slowest_clock(history.silence_timeout() + TICK_INTERVAL * 2)
     }
 
-    pub(super) fn probes(&mut self) {
+    pub(super) fn step_probes(&mut self) {
         self.schedule(self.now + WAKE_INTERVAL, Event::Probes);
         for host in 0..self.hosts.len() {
             self.update_targets(host);
@@ -92,67 +129,49 @@ impl World {
         }
     }
 
-    /// In every third run, the switch sends spanning tree frames.
+    /// Delivers a spanning tree frame if one is due.
     fn send_switch_frame(&mut self, host: usize) {
-        let h = &self.hosts[host];
-        let is_due = self.config.seed % 3 == 2 && self.now % HELLO_TIME < WAKE_INTERVAL;
-        if is_due && h.cannot_receive == 0 && !h.unplugged && h.port.0 == Impairment::default() {
+        let machine = &self.hosts[host];
+        let is_due = self.config.has_spanning_tree() && self.now % HELLO_TIME < WAKE_INTERVAL;
+        if is_due
+            && machine.cannot_receive == 0
+            && !machine.unplugged
+            && machine.port.inbound == Impairment::default()
+        {
             self.feed(host, Input::SwitchFrame);
         }
     }
 
     fn tick_delivery_monitor(&mut self, host: usize) {
-        let h = &mut self.hosts[host];
-        let (now, v4) = (h.clock.read(self.now), h.receives_client_traffic());
+        let machine = &mut self.hosts[host];
+        let now = machine.clock.read(self.now);
+        let v4 = machine.receives_client_traffic();
         let clients = PerVersion {
             v4,
-            v6: v4 && h.no_ipv6_delivery == 0,
+            v6: v4 && machine.no_ipv6_delivery == 0,
         };
-        let (Some(agent), Some(probes)) = (&h.node, &mut h.probes) else {
+
+        let (Some(agent), Some(probes)) = (&machine.node, &mut machine.probes) else {
             return;
         };
-        let DeliveryProbes {
-            monitor,
-            socket,
-            counters,
-            is_tap_open,
-        } = probes;
-        if now < monitor.next_deadline() {
+        if now < probes.monitor.next_deadline() {
             return;
         }
-        monitor.reconfigure(now, probe_config(agent));
-        monitor.begin_tick(now, agent, true);
-        socket
-            .drain(..)
-            .for_each(|probe| monitor.record(now, agent, &probe));
-        let round = monitor.poll_round(now, agent);
-        let wanted = monitor.wanted_evidence(now, agent);
-        let was_tap_open = std::mem::replace(is_tap_open, wanted.client_frames);
-        // The simulated faults drop probes before they reach the host, so its counters see none of
-        // them.
-        let reading = wanted.counters.then(|| CounterReading {
-            at: now,
-            ..CounterReading::default()
-        });
-        let evidence = Evidence {
-            counters: std::mem::replace(counters, reading).filter(|_| wanted.counters),
-            client_frames: is_tap_open.then(|| {
-                if was_tap_open {
-                    clients
-                } else {
-                    PerVersion::default()
-                }
-            }),
-            cannot_serve: PerVersion {
-                v4: h.no_return_path > 0,
-                v6: false,
-            },
-        };
-        let input = monitor.assess(now, agent, &evidence);
-        round
-            .into_iter()
-            .flat_map(|round| round.probes)
-            .for_each(|probe| self.flood(host, &Rc::new(probe)));
+
+        probes.monitor.reconfigure(now, probe_config(agent));
+        probes.monitor.begin_tick(now, agent, true);
+        for probe in probes.socket.drain(..) {
+            probes.monitor.record(now, agent, &probe);
+        }
+        let round = probes.monitor.poll_round(now, agent);
+
+        let mut evidence = probes.collect_evidence(now, agent, clients);
+        evidence.cannot_serve.v4 = machine.no_return_path > 0;
+        let input = probes.monitor.assess(now, agent, &evidence);
+
+        for probe in round.into_iter().flat_map(|round| round.probes) {
+            self.flood(host, &Rc::new(probe));
+        }
         if let Some(input) = input {
             self.feed(host, input);
         }
@@ -161,30 +180,33 @@ impl World {
     /// Delivers a probe to every other host that client traffic of its IP version reaches.
     fn flood(&mut self, from: usize, probe: &Rc<Probe>) {
         let sender = &self.hosts[from];
-        if !sender.can_send_frames()
-            || sender.probes_lost > 0
-            || probe.v6 && sender.ipv6_replies_lost > 0
-        {
+        let is_dropped = sender.probes_lost > 0 || (probe.v6 && sender.ipv6_replies_lost > 0);
+        if is_dropped || !sender.can_send_frames() {
             return;
         }
-        let outbound_loss = sender.port.1.loss;
-        for (to, receiver) in self.hosts.iter_mut().enumerate() {
-            let arrives = to != from
-                && (!receiver.kernel.is_frozen || receiver.queue_room > 0)
-                && receiver.receives_vip_frames()
-                && !self.network.is_cut(from, to)
-                && !(probe.v6 && receiver.no_ipv6_delivery > 0)
-                && [outbound_loss, receiver.port.0.loss]
-                    .iter()
-                    .all(|loss| *loss == 0 || !self.rng.chance(*loss));
-            if let Some(probes) = receiver
-                .probes
-                .as_mut()
-                .filter(|it| arrives && it.socket.len() < SOCKET_CAPACITY)
+
+        for to in (0..self.hosts.len()).filter(|to| *to != from) {
+            if self.probe_arrives(from, to, probe)
+                && let Some(probes) = &mut self.hosts[to].probes
+                && probes.socket.len() < SOCKET_CAPACITY
             {
                 probes.socket.push(Rc::clone(probe));
             }
         }
+    }
+
+    fn probe_arrives(&mut self, from: usize, to: usize, probe: &Probe) -> bool {
+        let receiver = &self.hosts[to];
+        let is_blocked = receiver.is_hypervisor_queue_full()
+            || !receiver.receives_vip_frames()
+            || self.network.is_cut(from, to)
+            || (probe.v6 && receiver.no_ipv6_delivery > 0);
+
+        let ports = [self.hosts[from].port.outbound, receiver.port.inbound];
+        !is_blocked
+            && ports
+                .iter()
+                .all(|it| it.loss == 0 || !self.rng.chance(it.loss))
     }
 
     /// Returns whether a host is held down, because it reports a delivery failure or has not been

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use onemac_core::report::HostState;
 
-use super::{Event, Host, World, WorldChange};
+use super::{Event, World, WorldChange};
 use crate::clock::{MS, SimTime};
 use crate::kernel::KernelRequest;
 use crate::name::name;
@@ -39,37 +39,38 @@ impl World {
     /// Returns the hosts that would answer an ARP request for a VIP. A paused agent counts, because
     /// it answers from another thread.
     pub fn answering_hosts(&self, vip: usize) -> Vec<usize> {
-        let answers = |h: &Host| {
-            let now = h.clock.read(self.now);
-            let vips = if self.is_mutated(Mutation::NoLeaseCheck) {
-                &h.own_vips.vips
-            } else {
-                h.own_vips.current(now)
-            };
-            h.node.is_some() && vips.contains(&VIPS[vip])
+        let hosts = 0..self.hosts.len();
+        hosts.filter(|&host| self.answers_for(host, vip)).collect()
+    }
+
+    fn answers_for(&self, host: usize, vip: usize) -> bool {
+        let machine = &self.hosts[host];
+        let vips = if self.is_mutated(Mutation::NoLeaseCheck) {
+            &machine.own_vips.vips
+        } else {
+            machine.own_vips.current(machine.clock.read(self.now))
         };
-        (0..self.hosts.len())
-            .filter(|host| answers(&self.hosts[*host]))
-            .collect()
+        machine.node.is_some() && vips.contains(&VIPS[vip])
     }
 
     /// Does what the daemon does for relay mode after each step of an agent.
     pub(super) fn tick_relay(&mut self, host: usize) {
-        let (is_silent, exits_at_once) = (
-            self.is_mutated(Mutation::NoAnnouncements),
-            self.is_mutated(Mutation::NoLingering),
-        );
-        let h = &mut self.hosts[host];
-        let (Some(agent), Some(role)) = (&h.node, &mut h.relay) else {
+        let is_silent = self.is_mutated(Mutation::NoAnnouncements);
+        let exits_at_once = self.is_mutated(Mutation::NoLingering);
+        let machine = &mut self.hosts[host];
+        let (Some(agent), Some(role)) = (&machine.node, &mut machine.relay) else {
             return;
         };
-        let now = h.clock.read(self.now);
+
+        let now = machine.clock.read(self.now);
         let routes = role.tick(now, agent);
-        h.own_vips = role.own_vips(agent);
+        machine.own_vips = role.own_vips(agent);
         let announces = role.poll_announcement(now, agent) && !is_silent;
-        let announced = VIPS.map(|vip| announces && h.own_vips.current(now).contains(&vip));
-        role.record_packets(now, Some(h.kernel.client_frames));
+        let announced = VIPS.map(|vip| announces && machine.own_vips.current(now).contains(&vip));
+
+        role.record_packets(now, Some(machine.kernel.client_frames));
         let exits = agent.state() == HostState::Left && (exits_at_once || !role.is_lingering(now));
+
         if let Some(routes) = routes {
             self.queue_kernel_request(host, KernelRequest::Routes(routes));
         }
@@ -83,9 +84,12 @@ impl World {
 
     /// Does what the daemon does for relay mode before a change of slice states.
     pub(super) fn prepare_relay_change(&mut self, host: usize) {
-        let is_skipped = self.is_mutated(Mutation::LateRoutes);
-        let h = &mut self.hosts[host];
-        let (Some(agent), Some(role), false) = (&h.node, &mut h.relay, is_skipped) else {
+        if self.is_mutated(Mutation::LateRoutes) {
+            return;
+        }
+
+        let machine = &mut self.hosts[host];
+        let (Some(agent), Some(role)) = (&machine.node, &mut machine.relay) else {
             return;
         };
         if let Some(routes) = role.routes_before_change(agent) {
@@ -98,21 +102,17 @@ impl World {
     pub(super) fn route_client_frames(&mut self) -> Vec<usize> {
         for vip in 0..VIPS.len() {
             if self.neighbours.entries[vip].is_none_or(|(_, at)| self.now >= at + ENTRY_LIFETIME) {
-                self.answering_hosts(vip)
-                    .into_iter()
-                    .for_each(|host| self.send_arp(host, vip, false));
+                for host in self.answering_hosts(vip) {
+                    self.send_arp(host, vip, false);
+                }
             }
         }
-        let hosts: Vec<usize> = self
-            .neighbours
-            .entries
-            .iter()
-            .flatten()
-            .map(|(host, _)| *host)
-            .collect();
-        hosts
-            .iter()
-            .for_each(|host| self.hosts[*host].kernel.client_frames += 1);
+
+        let entries = self.neighbours.entries.iter().flatten();
+        let hosts: Vec<usize> = entries.map(|(host, _)| *host).collect();
+        for &host in &hosts {
+            self.hosts[host].kernel.client_frames += 1;
+        }
         hosts
     }
 
@@ -138,6 +138,7 @@ impl World {
         if is_gratuitous && self.now < self.neighbours.ignores_until {
             return WorldChange::Nothing;
         }
+
         self.log(|| format!("the router sends {} to {}", VIPS[vip], name(host)));
         self.neighbours.entries[vip] = Some((host, self.now));
         WorldChange::Kernel(host)

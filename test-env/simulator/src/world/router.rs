@@ -11,7 +11,7 @@ use super::{Event, Host, World};
 use crate::clock::{MS, SimTime};
 use crate::config::Router;
 use crate::name::name;
-use crate::network::Content;
+use crate::network::{Content, Port};
 
 /// Address and MAC address of the machine that hosts probe.
 const ADDRESS: [u8; 4] = [10, 0, 255, 1];
@@ -65,11 +65,12 @@ impl World {
 
     /// Delivers a client frame to every reachable host, or in relay mode to the hosts in the
     /// neighbour cache.
-    pub(super) fn client(&mut self) {
+    pub(super) fn send_client_frame(&mut self) {
         self.schedule(self.now + self.config.frames_every_ms * MS, Event::Client);
         if !self.has_clients() {
             return;
         }
+
         let (address, mac) = if self.router.down == 0 {
             (ADDRESS, MAC)
         } else {
@@ -77,47 +78,53 @@ impl World {
         };
         let neighbour = (self.config.router == Router::None).then_some(address.into());
         let frame = ClientFrame { mac, neighbour };
+
         let recipients = self.config.relay.map(|_| self.route_client_frames());
-        for host in (0..self.hosts.len())
-            .filter(|host| recipients.as_ref().is_none_or(|it| it.contains(host)))
-        {
-            let h = &mut self.hosts[host];
-            if !h.receives_client_traffic() || self.rng.chance(h.port.0.loss.max(h.uplink_loss)) {
-                // In every second run, a neighbour behind a failed uplink keeps sending frames,
-                // although it is not a client.
-                if h.uplink_loss > 0 && h.receives_vip_frames() && self.config.seed % 2 == 1 {
-                    self.notify_frame(host);
-                }
-                continue;
+        for host in 0..self.hosts.len() {
+            if recipients.as_ref().is_none_or(|it| it.contains(&host)) {
+                self.deliver_client_frame(host, frame);
             }
-            let now = h.clock.read(self.now);
-            if let Some(agent) = h
-                .node
-                .as_mut()
-                .filter(|it| !h.kernel.is_frozen && it.wants_client_frames(now))
-            {
-                agent.reachability.handle_client_frame(frame);
-            }
-            self.notify_frame(host);
         }
+    }
+
+    fn deliver_client_frame(&mut self, host: usize, frame: ClientFrame) {
+        let machine = &mut self.hosts[host];
+        let loss = machine.port.inbound.loss.max(machine.uplink_loss);
+        if !machine.receives_client_traffic() || self.rng.chance(loss) {
+            let is_behind_failed_uplink = machine.uplink_loss > 0 && machine.receives_vip_frames();
+            if is_behind_failed_uplink && self.config.has_noisy_neighbour() {
+                self.notify_frame(host);
+            }
+            return;
+        }
+
+        if let Some(agent) = &mut machine.node
+            && !machine.kernel.is_frozen
+            && agent.wants_client_frames(machine.clock.read(self.now))
+        {
+            agent.reachability.handle_client_frame(frame);
+        }
+        self.notify_frame(host);
     }
 
     /// Sets an agent's probe targets and passes its probe results on to its peers.
     pub(super) fn update_targets(&mut self, host: usize) {
-        let h = &mut self.hosts[host];
-        let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else {
+        let has_carrier = !self.hosts[host].unplugged;
+        let Some((agent, now)) = self.hosts[host].running_agent(self.now) else {
             return;
         };
+
         let routers: &[IpAddr] = if self.config.router == Router::None {
             &[]
         } else {
             &[ADDRESS.into(), IPV6_ADDRESS]
         };
         let can_probe = PerVersion {
-            v4: !h.unplugged,
-            v6: !h.unplugged && self.config.is_dual_stack,
+            v4: has_carrier,
+            v6: has_carrier && self.config.is_dual_stack,
         };
         agent.reachability.set_routers(routers, can_probe);
+
         let known = &agent.probe_results_for(&name(host)).routers;
         if !agent
             .reachability
@@ -126,45 +133,52 @@ impl World {
             .eq(known.values().copied())
         {
             self.publish_router_states(host);
-        } else if agent.is_probing_due(h.clock.read(self.now)) {
+        } else if agent.is_probing_due(now) {
             self.follow_up(host);
         }
     }
 
     /// Sends an agent's probes that are due.
     pub(super) fn send_probes(&mut self, host: usize) {
-        let h = &mut self.hosts[host];
-        let now = h.clock.read(self.now);
-        let Some(agent) = h.node.as_mut().filter(|agent| agent.is_probing_due(now)) else {
+        let machine = &mut self.hosts[host];
+        let now = machine.clock.read(self.now);
+        let Some(agent) = machine
+            .node
+            .as_mut()
+            .filter(|agent| agent.is_probing_due(now))
+        else {
             return;
         };
+
         for probe in agent.probe(now) {
             self.counts.router_probes += u64::from(probe.target.is_ipv4());
-            let h = &self.hosts[host];
-            let ((into, out), agent) = (h.port, h.agent);
-            let target = probe.target;
-            let is_connected = h.can_send_frames()
-                && !h.uplink_blocks
-                && h.off_segment == 0
-                && (target.is_ipv4() || h.ipv6_replies_lost == 0);
-            let frame = Content::Frame(Rc::from([0; 64]));
-            let there = out
-                .delivery_time(&mut self.rng, self.now, &frame)
-                .filter(|_| is_connected);
-            let replied = there.filter(|at| self.target_replies(target, host, *at));
-            if let Some(at) =
-                replied.and_then(|at| into.delivery_time(&mut self.rng, at + MS, &frame))
-            {
-                self.schedule(
-                    at,
-                    Event::Reply {
-                        host,
-                        agent,
-                        from: target,
-                    },
-                );
+            if let Some(at) = self.reply_time(host, probe.target) {
+                let reply = Event::Reply {
+                    host,
+                    agent: self.hosts[host].agent,
+                    from: probe.target,
+                };
+                self.schedule(at, reply);
             }
         }
+    }
+
+    /// Returns when the reply to a probe that is sent now leaves the host's switch port, if it
+    /// does.
+    fn reply_time(&mut self, host: usize, target: IpAddr) -> Option<SimTime> {
+        let machine = &self.hosts[host];
+        let is_connected = machine.can_send_frames()
+            && !machine.uplink_blocks
+            && machine.off_segment == 0
+            && (target.is_ipv4() || machine.ipv6_replies_lost == 0);
+        let Port { inbound, outbound } = machine.port;
+        let frame = Content::Frame(Rc::from([0; 64]));
+
+        let arrival = outbound.delivery_time(&mut self.rng, self.now, &frame)?;
+        if !is_connected || !self.target_replies(target, host, arrival) {
+            return None;
+        }
+        inbound.delivery_time(&mut self.rng, arrival + MS, &frame)
     }
 
     fn target_replies(&mut self, target: IpAddr, host: usize, at: SimTime) -> bool {
@@ -180,6 +194,7 @@ impl World {
             ),
             Router::RateLimited => (&mut self.router.full_at, LIMIT),
         };
+
         let has_token = *full_at < at + interval * burst;
         if has_token {
             *full_at = at.max(*full_at) + interval;
@@ -189,14 +204,14 @@ impl World {
 
     /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as
     /// lost.
-    pub(super) fn reply(&mut self, host: usize, agent: u64, from: IpAddr) {
-        let h = &mut self.hosts[host];
-        let is_received = h.agent == agent
-            && h.cannot_receive + h.off_segment == 0
-            && !h.unplugged
-            && (!h.kernel.is_frozen || h.queue_room > 0)
-            && (h.uplink_loss == 0 || !self.rng.chance(h.uplink_loss));
-        if let Some(agent) = h.node.as_mut().filter(|_| is_received) {
+    pub(super) fn deliver_probe_reply(&mut self, host: usize, agent: u64, from: IpAddr) {
+        let machine = &mut self.hosts[host];
+        let is_received = machine.agent == agent
+            && machine.receives_segment_frames()
+            && !machine.is_hypervisor_queue_full()
+            && (machine.uplink_loss == 0 || !self.rng.chance(machine.uplink_loss));
+
+        if is_received && let Some(agent) = &mut machine.node {
             let mac = if from == IpAddr::from(OTHER_ADDRESS) {
                 OTHER_MAC
             } else {

@@ -6,7 +6,7 @@
 use onemac_core::node::{Mutation, Partition};
 use onemac_core::service::Mode;
 use onemac_sim::clock::MS;
-use onemac_sim::config::{Config, Router, RunKind};
+use onemac_sim::config::{Config, Releases, Router, RunKind};
 use onemac_sim::fault::Fault;
 use onemac_sim::network::Impairment;
 use onemac_sim::scenarios::{advance, config, converged_cluster, cut, node, owned};
@@ -40,7 +40,7 @@ pub fn configs(hosts: usize, first_seed: u64) -> impl Iterator<Item = Config> {
     };
     (first_seed..)
         .map(variant)
-        .filter(|it| it.protocol(0) == it.protocol(1))
+        .filter(|it| it.releases() == Releases::Current)
 }
 
 /// Returns settled clusters, each with a host to disturb.

@@ -39,7 +39,7 @@ fn simultaneous_start_serves_once_all_peers_are_heard() {
     world
         .hosts
         .iter_mut()
-        .for_each(|host| host.kernel.holds = Default::default());
+        .for_each(|host| host.kernel.installed = Default::default());
     (0..4).for_each(|host| start(&mut world, host));
     assert_eq!(world.run(world.now + 600 * MS, is_converged), Ok(true));
 }

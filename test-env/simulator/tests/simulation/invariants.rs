@@ -84,7 +84,8 @@ fn invariants_hold_while_shares_change() {
     assert_eq!((summary.violations, summary.runs), (vec![], 100));
 }
 
-/// In this run, a held-down host's probes exceed the router's ARP limit after the faults have healed.
+/// In this run, a held-down host's probes exceed the router's ARP limit after the faults have
+/// healed.
 #[test]
 fn hold_down_ends_behind_a_router_that_limits_arp() {
     let series = Series {

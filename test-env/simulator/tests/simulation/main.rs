@@ -1,5 +1,6 @@
 //! Scenario tests and randomised runs for the simulator.
 
+mod boots;
 mod delivery_failure;
 mod disturbances;
 mod fault_isolation;

@@ -18,7 +18,7 @@ fn drain(world: &mut World, host: usize) {
 fn relays(world: &World, host: usize) -> bool {
     world.hosts[host]
         .kernel
-        .holds
+        .installed
         .relaying
         .iter()
         .any(|(_, slices)| !slices.is_empty())

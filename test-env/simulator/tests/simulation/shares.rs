@@ -5,7 +5,7 @@ use std::time::Duration;
 use onemac_config::{Balance, ClusterConfig};
 use onemac_core::node::{Input, Partition};
 use onemac_core::service::{Mode, Service};
-use onemac_sim::config::{Config, ShareChanges};
+use onemac_sim::config::{Config, LAST_PROTOCOL_WITHOUT_SHARES, Releases, ShareChanges};
 use onemac_sim::fault::{Fault, Incarnation, plan};
 use onemac_sim::name::name;
 use onemac_sim::run::run;
@@ -13,8 +13,6 @@ use onemac_sim::scenarios::{advance, config, converged_cluster, node, owned};
 use onemac_sim::world::World;
 
 const SERVICE: &str = "default";
-/// With this seed, all weights are 1 and the second host has protocol 11.
-const MIXED_RELEASES_SEED: u64 = 138;
 
 /// Returns a pair whose slow start takes one step per second.
 fn pair() -> Config {
@@ -168,11 +166,7 @@ fn closed_port_comes_last_when_every_check_fails() {
 
 #[test]
 fn no_new_rule_applies_beside_an_earlier_release() {
-    let config = Config {
-        seed: MIXED_RELEASES_SEED,
-        ..pair()
-    };
-    assert_eq!(config.protocol(1), 11);
+    let config = pair().with_releases(Releases::OddHosts(LAST_PROTOCOL_WITHOUT_SHARES));
     let mut world = converged_cluster(&config);
 
     overload(&mut world, 0, SERVICE, 4);
@@ -186,7 +180,7 @@ fn no_new_rule_applies_beside_an_earlier_release() {
 }
 
 #[test]
-fn invariants_hold_while_shares_change() {
+fn random_load_more_than_doubles_the_moves() {
     let mut moves_with = 0;
     let mut moves_without = 0;
     for seed in 0..12 {

@@ -37,7 +37,7 @@ fn resets(violations: &[Violation]) -> usize {
 fn slices_with_resets(world: &World, dead: usize) -> Mask {
     let mut all = Mask::default();
     for host in world.hosts.iter().filter(|h| h.node.is_some()) {
-        let holds = &host.kernel.holds;
+        let holds = &host.kernel.installed;
         let unlisted = holds
             .successor
             .iter()
@@ -88,17 +88,17 @@ fn successor_state_lasts_while_peers_have_connections() {
                 .filter(|&(o, h)| o != i && h.node.is_some());
             let elsewhere = others.fold(Mask::default(), |all, (_, h)| all.or(&h.kernel.alive));
             assert_eq!(
-                host.kernel.holds.successor.minus(&elsewhere),
+                host.kernel.installed.successor.minus(&elsewhere),
                 Mask::default(),
                 "seed {seed}"
             );
-            successors += host.kernel.holds.successor.len();
+            successors += host.kernel.installed.successor.len();
         }
 
         world.config.connections_end = 1000;
         advance(&mut world, 2000);
         for host in [0, 3] {
-            let holds = &world.hosts[host].kernel.holds;
+            let holds = &world.hosts[host].kernel.installed;
             assert_eq!(
                 (holds.resets, holds.successor),
                 (holds.accepted, Mask::default()),
@@ -137,11 +137,11 @@ fn connection_list_is_dropped_when_its_host_fails() {
     world.kill(dead);
     advance(&mut world, 3000);
     let successor = owner(&world);
-    assert_eq!(world.hosts[successor].kernel.holds.successor, slice);
+    assert_eq!(world.hosts[successor].kernel.installed.successor, slice);
     assert_eq!(slices_with_resets(&world, dead), slice);
     world.kill(drained[0]);
     advance(&mut world, 3000);
-    assert_eq!(world.hosts[successor].kernel.holds.successor, slice);
+    assert_eq!(world.hosts[successor].kernel.installed.successor, slice);
     assert_eq!(slices_with_resets(&world, drained[0]), slice);
     assert_eq!(slices_with_resets(&world, drained[1]), Mask::default());
 }

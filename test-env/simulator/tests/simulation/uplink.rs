@@ -3,7 +3,7 @@
 use onemac_core::node::Partition;
 use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
-use onemac_sim::config::{Config, Router, RunKind};
+use onemac_sim::config::{Config, Releases, Router, RunKind};
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::scenarios::{advance, at, bits, config, converged_cluster, node, owned};
 use onemac_sim::world::World;
@@ -79,11 +79,10 @@ fn quorum_yields_when_few_frames_reach_its_switch() {
         ms: FOREVER,
     };
     let plan = [at(10_000, lossy)];
-    // Seed 7 would include release 0.1, which publishes no probe results.
     for seed in 0..7 {
         let config = Config {
             seed,
-            ..config(3, Partition::Serve)
+            ..config(3, Partition::Serve).with_releases(Releases::Current)
         };
         let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
         advance(&mut world, 30_000);

@@ -1,0 +1,176 @@
+//! The variants of a run: details of the site and the config that few tests care about.
+//!
+//! Consecutive seeds take turns at them, so a scenario that is repeated with several seeds also
+//! covers several variants. A test that depends on a variant sets it in [`Config::variants`].
+
+use std::ops::Range;
+use std::time::Duration;
+
+use onemac_core::compat::OLDEST_PROTOCOL;
+use onemac_core::report::PROTOCOL_VERSION;
+
+use super::{Config, RunKind, ShareChanges};
+
+/// The protocol version of release 0.5.0, which ignores shares and closed ports.
+pub const LAST_PROTOCOL_WITHOUT_SHARES: u8 = 11;
+const OLDER_PROTOCOLS: [u8; 3] = [9, 10, 11];
+
+const WITH_FIRST_RELEASE: Turns = Turns::new(7..8, 50);
+const WITH_OLDER_RELEASE: Turns = Turns::new(13..14, 25);
+const WITH_HOST_WITHOUT_SHARES: Turns = Turns::new(2..3, 7);
+const WITH_RESET_WAIT: Turns = Turns::new(6..8, 8);
+const WITH_SESSIONS: Turns = Turns::new(0..1, 3);
+const WITH_SPANNING_TREE: Turns = Turns::new(2..3, 3);
+const WITH_UNSOLICITED_ARP: Turns = Turns::new(0..1, 2);
+const WITH_NOISY_NEIGHBOUR: Turns = Turns::new(1..2, 2);
+
+/// The variants that a test has chosen. The seed decides those that are `None`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Variants {
+    /// The releases that the hosts run.
+    pub releases: Option<Releases>,
+    /// Whether `timing.reset_after` has its default. Otherwise it is zero, which keeps runs short.
+    pub reset_wait: Option<bool>,
+    /// Whether the services other than `default` have `track: sessions`.
+    pub sessions: Option<bool>,
+    /// Whether the switch sends spanning tree frames.
+    pub spanning_tree: Option<bool>,
+    /// Whether joining hosts receive the unsolicited ARP replies of serving hosts.
+    pub unsolicited_arp: Option<bool>,
+    /// Whether a neighbour that is not a client keeps sending frames behind a failed uplink.
+    pub noisy_neighbour: Option<bool>,
+}
+
+/// Which hosts have an earlier protocol version, and that version. They run today's code, but
+/// exchange only the report fields of their version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Releases {
+    /// All hosts have the current version.
+    Current,
+    /// ns0, ns2 and so on.
+    EvenHosts(u8),
+    /// ns1, ns3 and so on.
+    OddHosts(u8),
+}
+
+impl Releases {
+    /// Gives the protocol to the even and the odd hosts in alternate rounds.
+    fn every_second_host(round: u64, protocol: u8) -> Self {
+        if round.is_multiple_of(2) {
+            Releases::EvenHosts(protocol)
+        } else {
+            Releases::OddHosts(protocol)
+        }
+    }
+}
+
+impl Config {
+    /// Returns the same run with these releases.
+    pub fn with_releases(mut self, releases: Releases) -> Self {
+        self.variants.releases = Some(releases);
+        self
+    }
+
+    /// Returns the releases that the hosts run.
+    pub fn releases(&self) -> Releases {
+        if let Some(releases) = self.variants.releases {
+            return releases;
+        }
+        if self.relay.is_some() {
+            return Releases::Current;
+        }
+
+        let seed = self.seed;
+        if WITH_FIRST_RELEASE.includes(seed) && self.kind != RunKind::Admin {
+            Releases::every_second_host(WITH_FIRST_RELEASE.round(seed), OLDEST_PROTOCOL)
+        } else if WITH_OLDER_RELEASE.includes(seed) {
+            // Each protocol gets a round on the even hosts, and one on the odd hosts.
+            let round = WITH_OLDER_RELEASE.round(seed);
+            let protocol = OLDER_PROTOCOLS[(round / 2) as usize % OLDER_PROTOCOLS.len()];
+            Releases::every_second_host(round, protocol)
+        } else {
+            Releases::Current
+        }
+    }
+
+    /// Returns a host's protocol version.
+    pub fn protocol(&self, host: usize) -> u8 {
+        let has_host_without_shares =
+            self.shares == ShareChanges::Random && WITH_HOST_WITHOUT_SHARES.includes(self.seed);
+
+        match self.releases() {
+            Releases::EvenHosts(protocol) if host.is_multiple_of(2) => protocol,
+            Releases::OddHosts(protocol) if !host.is_multiple_of(2) => protocol,
+            _ if has_host_without_shares && host == 0 => LAST_PROTOCOL_WITHOUT_SHARES,
+            _ => PROTOCOL_VERSION,
+        }
+    }
+
+    /// Returns whether a host runs release 0.1.0, which adds no details to its reports and assumes
+    /// that no other host does.
+    pub fn runs_first_release(&self, host: usize) -> bool {
+        self.protocol(host) == OLDEST_PROTOCOL
+    }
+
+    /// Returns whether any host runs release 0.1.0, so that the run only has to be safe.
+    pub fn has_first_release(&self) -> bool {
+        (0..self.hosts).any(|host| self.runs_first_release(host))
+    }
+
+    /// Returns `timing.reset_after`.
+    pub fn reset_after(&self) -> Duration {
+        let by_default =
+            matches!(self.kind, RunKind::Pauses(_)) || WITH_RESET_WAIT.includes(self.seed);
+        if self.variants.reset_wait.unwrap_or(by_default) {
+            onemac_config::Timing::default().reset_after
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    pub(crate) fn has_sessions(&self) -> bool {
+        let by_default = WITH_SESSIONS.includes(self.seed);
+        self.variants.sessions.unwrap_or(by_default)
+    }
+
+    pub(crate) fn has_spanning_tree(&self) -> bool {
+        let by_default = WITH_SPANNING_TREE.includes(self.seed);
+        self.variants.spanning_tree.unwrap_or(by_default)
+    }
+
+    /// Safety must not depend on these replies, so they are simulated only beside persistent
+    /// faults, where they might prolong an outage.
+    pub(crate) fn has_unsolicited_arp(&self) -> bool {
+        let by_default =
+            self.kind == RunKind::Persistent && WITH_UNSOLICITED_ARP.includes(self.seed);
+        self.variants.unsolicited_arp.unwrap_or(by_default)
+    }
+
+    pub(crate) fn has_noisy_neighbour(&self) -> bool {
+        let by_default = WITH_NOISY_NEIGHBOUR.includes(self.seed);
+        self.variants.noisy_neighbour.unwrap_or(by_default)
+    }
+}
+
+/// The seeds that have a setting: those at certain places in every round of consecutive seeds.
+pub(super) struct Turns {
+    places: Range<u64>,
+    round_length: u64,
+}
+
+impl Turns {
+    pub(super) const fn new(places: Range<u64>, round_length: u64) -> Self {
+        Turns {
+            places,
+            round_length,
+        }
+    }
+
+    pub(super) fn includes(&self, seed: u64) -> bool {
+        self.places.contains(&(seed % self.round_length))
+    }
+
+    fn round(&self, seed: u64) -> u64 {
+        seed / self.round_length
+    }
+}

@@ -1,0 +1,215 @@
+//! Stands in for the daemon's event loop: passes inputs to an agent, carries out its decisions and
+//! sets its timer.
+
+use onemac_core::node::{Action, Change, Event as Decision, Input};
+use onemac_core::slice_states::ServiceSlices;
+use onemac_core::slices::SliceSet;
+use onemac_core::time::Time;
+use onemac_decisions::agent::{Agent, Output, Requester};
+
+use super::{Event, World};
+use crate::clock::MS;
+use crate::kernel::KernelRequest;
+use crate::name::name;
+use crate::network::{ConnectionRequest, Content};
+
+impl World {
+    /// Passes an input to an agent and carries out its decisions.
+    pub fn feed(&mut self, host: usize, input: Input) {
+        self.step(host, |agent, now| agent.handle(now, input));
+    }
+
+    /// Calls `call` with an agent and its local time, then carries out the agent's decisions.
+    pub(super) fn step<T>(&mut self, host: usize, call: impl FnOnce(&mut Agent, Time) -> T) {
+        let machine = &mut self.hosts[host];
+        if let Some(agent) = &mut machine.node {
+            call(agent, machine.clock.read(self.now));
+            self.follow_up(host);
+        }
+    }
+
+    /// Fires an agent's timer, unless it has been set again since.
+    pub(super) fn wake(&mut self, host: usize, agent: u64) {
+        let machine = &mut self.hosts[host];
+        if !machine.has_agent(agent) || machine.wake_at != Some(self.now) {
+            return;
+        }
+        machine.wake_at = None;
+        if machine.is_paused(self.now) {
+            return;
+        }
+
+        // Read pending messages first, because the heartbeat acknowledges them.
+        if self.config.reads_together {
+            self.read(host);
+        }
+
+        let machine = &self.hosts[host];
+        if let Some(agent) = &machine.node
+            && agent.next_deadline() <= machine.clock.read(self.now)
+        {
+            self.feed(host, Input::Tick);
+        } else {
+            self.follow_up(host);
+        }
+    }
+
+    /// Carries out an agent's decisions.
+    pub(super) fn follow_up(&mut self, host: usize) {
+        self.send_probes(host);
+
+        while self.carry_out(host) {
+            let machine = &mut self.hosts[host];
+            let at = machine.clock.read(self.now);
+            machine.last_sent = at;
+            if let Some(node) = &mut machine.node {
+                node.handle(at, Input::Sent { at });
+            }
+        }
+
+        self.tick_relay(host);
+        self.set_alarm(host);
+    }
+
+    fn set_alarm(&mut self, host: usize) {
+        let scheduling_delay = self.rng.below(self.max_timer_delay_us) * 1000;
+        let machine = &mut self.hosts[host];
+        let Some(agent) = &machine.node else { return };
+
+        let mut deadline = agent.next_deadline();
+        if let Some(next_probe) = agent.reachability.next_deadline() {
+            deadline = deadline.min(next_probe);
+        }
+
+        let at = machine.clock.to_real_time(deadline).max(self.now + 1) + scheduling_delay;
+        if machine.wake_at.is_none_or(|scheduled| at < scheduled) {
+            machine.wake_at = Some(at);
+            let agent = machine.agent;
+            self.schedule(at, Event::Wake { host, agent });
+        }
+    }
+
+    /// Carries out the decisions of an agent's core and returns whether any datagram was sent.
+    fn carry_out(&mut self, host: usize) -> bool {
+        let mut sent = false;
+
+        while let Some(output) = self.poll(host) {
+            match output {
+                Output::Action(action) => self.act(host, action),
+                Output::Report(report, outgoing) => sent |= self.publish(host, &report, outgoing),
+                Output::Unicast(unicast) => self.unicast(host, unicast),
+
+                Output::Command(to, id, command) => {
+                    self.send_to(host, &to, Content::Command(id, command))
+                }
+                Output::Reply(Requester::Host(to, id), result) => {
+                    let reply = Content::Reply(id, result.map_err(|error| error.to_string()));
+                    self.send_to(host, &to, reply);
+                }
+                Output::Reply(Requester::Operator(_), result) => {
+                    self.log(|| format!("{} answers {result:?}", name(host)))
+                }
+
+                Output::Edit(requester, edit) => self.edit(host, requester, &edit),
+                Output::ConfigApplied(Some(_)) => {
+                    self.update_unknown_peers(host);
+                    self.queue_kernel_request(host, KernelRequest::Configure);
+                }
+                Output::ConfigApplied(None) | Output::SavedStateChanged => {
+                    self.update_unknown_peers(host)
+                }
+                Output::TooLarge | Output::Ignored(_) => {}
+            }
+        }
+        sent
+    }
+
+    fn poll(&mut self, host: usize) -> Option<Output> {
+        let machine = &mut self.hosts[host];
+        machine.node.as_mut()?.poll(machine.clock.read(self.now))
+    }
+
+    fn act(&mut self, host: usize, action: Action) {
+        match action {
+            Action::Publish { .. } | Action::ConfigApplied(_) => {}
+            Action::Apply(change) => self.request_change(host, change),
+            Action::Renew { lease_until } => self.request_renewal(host, lease_until),
+            Action::SaveCheckpoint(checkpoint) => self.save_checkpoint(host, checkpoint),
+            Action::RequestConnections {
+                host: peer,
+                round,
+                slices,
+            } => self.request_list(host, &peer, ConnectionRequest { round, slices }),
+            Action::EmitEvent(decision) => self.record_decision(host, &decision),
+
+            // In relay mode, the agent may keep running after it has left.
+            Action::Stop if self.config.relay.is_some() => self.observer.on_agent_exit(host),
+            Action::Stop => self.stop_agent(host),
+        }
+    }
+
+    fn request_change(&mut self, host: usize, change: Change) {
+        self.log(|| {
+            let services = change.slices.iter();
+            let states: String = services
+                .map(|(service, held)| describe_slices(service, held))
+                .collect();
+            format!("{} asks its kernel for {states}", name(host))
+        });
+
+        self.prepare_relay_change(host);
+        let elsewhere = self.remote_connections(host, &change.slices);
+        self.queue_kernel_request(host, KernelRequest::Apply(change, elsewhere, self.now));
+    }
+
+    fn request_renewal(&mut self, host: usize, lease_until: Time) {
+        // If the config has no other host that could take over, every step counts as a heartbeat.
+        let machine = &mut self.hosts[host];
+        if let Some(agent) = &machine.node
+            && agent.configs.active().hosts.len() == 1
+        {
+            machine.last_sent = machine.clock.read(self.now);
+        }
+
+        let until_ms = machine.clock.to_real_time(lease_until) as f64 / MS as f64;
+        self.log(|| {
+            format!(
+                "  {} asks its kernel for a lease until {until_ms:.3} ms",
+                name(host)
+            )
+        });
+        self.queue_kernel_request(host, KernelRequest::Renew(lease_until));
+    }
+
+    fn record_decision(&mut self, host: usize, decision: &Decision) {
+        self.counts.lost_leases += u64::from(decision.is_lost_lease());
+        self.counts.moves += u64::from(matches!(decision, Decision::SlicesMoved { .. }));
+
+        self.record_host_failures(host, decision);
+        self.observer.on_decision(host, decision, self.now);
+        self.log(|| format!("{} {decision:?}", name(host)));
+    }
+}
+
+/// Describes the slice states that are requested from a kernel.
+fn describe_slices(service: &str, held: &ServiceSlices) -> String {
+    let list = |slices: &SliceSet| format!("{:?}", slices.iter().collect::<Vec<_>>());
+    let mut text = format!("{service}: {}", list(&held.accepted));
+
+    for (state, slices) in [
+        ("shared", &held.shared),
+        ("heir", &held.successor),
+        ("taking", &held.taking),
+        ("incoming", &held.incoming),
+        ("moving", &held.moving),
+    ] {
+        if !slices.is_empty() {
+            text += &format!(" {state} {}", list(slices));
+        }
+    }
+
+    for (to, slices) in &held.relaying {
+        text += &format!(" to {to} {}", list(slices));
+    }
+    text + "; "
+}

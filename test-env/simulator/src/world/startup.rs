@@ -1,0 +1,207 @@
+//! Starts an agent from what is on its host's disk and in its kernel.
+
+use onemac_core::node::{Input, Mutation, Node, StartParams};
+use onemac_core::report::HostState;
+use onemac_decisions::agent::Agent;
+use onemac_decisions::configs::{Configs, SavedState};
+use onemac_decisions::frames::Frames;
+use onemac_decisions::operator::OperatorOverrides;
+use onemac_decisions::relay::{OwnVips, RelayRole};
+use onemac_decisions::resolution::VipHolder;
+
+use super::host::RunFiles;
+use super::probes::DeliveryProbes;
+use super::{Host, World};
+use crate::fault::Incarnation;
+use crate::files::{NO_OP_CHANGE, OLD_SECRET, SECRET};
+use crate::mask::Mask;
+use crate::name::{mac, name};
+
+const FIRST_PROTOCOL_WITH_PROMISES: u8 = 11;
+
+impl World {
+    /// Starts an agent, unless one is already running or the config does not list the host.
+    pub fn start(&mut self, host: usize, kind: Incarnation) {
+        if self.hosts[host].node.is_some() {
+            return;
+        }
+
+        let file = match kind {
+            Incarnation::OtherConfig => self.file(NO_OP_CHANGE),
+            _ => self.file(self.hosts[host].file),
+        };
+        let machine = &mut self.hosts[host];
+        let run_files = machine.take_run_files(kind);
+
+        // After a crash, the active configuration stays in effect and the file is loaded as if by a
+        // reload.
+        let active = run_files.active_config.unwrap_or_else(|| file.clone());
+        let needs_reload = file.full_id != active.full_id;
+        let Some(me) = active.config.host(&name(host)).cloned() else {
+            return;
+        };
+        let saved_state = SavedState {
+            history: Some(machine.history),
+            ..run_files.saved_state
+        };
+        let configs = Configs::new(active, SECRET, me, String::new(), saved_state);
+
+        self.prepare_host(host, kind);
+        let node = self.start_core(host, kind, &configs);
+        self.record_start(host, &node);
+        self.create_agent(host, node, configs, run_files.overrides);
+
+        self.update_unknown_peers(host);
+        self.check_vip_in_use(host);
+        self.follow_up(host);
+        if needs_reload {
+            self.reload(host, &file.config, false);
+        }
+
+        // An agent that resumes its incarnation may have outdated results.
+        if self.hosts[host].unplugged {
+            self.feed(host, Input::Link { up: false });
+        }
+        self.report_all_health(host);
+    }
+
+    /// Resets the state that the daemon keeps in memory beside its agent.
+    fn prepare_host(&mut self, host: usize, kind: Incarnation) {
+        self.log(|| format!("{} starts", name(host)));
+        self.flush_kernel_queue(host);
+        if kind != Incarnation::Same {
+            self.observer.on_agent_exit(host);
+        }
+
+        let machine = &mut self.hosts[host];
+        machine.agent += 1;
+        machine.is_restarting = false;
+        machine.has_other_config = kind == Incarnation::OtherConfig;
+        machine.uses_old_secret = machine.has_old_secret;
+
+        machine.peer_agents.clear();
+        machine.unauthenticated_from.clear();
+        machine.wake_at = None;
+        machine.next_frame_notice_at = 0;
+
+        machine.relay = self.config.relay.map(|_| RelayRole::default());
+        machine.own_vips = OwnVips::default();
+        machine.vip_holder = VipHolder::default();
+    }
+
+    fn start_core(&mut self, host: usize, kind: Incarnation, configs: &Configs) -> Node {
+        let mac = self.own_mac(host);
+        let machine = &mut self.hosts[host];
+
+        // While writes are failing, the stored checkpoint may be older than the last report.
+        if kind != Incarnation::Same || self.now < machine.no_checkpoint_until {
+            machine.checkpoint = None;
+        }
+
+        let params = StartParams {
+            mac,
+            incarnation: machine.next_incarnation(kind),
+            leftover: machine.kernel.installed.requested.clone(),
+            lease_until: Some(machine.kernel.lease_until),
+            checkpoint: machine.checkpoint.take(),
+            ..configs.start_params()
+        };
+        let mut node = Node::start(params, machine.clock.read(self.now));
+
+        let missing_rule = rule_missing_in(self.config.protocol(host));
+        if let Some(rule) = self.config.mutation.or(missing_rule) {
+            node.disable_rule(rule);
+        }
+        node
+    }
+
+    /// Records for the checkers what a new agent can know.
+    fn record_start(&mut self, host: usize, node: &Node) {
+        let kernel_latency = self.kernel_latency(host);
+        let machine = &mut self.hosts[host];
+        let has_resumed = node.state() != HostState::Joining;
+        machine.knows_kernel_state = has_resumed;
+
+        // An agent that resumes an incarnation knows about the host failures that its predecessor
+        // recorded.
+        if !has_resumed || machine.checkpoint_failed {
+            machine.orphaned = Mask::default();
+        }
+        machine.down_hosts.clear();
+        machine.failures_known_since = self.now;
+
+        if has_resumed {
+            self.knowledge.record_resume(host, self.now, kernel_latency);
+        } else {
+            self.knowledge
+                .record_start(host, machine.version, self.now, kernel_latency);
+        }
+    }
+
+    fn create_agent(
+        &mut self,
+        host: usize,
+        node: Node,
+        configs: Configs,
+        overrides: OperatorOverrides,
+    ) {
+        let mac = self.own_mac(host);
+        let machine = &mut self.hosts[host];
+        let now = machine.clock.read(self.now);
+
+        let secret = if machine.uses_old_secret {
+            OLD_SECRET
+        } else {
+            SECRET
+        };
+        let frames = Frames::new(&configs.active().cluster, &[secret], mac);
+        let run_id = ((host as u64) << 32 | machine.agent).to_le_bytes();
+
+        let mut agent = Agent::new(now, node, configs, frames, run_id);
+        agent
+            .exchange
+            .set_dedicated_network(self.config.own_network);
+        agent.exchange.set_version(machine.version);
+        agent.restore(now, Some(machine.kernel.lease_until), overrides);
+        agent.emulate_protocol(self.config.protocol(host));
+
+        machine.probes = Some(DeliveryProbes::new(now, &agent));
+        machine.node = Some(agent);
+    }
+
+    /// Returns a host's MAC address, which only relay runs model.
+    fn own_mac(&self, host: usize) -> [u8; 6] {
+        self.config.relay.map_or([0; 6], |_| mac(host))
+    }
+}
+
+impl Host {
+    /// Empties the run directory, and returns what an agent that starts this way finds in it.
+    fn take_run_files(&mut self, kind: Incarnation) -> RunFiles {
+        if kind != Incarnation::Same {
+            self.run_files = RunFiles::default();
+        }
+        if self.has_other_config {
+            self.run_files.active_config = None;
+        }
+        std::mem::take(&mut self.run_files)
+    }
+
+    fn next_incarnation(&mut self, kind: Incarnation) -> u64 {
+        let incarnation = match kind {
+            Incarnation::Earlier => (self.greatest_incarnation / 2).max(1) + self.agent,
+            _ => self.greatest_incarnation + 1000,
+        };
+        self.greatest_incarnation = self.greatest_incarnation.max(incarnation);
+        incarnation
+    }
+}
+
+/// Returns the mutation that makes today's core behave like one with this protocol version.
+fn rule_missing_in(protocol: u8) -> Option<Mutation> {
+    match protocol {
+        ..FIRST_PROTOCOL_WITH_PROMISES => Some(Mutation::NoPromise),
+        FIRST_PROTOCOL_WITH_PROMISES => Some(Mutation::NoLimitedPromise),
+        _ => None,
+    }
+}
