@@ -151,6 +151,7 @@ impl World {
         };
 
         for probe in agent.probe(now) {
+            self.log(|| format!("  {} probes {}", name(host), probe.target));
             self.counts.router_probes += u64::from(probe.target.is_ipv4());
             if let Some(at) = self.reply_time(host, probe.target) {
                 let reply = Event::Reply {
@@ -218,6 +219,7 @@ impl World {
                 MAC
             };
             agent.reachability.handle_reply(from, mac);
+            self.log(|| format!("  {} gets a probe reply from {from}", name(host)));
             self.notify_frame(host);
         }
     }

@@ -12,6 +12,7 @@ mod mutations;
 mod overload;
 mod pairs;
 mod phases;
+mod probe_budget;
 mod relay;
 mod returns;
 mod scenarios;
