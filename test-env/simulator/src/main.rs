@@ -231,7 +231,7 @@ fn print_trace(config: &Config, plan: &[PlannedFault]) {
 
 fn print_config(config: &Config) {
     println!(
-        "seed {}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip apart {}, router \
+        "seed {}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip network {}, router \
          {:?}, a client every {} ms",
         config.seed,
         config.hosts,
@@ -271,7 +271,7 @@ fn print_counts(summary: &Summary, seconds: f64) {
         counts.impact_checked
     );
     println!(
-        "{} lists of connections asked for, {} taken in, {} too late",
+        "{} connection lists requested, {} received, {} too late",
         counts.list_requests, counts.lists, counts.late_lists
     );
 }

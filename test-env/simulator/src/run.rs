@@ -187,7 +187,7 @@ impl Run {
         self.advance(healed_at + self.world.config.recovery_bound(), |_| false)?;
 
         if !self.advance(healed_at + max_hold_down() * 2, is_served)? {
-            return Err(self.divergence(Severity::PermanentOutage, "healed in time"));
+            return Err(self.divergence(Severity::PermanentOutage, "the cluster recovers in time"));
         }
         Ok(self.world.now - healed_at)
     }
@@ -216,7 +216,7 @@ impl Run {
                 } else {
                     Severity::TimeBound
                 };
-                self.record(self.divergence(severity, "healed in time"))?;
+                self.record(self.divergence(severity, "the cluster recovers in time"))?;
                 recovery.is_overdue = true;
             }
         }
@@ -242,7 +242,7 @@ impl Run {
         }
 
         let text = describe_missing_resets(&self.world, bound);
-        let property = "clients of the dead are told";
+        let property = "lost connections are reset";
         self.record(self.world.violation(Severity::TimeBound, property, text))?;
         Ok(true)
     }
@@ -328,7 +328,7 @@ fn are_enough_to_serve(world: &World, hosts: &[usize]) -> bool {
 fn describe_missing_resets(world: &World, bound: SimTime) -> String {
     let mut lines = Vec::new();
     for (host, slices) in world.missing_resets(bound) {
-        lines.push(format!("{} is silent about {slices:?}", name(host)));
+        lines.push(format!("{} sends no resets in {slices:?}", name(host)));
     }
     lines.join("; ")
 }

@@ -123,8 +123,8 @@ impl BlastRadiusChecker {
 
     fn property(&self) -> &'static str {
         match self.class {
-            RunClass::Operator => "an operator's move costs nothing",
-            _ => "one host's fault costs its own share only",
+            RunClass::Operator => "planned operations disrupt no client",
+            _ => "a fault affects only the clients of its host",
         }
     }
 
@@ -172,7 +172,7 @@ impl BlastRadiusChecker {
             self.record_violation(
                 now,
                 Severity::Disruption,
-                format!("{} closes on its connections of {cut:?}", name(host)),
+                format!("{} drops its connections in {cut:?}", name(host)),
             );
         }
     }

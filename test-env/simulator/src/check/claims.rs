@@ -49,5 +49,9 @@ fn ensure_none(
     }
 
     let text = format!("{} {problem} {unclaimed:?}", name(host));
-    Err(world.violation(Severity::Safety, "words cover deeds", text))
+    Err(world.violation(
+        Severity::Safety,
+        "a host claims what its kernel accepts",
+        text,
+    ))
 }

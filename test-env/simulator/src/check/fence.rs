@@ -15,7 +15,7 @@ pub(super) fn check(world: &World, host: usize) -> Result<(), Violation> {
     Err(Violation {
         at: world.now,
         severity: Severity::Safety,
-        property: "a lease after the last heartbeat the kernel is silent",
+        property: "nothing is accepted one lease after the last heartbeat",
         text: format!("the lease of {} ends {excess_ms} ms after that", name(host)),
     })
 }

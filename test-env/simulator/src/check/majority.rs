@@ -45,9 +45,9 @@ impl Majority {
         Err(Violation {
             at: world.now,
             severity: Severity::Safety,
-            property: "a minority holds nothing",
+            property: "a minority accepts nothing",
             text: format!(
-                "{} accepts, with news of {count} of {all} hosts",
+                "{} accepts, but has heard only {count} of {all} hosts",
                 name(host)
             ),
         })

@@ -31,15 +31,11 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
             if !reset.is_empty() && peer.has_lease(world.now) && !is_tolerated(world, owner, holder)
             {
                 let text = format!(
-                    "{} resets what lives on {}: {reset:?}",
+                    "{} resets connections of {}: {reset:?}",
                     name(owner),
                     name(holder)
                 );
-                return Err(world.violation(
-                    Severity::Safety,
-                    "no living connection is reset",
-                    text,
-                ));
+                return Err(world.violation(Severity::Safety, "no live connection is reset", text));
             }
         }
     }

@@ -55,7 +55,7 @@ impl Served {
         let ms = elapsed / MS;
         let text =
             format!("{unserved} slices are unserved for {ms} ms, though {running_host} runs");
-        Err(world.violation(Severity::TimeBound, "somebody serves", text))
+        Err(world.violation(Severity::TimeBound, "at least one host serves", text))
     }
 }
 

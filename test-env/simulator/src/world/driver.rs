@@ -198,7 +198,7 @@ fn describe_slices(service: &str, held: &ServiceSlices) -> String {
 
     for (state, slices) in [
         ("shared", &held.shared),
-        ("heir", &held.successor),
+        ("successor", &held.successor),
         ("taking", &held.taking),
         ("incoming", &held.incoming),
         ("moving", &held.moving),

@@ -90,7 +90,7 @@ impl World {
         machine.version = version;
         machine.has_old_secret = false;
         if is_outdated && machine.node.is_some() {
-            self.log(|| format!("{} is given the right definition or version", name(host)));
+            self.log(|| format!("{} is given the right config or version", name(host)));
             self.crash_agent(host);
             self.start(host, Incarnation::Later);
         }

@@ -18,7 +18,7 @@ const CHECKPOINT_RETRY_DELAY: SimTime = 1000 * MS;
 impl World {
     /// Kills an agent.
     pub fn kill(&mut self, host: usize) {
-        self.log(|| format!("{} dies", name(host)));
+        self.log(|| format!("{} is killed", name(host)));
         self.crash_agent(host);
     }
 

@@ -112,7 +112,7 @@ impl World {
     }
 
     /// Passes in the only probe results that affect who serves.
-    pub(super) fn publish_router_states(&mut self, host: usize) {
+    fn publish_router_states(&mut self, host: usize) {
         let Some(agent) = &self.hosts[host].node else {
             return;
         };

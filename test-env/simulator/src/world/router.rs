@@ -107,7 +107,7 @@ impl World {
         self.notify_frame(host);
     }
 
-    /// Sets an agent's probe targets and passes its probe results on to its peers.
+    /// Sets an agent's probe targets, and lets it probe them if that is due.
     pub(super) fn update_targets(&mut self, host: usize) {
         let has_carrier = !self.hosts[host].unplugged;
         let Some((agent, now)) = self.hosts[host].running_agent(self.now) else {
@@ -125,15 +125,7 @@ impl World {
         };
         agent.reachability.set_routers(routers, can_probe);
 
-        let known = &agent.probe_results_for(&name(host)).routers;
-        if !agent
-            .reachability
-            .router_states()
-            .map(|(_, replies)| replies)
-            .eq(known.values().copied())
-        {
-            self.publish_router_states(host);
-        } else if agent.is_probing_due(now) {
+        if agent.is_probing_due(now) {
             self.follow_up(host);
         }
     }

@@ -29,7 +29,7 @@ fn command(ms: u64, host: usize, command: AdminCommand) -> PlannedFault {
 fn resets(violations: &[Violation]) -> usize {
     violations
         .iter()
-        .filter(|v| v.property == "no living connection is reset")
+        .filter(|v| v.property == "no live connection is reset")
         .count()
 }
 
