@@ -20,10 +20,14 @@ use crate::world::VIPS;
 pub const SECRET: [u8; 32] = [7; 32];
 /// The secret on a host that has missed a secret rotation.
 pub const OLD_SECRET: [u8; 32] = [6; 32];
-/// Number of the first file that omits hosts. Earlier files differ only in their weights.
+/// Number of the first file that omits hosts. Earlier files differ in weights and ports.
 pub const FEWER_HOSTS: u8 = 4;
 /// Number of a file that differs from the first one only in a setting that has no effect.
 pub const NO_OP_CHANGE: u8 = 7;
+/// With [`Config::reloads_move_ports`], the file in which each service has a second port.
+const ADDED_PORT: u8 = 1;
+/// With [`Config::reloads_move_ports`], the file in which each service has only that second port.
+const CHANGED_PORT: u8 = 2;
 /// The second VIP of dual-stack runs.
 const IPV6_VIP: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53));
 
@@ -54,7 +58,7 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
 
     let with_ports = config.services.iter().zip(1..);
     file.services = with_ports
-        .map(|(it, port)| service(config, it, port))
+        .map(|(it, port)| service(config, it, ports(config, number, port)))
         .collect();
 
     if config.relay.is_some() {
@@ -118,7 +122,7 @@ fn host(index: usize, weight: u8) -> Host {
 }
 
 /// Converts a service to its entry in a config file.
-fn service(config: &Config, service: &Service, port: u16) -> file::Service {
+fn service(config: &Config, service: &Service, ports: Vec<PortRange>) -> file::Service {
     let hosts = service.hosts.iter().cloned();
     let mut entry = file::Service {
         name: service.name.clone(),
@@ -145,11 +149,23 @@ fn service(config: &Config, service: &Service, port: u16) -> file::Service {
     }
 
     if service.name != "default" {
-        entry.ports = vec![PortRange::single(port)];
+        entry.ports = ports;
         entry.protocols = vec![Protocol::Tcp, Protocol::Udp];
         if config.has_sessions() {
             entry.track = Track::Sessions;
         }
     }
     entry
+}
+
+/// Returns a service's ports in the file with the given number. All others belong to `default`.
+fn ports(config: &Config, number: u8, first_port: u16) -> Vec<PortRange> {
+    let first = PortRange::single(first_port);
+    let second = PortRange::single(first_port + 1000);
+
+    match number {
+        ADDED_PORT if config.reloads_move_ports => vec![first, second],
+        CHANGED_PORT if config.reloads_move_ports => vec![second],
+        _ => vec![first],
+    }
 }

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use onemac_core::node::Change;
+use onemac_core::node::{Change, Sources};
 use onemac_core::slice_states::{self, ServiceSlices, SliceStates};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
@@ -31,9 +31,18 @@ pub enum KernelRequest {
     /// Remove all slice states, because the agent has exited gracefully.
     Clear,
     /// Install the rules of a new configuration.
-    Configure,
+    Configure(Reconfiguration),
     /// Replace the routes of relay mode.
     Routes(Routes),
+}
+
+/// How a new configuration affects the slice states.
+#[derive(Clone, Debug)]
+pub struct Reconfiguration {
+    /// The services that gain traffic, each with the services that had it before.
+    pub sources: Sources,
+    /// The services whose connections are tracked.
+    pub tracked: BTreeSet<String>,
 }
 
 impl KernelRequest {
@@ -43,7 +52,7 @@ impl KernelRequest {
         match self {
             KernelRequest::Apply(change, ..) => Some(change.lease_until),
             KernelRequest::Renew(until) => Some(Some(*until)),
-            KernelRequest::Clear | KernelRequest::Configure | KernelRequest::Routes(_) => None,
+            KernelRequest::Clear | KernelRequest::Configure(_) | KernelRequest::Routes(_) => None,
         }
     }
 }
@@ -168,6 +177,26 @@ impl Kernel {
         self.installed = InstalledSlices::default();
         self.routes = Routes::default();
         self.lease_until = Time(0);
+    }
+
+    /// Carries the slice states over to the services of a new configuration.
+    pub fn reconfigure(&mut self, change: &Reconfiguration, config: &Config) {
+        let mut before = std::mem::take(&mut self.installed);
+        slice_states::inherit(&mut before.requested, &change.sources, &change.tracked);
+        self.installed = InstalledSlices::from_states(&before.requested, before.elsewhere, config);
+    }
+
+    /// Returns the slices of the services that gain traffic in a configuration that is still
+    /// queued.
+    pub fn slices_awaiting_config(&self, config: &Config) -> Mask {
+        let mut slices = Mask::default();
+        for (_, request) in &self.queue {
+            if let KernelRequest::Configure(change) = request {
+                let gaining = config.slices_where(|name| change.sources.contains_key(name));
+                slices = slices.or(&gaining);
+            }
+        }
+        slices
     }
 
     /// Sets the lease expiry time.

@@ -24,6 +24,7 @@ pub(crate) mod stream {
     pub const PAUSED_HOST: u64 = 18;
     pub const PAUSE_PLAN: u64 = 19;
     pub const RELAY_RUN: u64 = 20;
+    pub const FEATURES: u64 = 21;
     /// The edits in a config file. Add the file's number.
     pub const FILE_EDITS: u64 = 100;
 }

@@ -41,6 +41,7 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         mutation: None,
         relay: None,
         shares: ShareChanges::None,
+        reloads_move_ports: false,
         variants: Variants::default(),
     }
 }

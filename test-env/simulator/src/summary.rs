@@ -69,7 +69,7 @@ impl Series {
 
         Config {
             mutation: self.mutation,
-            ..config
+            ..config.with_random_features()
         }
     }
 }

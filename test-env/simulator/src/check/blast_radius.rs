@@ -16,7 +16,7 @@ use super::run_class::{RunClass, has_several_leaves, is_late_both_ways};
 use crate::clock::{MS, SimTime};
 use crate::config::{Config, on_slowest_clock};
 use crate::convergence::is_converged;
-use crate::fault::{HostSet, PlannedFault, all_hosts};
+use crate::fault::{Fault, HostSet, PlannedFault, all_hosts};
 use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Host, Severity, Violation, World, WorldChange};
@@ -47,6 +47,8 @@ pub struct BlastRadiusChecker {
     /// Whether the operator requested a move while another was in progress, in which case packets
     /// may briefly be lost.
     moves_overlap: bool,
+    /// Whether the plan has a reload that may move ports between services.
+    moves_ports: bool,
     /// Slices that have been served without interruption whenever a host was able to serve them.
     always_served: Mask,
     found: Option<Violation>,
@@ -75,11 +77,15 @@ impl BlastRadiusChecker {
             handover_time += timing.silence_timeout();
         }
 
+        let has_reload = plan
+            .iter()
+            .any(|it| matches!(it.fault, Fault::Stage { .. }));
         let long_delays = plan
             .iter()
             .filter(|planned| is_late_both_ways(config, &planned.fault));
         BlastRadiusChecker {
             class: RunClass::of(config, plan),
+            moves_ports: config.reloads_move_ports && has_reload,
             allowed_losses: long_delays.count(),
             failover_bound: on_slowest_clock(timing.expiry() + timing.heartbeat * 6),
             handover_bound: on_slowest_clock(handover_time),
@@ -243,9 +249,10 @@ impl BlastRadiusChecker {
     }
 
     fn check_outage(&mut self, world: &World, slice: u32, outage: Outage) {
-        let is_planned_move = self.class == RunClass::Operator
-            && !self.moves_overlap
-            && self.always_served.contains(slice);
+        // A service that gains ports takes no new clients until all hosts have the new config.
+        let may_have_gap = self.moves_overlap || self.moves_ports;
+        let is_planned_move =
+            self.class == RunClass::Operator && !may_have_gap && self.always_served.contains(slice);
 
         let mut since = outage.since;
         let bound = if outage.is_in_faulty_share {

@@ -13,7 +13,7 @@ pub(super) fn check(world: &World, host: usize) -> Result<(), Violation> {
     let Some(node) = &machine.node else {
         return Ok(());
     };
-    let accepted = world.accepted_slices(host);
+    let accepted = slices_to_claim(world, host);
     if accepted.is_empty() || !machine.knows_kernel_state {
         return Ok(());
     }
@@ -34,7 +34,7 @@ pub(super) fn check_published_report(
         _ => world.config.mask(&report.claims),
     };
 
-    let unclaimed = world.accepted_slices(host).minus(&claimed);
+    let unclaimed = slices_to_claim(world, host).minus(&claimed);
     ensure_none(world, host, "does not say that it accepts", &unclaimed)
 }
 
@@ -54,4 +54,12 @@ fn ensure_none(
         "a host claims what its kernel accepts",
         text,
     ))
+}
+
+/// A host stops claiming the slices of a service that gains traffic as soon as it switches its
+/// config. Until its kernel has followed, it keeps its peers out by withholding its vote instead.
+fn slices_to_claim(world: &World, host: usize) -> Mask {
+    let kernel = &world.hosts[host].kernel;
+    let closing = kernel.slices_awaiting_config(&world.config);
+    world.accepted_slices(host).minus(&closing)
 }

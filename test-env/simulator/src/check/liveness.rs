@@ -100,7 +100,7 @@ fn is_covered(world: &World) -> bool {
 }
 
 /// Returns whether nothing is wrong with a host or with its path to the clients.
-fn is_healthy(world: &World, host: &Host) -> bool {
+pub(super) fn is_healthy(world: &World, host: &Host) -> bool {
     host.is_running(world.now)
         && host.kernel.refuses == 0
         && host.kernel.stuck_until.max(host.kernel.no_renewals_until) <= world.now

@@ -3,6 +3,7 @@
 mod blast_radius;
 mod claims;
 mod fence;
+pub mod handovers;
 pub mod liveness;
 mod majority;
 mod owners;
@@ -28,6 +29,7 @@ pub struct Checks {
     majority: majority::Majority,
     blast_radius: blast_radius::BlastRadiusChecker,
     pauses: pauses::Pauses,
+    draining: handovers::Draining,
     served: served::Served,
     liveness: liveness::Liveness,
     found: Option<Violation>,
@@ -84,6 +86,7 @@ impl Observer for Checks {
             return Err(violation);
         }
         if change == WorldChange::Time {
+            self.draining.check(world)?;
             self.served.check(world)?;
             self.liveness.check(world)?;
         }

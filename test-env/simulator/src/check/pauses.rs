@@ -105,12 +105,5 @@ fn are_short(pauses: &[PlannedFault]) -> bool {
 /// Returns the slices of the services to which `reset_after` applies.
 fn protected_slices(config: &Config) -> Mask {
     let tracking = connection_tracking(&files::file(config, 0).config);
-
-    let mut protected = Mask::default();
-    for (index, service) in config.services.iter().enumerate() {
-        if tracking.reset_after.contains_key(&service.name) {
-            protected.extend(config.slices_of(index));
-        }
-    }
-    protected
+    config.slices_where(|service| tracking.reset_after.contains_key(service))
 }

@@ -133,6 +133,9 @@ pub struct Config {
     pub relay: Option<RelayMode>,
     /// Whether the hosts' shares change.
     pub shares: ShareChanges,
+    /// Whether the config files differ in the ports of their services, so that a reload moves
+    /// traffic from one service to another.
+    pub reloads_move_ports: bool,
     /// Further settings, which the seed decides unless a test sets them.
     pub variants: Variants,
 }
@@ -172,6 +175,17 @@ impl Config {
     pub fn slices_of(&self, service: usize) -> Range<u32> {
         let first = service as u32 * self.slices;
         first..first + self.slices
+    }
+
+    /// Returns all slices of the services that are selected by name.
+    pub fn slices_where(&self, includes: impl Fn(&str) -> bool) -> Mask {
+        let mut mask = Mask::default();
+        for (index, service) in self.services.iter().enumerate() {
+            if includes(&service.name) {
+                mask.extend(self.slices_of(index));
+            }
+        }
+        mask
     }
 
     /// Converts the core's slice sets into a mask.

@@ -26,6 +26,7 @@ const ROUTER_PERMILLE: u64 = 800;
 const DUAL_STACK_PERMILLE: u64 = 500;
 const GOSSIP_NETWORK_PERMILLE: u64 = 300;
 const PLAIN_SERVICE_PERMILLE: u64 = 600;
+const MOVING_PORTS_PERMILLE: u64 = 500;
 
 const WITH_MAJORITY: Turns = Turns::new(3..4, 4);
 const WITH_UNBATCHED_READS: Turns = Turns::new(0..1, 5);
@@ -154,9 +155,18 @@ impl Config {
             mutation: None,
             relay: None,
             shares: ShareChanges::None,
+            reloads_move_ports: false,
             variants: Variants::default(),
         };
         config.with_warmup()
+    }
+
+    /// Draws the optional features that every series adds to its runs. This is a separate step, so
+    /// that a new feature does not change the runs that regression tests replay.
+    pub fn with_random_features(mut self) -> Self {
+        let mut rng = SimRng::new(self.seed, stream::FEATURES);
+        self.reloads_move_ports = rng.chance(MOVING_PORTS_PERMILLE) && self.services.len() > 1;
+        self
     }
 
     fn with_warmup(mut self) -> Self {

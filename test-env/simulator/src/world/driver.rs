@@ -1,15 +1,16 @@
 //! Stands in for the daemon's event loop: passes inputs to an agent, carries out its decisions and
 //! sets its timer.
 
-use onemac_core::node::{Action, Change, Event as Decision, Input};
+use onemac_core::node::{Action, Change, Event as Decision, Input, Sources};
 use onemac_core::slice_states::ServiceSlices;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_decisions::agent::{Agent, Output, Requester};
+use onemac_decisions::core_config::connection_tracking;
 
 use super::{Event, World};
 use crate::clock::MS;
-use crate::kernel::KernelRequest;
+use crate::kernel::{KernelRequest, Reconfiguration};
 use crate::name::name;
 use crate::network::{ConnectionRequest, Content};
 
@@ -111,10 +112,7 @@ impl World {
                 }
 
                 Output::Edit(requester, edit) => self.edit(host, requester, &edit),
-                Output::ConfigApplied(Some(_)) => {
-                    self.update_unknown_peers(host);
-                    self.queue_kernel_request(host, KernelRequest::Configure);
-                }
+                Output::ConfigApplied(Some(sources)) => self.install_config(host, sources),
                 Output::ConfigApplied(None) | Output::SavedStateChanged => {
                     self.update_unknown_peers(host)
                 }
@@ -145,6 +143,16 @@ impl World {
             // In relay mode, the agent may keep running after it has left.
             Action::Stop if self.config.relay.is_some() => self.observer.on_agent_exit(host),
             Action::Stop => self.stop_agent(host),
+        }
+    }
+
+    fn install_config(&mut self, host: usize, sources: Sources) {
+        self.update_unknown_peers(host);
+
+        if let Some(agent) = &self.hosts[host].node {
+            let tracked = connection_tracking(agent.configs.active()).services;
+            let request = KernelRequest::Configure(Reconfiguration { sources, tracked });
+            self.queue_kernel_request(host, request);
         }
     }
 

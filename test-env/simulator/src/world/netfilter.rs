@@ -79,8 +79,9 @@ impl World {
         let newer_lease = kernel.last_queued_lease(agent);
 
         match request {
-            KernelRequest::Configure => {
-                self.deliver_kernel_reply(host, agent, Input::ConfigInstalled)
+            KernelRequest::Configure(change) => {
+                kernel.reconfigure(&change, &self.config);
+                self.deliver_kernel_reply(host, agent, Input::ConfigInstalled);
             }
             KernelRequest::Routes(routes) => kernel.routes = routes,
             KernelRequest::Clear => kernel.clear(),

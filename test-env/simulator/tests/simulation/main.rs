@@ -12,6 +12,7 @@ mod mutations;
 mod overload;
 mod pairs;
 mod phases;
+mod ports;
 mod probe_budget;
 mod relay;
 mod returns;
