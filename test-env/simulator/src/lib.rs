@@ -28,6 +28,7 @@ pub mod knowledge;
 pub mod mask;
 pub mod name;
 pub mod network;
+mod recovery;
 pub mod relay;
 pub mod rng;
 pub mod run;

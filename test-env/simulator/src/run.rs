@@ -8,6 +8,7 @@ use crate::config::{Config, Router, RunKind, on_slowest_clock};
 use crate::convergence::{describe_divergence, is_converged, is_served};
 use crate::fault::PlannedFault;
 use crate::name::name;
+use crate::recovery::{Recovery, share_bound};
 use crate::rng::{SimRng, stream};
 use crate::world::{Counts, Severity, ToleratedOverlaps, Violation, World, max_hold_down};
 
@@ -59,6 +60,11 @@ pub fn run_to_end(config: &Config, plan: &[PlannedFault], with_trace: bool) -> O
     execute(config, plan, with_trace, Severity::PermanentOutage)
 }
 
+/// Runs the recovery phase on a world that a test has driven so far, and returns its duration.
+pub fn recover(world: World) -> Result<SimTime, Violation> {
+    Run::new(world, Severity::TimeBound).recovery_phase()
+}
+
 fn execute(
     config: &Config,
     plan: &[PlannedFault],
@@ -67,11 +73,7 @@ fn execute(
 ) -> Outcome {
     let mut world = World::new(config.clone(), plan, Checks::new(config, plan));
     world.trace = with_trace.then(Vec::new);
-    let mut run = Run {
-        world,
-        stops_at,
-        lesser: Vec::new(),
-    };
+    let mut run = Run::new(world, stops_at);
 
     let last_fault = plan.last().map_or(0, |last| last.at);
     let result = run
@@ -99,6 +101,14 @@ struct Run {
 }
 
 impl Run {
+    fn new(world: World, stops_at: Severity) -> Self {
+        Run {
+            world,
+            stops_at,
+            lesser: Vec::new(),
+        }
+    }
+
     /// Records a violation, or returns it if it ends the run. No time bound applies behind
     /// [`Router::RateLimited`].
     fn record(&mut self, violation: Violation) -> Result<(), Violation> {
@@ -193,34 +203,67 @@ impl Run {
         Ok(self.world.now - healed_at)
     }
 
-    /// Waits until the cluster has converged, and records a violation if that exceeds the bound.
+    /// Waits until the cluster has converged, and records a violation if that exceeds a limit.
     fn wait_until_converged(&mut self, recovery: &mut Recovery) -> Result<(), Violation> {
         loop {
-            if recovery.may_wait(&self.world) {
-                self.advance(recovery.waits_end_at, |world| !is_waiting(world))?;
-                recovery.bound_from = self.world.now;
-            }
-
-            // A slow start begins only once its host has joined.
-            let deadline = recovery.deadline(&self.world.config);
-            let is_in_time = self.advance(deadline, |world| {
-                is_converged(world) || recovery.is_ramping(world)
-            })?;
-            if is_in_time && !recovery.is_ramping(&self.world) {
+            if recovery.waits_for_hold_down(&self.world) {
+                self.wait_for_hold_downs(recovery)?;
+            } else if recovery.waits_for_shares(&self.world) {
+                self.wait_for_full_shares(recovery)?;
+            } else if self.converges_in_time(recovery)? {
                 return Ok(());
             }
-
-            // Some faults only become apparent, and start a hold-down, after they have healed.
-            if !recovery.may_wait(&self.world) {
-                let severity = if recovery.is_overdue {
-                    Severity::PermanentOutage
-                } else {
-                    Severity::TimeBound
-                };
-                self.record(self.divergence(severity, "the cluster recovers in time"))?;
-                recovery.is_overdue = true;
-            }
         }
+    }
+
+    fn wait_for_hold_downs(&mut self, recovery: &mut Recovery) -> Result<(), Violation> {
+        self.advance(recovery.hold_downs_end_at, |world| {
+            !recovery.waits_for_hold_down(world)
+        })?;
+        recovery.bound_from = self.world.now;
+
+        // A host begins a new slow start after its hold-down.
+        recovery.shares_due_at = None;
+        Ok(())
+    }
+
+    fn wait_for_full_shares(&mut self, recovery: &mut Recovery) -> Result<(), Violation> {
+        let limit = self.world.now + share_bound(&self.world);
+        let due_at = *recovery.shares_due_at.get_or_insert(limit);
+
+        let is_in_time = self.advance(due_at, |world| {
+            !recovery.waits_for_shares(world) || recovery.waits_for_hold_down(world)
+        })?;
+        recovery.bound_from = self.world.now;
+
+        if !is_in_time {
+            self.record(self.divergence(Severity::TimeBound, "reduced shares return in time"))?;
+            recovery.is_overdue = true;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cluster converges before the deadline, and before another wait begins.
+    fn converges_in_time(&mut self, recovery: &mut Recovery) -> Result<bool, Violation> {
+        // A slow start begins only once its host has joined.
+        let deadline = recovery.deadline(&self.world.config);
+        if self.advance(deadline, |world| {
+            is_converged(world) || recovery.waits_for_shares(world)
+        })? {
+            return Ok(!recovery.waits_for_shares(&self.world));
+        }
+
+        // Some faults only become apparent, and start a hold-down, after they have healed.
+        if !recovery.waits_for_hold_down(&self.world) {
+            let severity = if recovery.is_overdue {
+                Severity::PermanentOutage
+            } else {
+                Severity::TimeBound
+            };
+            self.record(self.divergence(severity, "the cluster recovers in time"))?;
+            recovery.is_overdue = true;
+        }
+        Ok(false)
     }
 
     /// Returns whether no slice moves during the stability period. Meanwhile, clients must get
@@ -247,54 +290,6 @@ impl Run {
         self.record(self.world.violation(Severity::TimeBound, property, text))?;
         Ok(true)
     }
-}
-
-/// The time limits of a recovery phase.
-struct Recovery {
-    /// When the faults healed, or the last hold-down or ramp ended.
-    bound_from: SimTime,
-    /// When all hold-downs and ramps must have ended.
-    waits_end_at: SimTime,
-    /// Whether the bound has been exceeded, so that only a permanent outage is left to find.
-    is_overdue: bool,
-}
-
-impl Recovery {
-    fn new(world: &World) -> Self {
-        Recovery {
-            bound_from: world.now,
-            waits_end_at: world.now + max_hold_down(),
-            is_overdue: false,
-        }
-    }
-
-    fn deadline(&self, config: &Config) -> SimTime {
-        if self.is_overdue {
-            self.waits_end_at + max_hold_down()
-        } else {
-            self.bound_from + config.recovery_bound()
-        }
-    }
-
-    fn may_wait(&self, world: &World) -> bool {
-        world.now < self.waits_end_at && is_waiting(world)
-    }
-
-    fn is_ramping(&self, world: &World) -> bool {
-        world.now < self.waits_end_at && has_reduced_share(world)
-    }
-}
-
-fn is_waiting(world: &World) -> bool {
-    has_hold_down(world) || has_reduced_share(world)
-}
-
-fn has_hold_down(world: &World) -> bool {
-    (0..world.hosts.len()).any(|host| world.is_held_down(host))
-}
-
-fn has_reduced_share(world: &World) -> bool {
-    (0..world.hosts.len()).any(|host| world.has_reduced_share(host))
 }
 
 /// Chooses which hosts come back. In most runs all of them do. In the others, only as many return

@@ -48,8 +48,8 @@ use crate::mask::Mask;
 use crate::network::Network;
 use crate::rng::{SimRng, stream};
 
-/// Interval between periodic invariant checks.
-const CHECK_INTERVAL: SimTime = 20 * MS;
+/// Interval between periodic invariant checks, and between load samples.
+pub(crate) const CHECK_INTERVAL: SimTime = 20 * MS;
 
 /// A cluster with its network and its faults.
 pub struct World {

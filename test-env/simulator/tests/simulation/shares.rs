@@ -5,10 +5,11 @@ use std::time::Duration;
 use onemac_config::{Balance, ClusterConfig};
 use onemac_core::node::{Input, Partition};
 use onemac_core::service::{Mode, Service};
+use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, LAST_PROTOCOL_WITHOUT_SHARES, Releases, ShareChanges};
 use onemac_sim::fault::{Fault, Incarnation, plan};
 use onemac_sim::name::name;
-use onemac_sim::run::run;
+use onemac_sim::run::{recover, run};
 use onemac_sim::scenarios::{advance, config, converged_cluster, node, owned};
 use onemac_sim::world::World;
 
@@ -199,4 +200,16 @@ fn random_load_more_than_doubles_the_moves() {
         moves_with > 2 * moves_without,
         "{moves_with} against {moves_without}"
     );
+}
+
+/// Nothing feeds this world load samples any more, so the share stays reduced.
+#[test]
+fn share_that_stays_reduced_is_noticed_within_seconds() {
+    let mut world = converged_cluster(&pair());
+    overload(&mut world, 1, SERVICE, 4);
+    let healed_at = world.now;
+
+    let violation = recover(world).expect_err("the share cannot return");
+    assert_eq!(violation.property, "reduced shares return in time");
+    assert!(violation.at - healed_at < 20_000 * MS, "{violation}");
 }
