@@ -52,7 +52,8 @@ struct Arguments {
     /// checks only safety and recovery.
     #[arg(long, conflicts_with_all = ["admin", "persistent", "pauses", "relay"])]
     rate_limited: bool,
-    /// Do the separate series of runs with `slow_start`, `balance: load` and random load.
+    /// Only do runs with `slow_start`, `balance: load` and random load. By default, about one run
+    /// in seven has them.
     #[arg(long, conflicts_with_all = ["admin", "persistent", "pauses", "rate_limited", "relay"])]
     shares: bool,
     /// Do the separate series of runs with `link: relay`, in which the router has a neighbour
@@ -241,6 +242,13 @@ fn print_config(config: &Config) {
         config.own_network,
         config.router,
         config.frames_every_ms
+    );
+
+    println!(
+        "releases {:?}, changing shares {:?}, reloads move ports {}",
+        config.releases(),
+        config.shares,
+        config.reloads_move_ports
     );
 }
 

@@ -27,6 +27,7 @@ const DUAL_STACK_PERMILLE: u64 = 500;
 const GOSSIP_NETWORK_PERMILLE: u64 = 300;
 const PLAIN_SERVICE_PERMILLE: u64 = 600;
 const MOVING_PORTS_PERMILLE: u64 = 500;
+const CHANGING_SHARES_PERMILLE: u64 = 150;
 
 const WITH_MAJORITY: Turns = Turns::new(3..4, 4);
 const WITH_UNBATCHED_READS: Turns = Turns::new(0..1, 5);
@@ -166,6 +167,9 @@ impl Config {
     pub fn with_random_features(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, stream::FEATURES);
         self.reloads_move_ports = rng.chance(MOVING_PORTS_PERMILLE) && self.services.len() > 1;
+        if rng.chance(CHANGING_SHARES_PERMILLE) {
+            self.shares = ShareChanges::Random;
+        }
         self
     }
 
