@@ -11,7 +11,7 @@ use onemac_core::report::Claims;
 use onemac_core::service::Service;
 use onemac_core::time::Timing;
 
-pub use self::variants::{LAST_PROTOCOL_WITHOUT_SHARES, Releases, Variants};
+pub use self::variants::{LAST_PROTOCOL_WITHOUT_SHARES, PREVIOUS_PROTOCOL, Releases, Variants};
 use crate::clock::{SimTime, nanos};
 use crate::mask::Mask;
 use crate::relay::RelayMode;

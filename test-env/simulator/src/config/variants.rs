@@ -9,15 +9,19 @@ use std::time::Duration;
 use onemac_core::compat::OLDEST_PROTOCOL;
 use onemac_core::report::PROTOCOL_VERSION;
 
-use super::{Config, RunKind, ShareChanges};
+use super::{Config, RunKind};
 
 /// The protocol version of release 0.5.0, which ignores shares and closed ports.
 pub const LAST_PROTOCOL_WITHOUT_SHARES: u8 = 11;
+/// The protocol version of the previous release, 0.6.0, from which users upgrade.
+pub const PREVIOUS_PROTOCOL: u8 = 12;
 const OLDER_PROTOCOLS: [u8; 3] = [9, 10, 11];
 
-const WITH_FIRST_RELEASE: Turns = Turns::new(7..8, 50);
-const WITH_OLDER_RELEASE: Turns = Turns::new(13..14, 25);
-const WITH_HOST_WITHOUT_SHARES: Turns = Turns::new(2..3, 7);
+// These rounds have prime lengths, so that each release meets all the other settings.
+const WITH_PREVIOUS_RELEASE: Turns = Turns::new(4..5, 7);
+const WITH_OLDER_RELEASE: Turns = Turns::new(13..14, 47);
+const WITH_FIRST_RELEASE: Turns = Turns::new(7..8, 101);
+
 const WITH_RESET_WAIT: Turns = Turns::new(6..8, 8);
 const WITH_SESSIONS: Turns = Turns::new(0..1, 3);
 const WITH_SPANNING_TREE: Turns = Turns::new(2..3, 3);
@@ -88,6 +92,8 @@ impl Config {
             let round = WITH_OLDER_RELEASE.round(seed);
             let protocol = OLDER_PROTOCOLS[(round / 2) as usize % OLDER_PROTOCOLS.len()];
             Releases::every_second_host(round, protocol)
+        } else if WITH_PREVIOUS_RELEASE.includes(seed) {
+            Releases::every_second_host(WITH_PREVIOUS_RELEASE.round(seed), PREVIOUS_PROTOCOL)
         } else {
             Releases::Current
         }
@@ -95,13 +101,9 @@ impl Config {
 
     /// Returns a host's protocol version.
     pub fn protocol(&self, host: usize) -> u8 {
-        let has_host_without_shares =
-            self.shares == ShareChanges::Random && WITH_HOST_WITHOUT_SHARES.includes(self.seed);
-
         match self.releases() {
             Releases::EvenHosts(protocol) if host.is_multiple_of(2) => protocol,
             Releases::OddHosts(protocol) if !host.is_multiple_of(2) => protocol,
-            _ if has_host_without_shares && host == 0 => LAST_PROTOCOL_WITHOUT_SHARES,
             _ => PROTOCOL_VERSION,
         }
     }

@@ -2,7 +2,7 @@
 
 use onemac_core::node::{HoldReason, Input, Partition};
 use onemac_core::report::{PROTOCOL_VERSION, ServingRole, Stamp};
-use onemac_sim::config::Config;
+use onemac_sim::config::{Config, PREVIOUS_PROTOCOL};
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::name::name;
 use onemac_sim::scenarios::{
@@ -316,4 +316,25 @@ fn faults_are_sent_as_text_only_to_peers_that_need_it_and_end_with_the_fault() {
             );
         }
     }
+}
+
+#[test]
+fn most_mixed_runs_have_the_previous_release() {
+    let oldest_protocols: Vec<u8> = (0..2000)
+        .map(|seed| Config::from_seed(seed, None, None))
+        .map(|config| config.protocol(0).min(config.protocol(1)))
+        .collect();
+    let runs_with = |protocol| {
+        oldest_protocols
+            .iter()
+            .filter(|it| **it == protocol)
+            .count()
+    };
+
+    let older_runs: usize = (0..PREVIOUS_PROTOCOL).map(runs_with).sum();
+    assert!(older_runs >= 40, "{older_runs}");
+    assert!(
+        runs_with(PROTOCOL_VERSION - 1) > 4 * older_runs,
+        "update PREVIOUS_PROTOCOL"
+    );
 }
