@@ -134,9 +134,16 @@ impl Node {
 
     /// Records that the kernel has been set up for a new config, and sends the vote that was
     /// withheld until then.
-    pub(super) fn handle_config_installed(&mut self) {
+    pub(super) fn handle_config_installed(&mut self, now: Time) {
         self.uninstalled_configs = self.uninstalled_configs.saturating_sub(1);
         self.outbox.queue_broadcast();
+
+        // The installation may have changed slice states, and a host that acquires nothing under
+        // the new config has no commit to learn that from.
+        if self.uninstalled_configs == 0 {
+            self.connections.resume_draining();
+            self.confirm_carried_over_slices(now);
+        }
     }
 
     fn staged_id(&self) -> Option<ConfigId> {
@@ -251,6 +258,7 @@ impl Node {
             slice_states::inherit(&mut pending.target, &staged.sources, tracked);
         }
         self.handover.ready.clear();
+        self.connections.suspend_draining(staged.sources.keys());
     }
 
     /// Returns the services of the staged config that will be drained. A new service starts out

@@ -129,6 +129,8 @@ pub(super) struct Connections {
     /// Slices that accept only established connections and have none left.
     pub(super) ended: Claims,
     pub(super) left: RemainingConnections,
+    /// The services that gain traffic under a config that the kernel does not have yet.
+    suspended: BTreeSet<String>,
 }
 
 impl Connections {
@@ -143,12 +145,31 @@ impl Connections {
         self.follow.services.contains(service)
     }
 
+    /// Stops draining services that gain traffic in a reload. Until the kernel has the new config,
+    /// their slices may still get new connections, and a scan counts those for another service.
+    pub(super) fn suspend_draining<'a>(&mut self, services: impl Iterator<Item = &'a String>) {
+        for service in services {
+            self.since.remove(service);
+            self.ended.remove(service);
+            self.suspended.insert(service.clone());
+        }
+    }
+
+    /// Lets the next [`Self::update_from_kernel`] cover all services again.
+    pub(super) fn resume_draining(&mut self) {
+        self.suspended.clear();
+    }
+
     /// Updates the state after the kernel has applied new slice states.
     pub(super) fn update_from_kernel(&mut self, now: Time, held: &SliceStates) {
         self.since.retain(|service, _| held.contains_key(service));
         self.ended.clear();
 
         for (service, held) in held {
+            if self.suspended.contains(service) {
+                continue;
+            }
+
             // A slice that still receives relayed new flows cannot finish draining, but one that is
             // relayed to another host can.
             let closed = held

@@ -382,7 +382,7 @@ impl Node {
             Input::Weight(weight) => self.change_weight(weight),
             Input::Load { service, load } => self.set_load(service, load),
             Input::Stage(staged) => self.stage(*staged),
-            Input::ConfigInstalled => self.handle_config_installed(),
+            Input::ConfigInstalled => self.handle_config_installed(now),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed {
                 host,

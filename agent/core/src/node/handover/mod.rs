@@ -169,9 +169,7 @@ impl Node {
             return;
         }
 
-        self.handover.record_commit(done.target);
-        self.connections
-            .update_from_kernel(now, &self.handover.held);
+        self.record_kernel_state(now, done.target);
 
         if self.phase == Phase::Starting {
             self.start_listening(now);
@@ -185,6 +183,20 @@ impl Node {
             });
         }
         self.outbox.queue_broadcast();
+    }
+
+    /// Records that the kernel has the slice states that a new config inherited. If a change is in
+    /// progress or has to be retried, its commit does that instead.
+    pub(super) fn confirm_carried_over_slices(&mut self, now: Time) {
+        if self.handover.pending.is_none() && !self.handover.refused {
+            self.record_kernel_state(now, self.handover.held.clone());
+        }
+    }
+
+    /// Updates everything that depends on the exact slice states in the kernel.
+    fn record_kernel_state(&mut self, now: Time, held: SliceStates) {
+        self.connections.update_from_kernel(now, &held);
+        self.handover.record_commit(held);
     }
 
     /// Retries a change that the kernel rejected.
