@@ -1,4 +1,4 @@
-//! Invariant checkers that together observe a simulated world. Each file contains one checker.
+//! Invariant checkers that together observe a simulated world. Each file states its invariant.
 
 mod blast_radius;
 mod claims;
