@@ -5,6 +5,7 @@ mod check_load;
 mod cluster;
 mod dashboard;
 mod flapping;
+mod measuring;
 mod overload;
 mod restart;
 mod server_faults;

@@ -1,0 +1,137 @@
+//! Tests that measuring load raises no false alarm, and cannot delay lease renewal.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::Write;
+use std::net::{TcpStream, UdpSocket};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use onemac_linux::bpf;
+use onemac_linux::sock_diag::{self, States, Transport};
+use onemac_test_env::{Host, Lab, Process, addr, has_warning};
+use socket2::SockRef;
+
+use super::cluster::{DNS, ECHO, PATIENCE, start, wait_owned};
+
+const DEFERRED_PORT: u16 = 9000;
+const FILTERED_PORT: u16 = 9001;
+const FULL_PORT: u16 = 9002;
+
+#[test]
+#[ignore = "needs root"]
+fn deferred_accepts_and_filtered_clients_are_no_overload() -> Result<()> {
+    let services = format!(
+        "  - {{ name: deferred, ports: [{DEFERRED_PORT}], protocols: [tcp] }}
+  - {{ name: filtered, ports: [{FILTERED_PORT}], protocols: [udp] }}
+  - {{ name: full, ports: [{FULL_PORT}], protocols: [udp] }}\n"
+    );
+    let lab = start(1, &services)?;
+    let host = lab.host(1);
+    let bind = |port| {
+        host.netns()
+            .within(|| Ok(UdpSocket::bind(("0.0.0.0", port))?))
+    };
+
+    let _nginx = start_deferring_nginx(host)?;
+    let _full = bind(FULL_PORT)?;
+    let filtered = bind(FILTERED_PORT)?;
+    bpf::attach(&SockRef::from(&filtered), &[bpf::reject()])?;
+    wait_owned(&lab, "full", &[1024])?;
+
+    // The socket that nothing reads is the control. It starts to drop packets last.
+    lab.wait_until("the full socket is reported", PATIENCE, || {
+        send_for_a_second(&lab)?;
+        Ok(has_warning(&host.agent_status()?, "full is overloaded"))
+    })?;
+
+    let status = host.agent_status()?;
+    for service in ["deferred", "filtered"] {
+        ensure!(
+            !has_warning(&status, &format!("{service} is overloaded")),
+            "{}",
+            status["warnings"]
+        );
+    }
+
+    let dropping = host.netns().within(|| {
+        Ok(sock_diag::list(
+            Transport::Tcp,
+            States::LISTENING,
+            |socket| socket.drops > 0,
+        )?)
+    })?;
+    ensure!(!dropping.is_empty(), "nginx has deferred no connection");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_threads_that_serving_needs_have_realtime_priority() -> Result<()> {
+    let lab = start(2, &format!("{DNS}{ECHO}"))?;
+    wait_owned(&lab, "dns", &[512; 2])?;
+    let expected = [
+        "devices",
+        "frame-watch",
+        "lease",
+        "log",
+        "netfilter",
+        "netfilter-watch",
+        "onemac",
+    ];
+
+    // A thread that has just started has not lowered its priority yet.
+    lab.wait_until("only the expected threads are real-time", PATIENCE, || {
+        let mut threads = realtime_threads(lab.host(1))?;
+        threads.retain(|name| !name.starts_with("tokio"));
+        ensure!(threads.iter().eq(expected), "{threads:?}");
+        Ok(true)
+    })?;
+    Ok(())
+}
+
+/// Like Apache by default, this server sets `TCP_DEFER_ACCEPT`.
+fn start_deferring_nginx(host: &Host) -> Result<Process> {
+    let dir = host.dir().display();
+    let config = format!(
+        "daemon off; master_process off; pid {dir}/nginx.pid; error_log stderr; events {{}}
+        http {{ access_log off; server {{ listen {DEFERRED_PORT} deferred; return 200; }} }}"
+    );
+    let config_file = host.dir().join("nginx.conf");
+    fs::write(&config_file, config)?;
+
+    let mut command = host.netns().command("nginx");
+    command.arg("-c").arg(config_file);
+    Process::start(command, "nginx", &host.dir().join("nginx.log"), false)
+}
+
+fn send_for_a_second(lab: &Lab) -> Result<()> {
+    lab.clients().within(|| {
+        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        let end = Instant::now() + Duration::from_secs(1);
+
+        while Instant::now() < end {
+            let mut stream =
+                TcpStream::connect_timeout(&(addr::VIP4, DEFERRED_PORT).into(), PATIENCE)?;
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+            for port in [FILTERED_PORT, FULL_PORT] {
+                socket.send_to(&[0; 1000], (addr::VIP4, port))?;
+            }
+            sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    })
+}
+
+fn realtime_threads(host: &Host) -> Result<BTreeSet<String>> {
+    let pid = host.agent_pid().context("no agent")?.to_string();
+    let threads = host
+        .netns()
+        .run("ps", &["-L", "-o", "cls=,comm=", "-p", &pid])?;
+
+    let names = threads
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("RR "));
+    Ok(names.map(str::to_owned).collect())
+}
