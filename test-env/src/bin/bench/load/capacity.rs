@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use onemac_test_env::Lab;
 
+use super::cases::Scenario;
 use super::clients::TIMEOUT;
-use super::servers::{Server, replying_host};
+use super::servers::{Page, Protocol, Server, replying_host};
 use super::side_by_side;
 
 const DURATION: Duration = Duration::from_secs(6);
@@ -18,7 +19,14 @@ const BATCH: usize = 16;
 const SENDERS: usize = 3;
 
 /// Returns the replies per second of all servers together.
-pub fn measure(lab: &Lab, server: Server) -> Result<f64> {
+pub fn measure(lab: &Lab, scenario: Scenario) -> Result<f64> {
+    let server = scenario.server;
+    if server.runs_php() {
+        // The pages only sleep, so their rate is known.
+        let pages = scenario.speeds().into_iter().map(Page::at_speed);
+        return Ok(pages.map(Page::per_second).sum());
+    }
+
     let senders = lab.hosts().iter().flat_map(|host| [host; SENDERS]);
     let replies = side_by_side(senders, |host| {
         let address = SocketAddr::from((host.v4(), server.port()));
@@ -53,9 +61,9 @@ fn saturate(server: Server, address: SocketAddr) -> Result<usize> {
 }
 
 fn send(server: Server, address: SocketAddr, request: &[u8]) -> Result<socket2::Socket> {
-    let mut socket: socket2::Socket = match server {
-        Server::Web => TcpStream::connect_timeout(&address, TIMEOUT)?.into(),
-        Server::Dns => {
+    let mut socket: socket2::Socket = match server.protocol() {
+        Protocol::Http => TcpStream::connect_timeout(&address, TIMEOUT)?.into(),
+        Protocol::Dns => {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect(address)?;
             socket.into()

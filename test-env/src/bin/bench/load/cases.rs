@@ -3,9 +3,25 @@
 use clap::ValueEnum;
 use serde::Serialize;
 
+use super::servers::{NORMAL_SPEED, Page, Server};
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Case {
+    Healthy,
+    /// dnsdist's socket filter drops the queries of one client.
+    BlockedClient,
+    /// One host's pages wait for a second, and then fail.
+    LostDatabase,
+    /// One host's pages take a second.
+    VerySlowPages,
+    /// One host's pages take three times as long, so its check passes once its queue is empty.
+    SlowPages,
+    HungThread,
+    /// One host is half as fast as the others, which cannot carry its clients.
+    SlowButNeeded,
+    /// One client sends more than any host can answer.
+    RunawayClient,
     Surge,
     SlowOfFour,
     SlowOfTwo,
@@ -15,11 +31,19 @@ pub enum Case {
     PowerCut,
 }
 
+/// What happens to the first host after the first phase.
+#[derive(Clone, Copy)]
+pub enum Fault {
+    PowerCut,
+    HungThread,
+    Pages(Page),
+}
+
 /// A period with a constant request rate.
 pub struct Phase {
     pub name: &'static str,
     pub seconds: u64,
-    /// The request rate, relative to the capacity of all servers.
+    /// The request rate, relative to the capacity of all servers before any fault.
     pub load: f64,
 }
 
@@ -31,24 +55,66 @@ impl Phase {
             load,
         }
     }
+
+    fn around_fault(load: f64) -> Vec<Self> {
+        vec![
+            Self::new("before", 5, load),
+            Self::new("fault", 30, load),
+            Self::new("later", 60, load),
+        ]
+    }
 }
 
 impl Case {
-    /// Returns each server's CPU quota, in percent of one CPU.
-    pub fn quotas(self) -> &'static [u32] {
-        match self {
-            Self::Surge | Self::HeavyClients | Self::Equal => &[4, 4, 4, 4],
-            Self::SlowOfFour | Self::PowerCut => &[6, 6, 6, 2],
-            Self::SlowOfTwo => &[6, 2],
-        }
-    }
+    pub fn scenarios(self) -> Vec<Scenario> {
+        use Server::*;
 
-    pub fn clients(self) -> u16 {
-        if self == Self::HeavyClients { 8 } else { 1000 }
+        let clusters: &[(u8, &[Server])] = match self {
+            Self::Healthy => &[
+                (3, &[Dns, Unbound, Bind, Dnsdist, Php, Apache, Haproxy]),
+                (2, &[Dns, Php]),
+            ],
+            Self::BlockedClient => &[(3, &[Dnsdist])],
+            Self::LostDatabase => &[(3, &[Apache])],
+            Self::VerySlowPages => &[(3, &[Php]), (2, &[Php])],
+            Self::SlowPages => &[(3, &[Php])],
+            Self::HungThread => &[(3, &[Unbound])],
+            Self::SlowButNeeded => &[(3, &[Dns, Php]), (2, &[Dns, Php])],
+            Self::RunawayClient => &[(3, &[Dns])],
+            Self::Surge => &[
+                (4, &[Dns, Web]),
+                (3, &[Unbound, Bind, Dnsdist, Php, Apache, Haproxy]),
+                (3, &[LimitConn, LimitConnAccepted]),
+                (2, &[Dns, Php]),
+            ],
+            Self::SlowOfTwo => &[(2, &[Dns, Web])],
+            Self::SlowOfFour | Self::HeavyClients | Self::Equal | Self::PowerCut => {
+                &[(4, &[Dns, Web])]
+            }
+        };
+
+        let mut scenarios = Vec::new();
+        for &(hosts, servers) in clusters {
+            for &server in servers {
+                scenarios.push(Scenario {
+                    case: self,
+                    server,
+                    hosts,
+                });
+            }
+        }
+        scenarios
     }
 
     pub fn phases(self) -> Vec<Phase> {
         match self {
+            Self::Healthy => vec![Phase::new("idle", 15, 0.02), Phase::new("half", 20, 0.5)],
+            Self::BlockedClient => vec![Phase::new("steady", 20, 0.2)],
+            Self::LostDatabase | Self::VerySlowPages => Phase::around_fault(0.3),
+            Self::SlowPages => Phase::around_fault(0.5),
+            Self::HungThread => Phase::around_fault(0.1),
+            Self::SlowButNeeded => vec![Phase::new("early", 60, 0.9), Phase::new("later", 90, 0.9)],
+            Self::RunawayClient => vec![Phase::new("early", 60, 0.1), Phase::new("later", 60, 0.1)],
             Self::Surge => vec![
                 Phase::new("surge", 90, 3.0),
                 Phase::new("recovering", 10, 0.6),
@@ -64,5 +130,66 @@ impl Case {
                 Phase::new("after", 10, 0.75),
             ],
         }
+    }
+
+    pub fn fault(self) -> Option<Fault> {
+        let pages = |wait_ms, status| Fault::Pages(Page { wait_ms, status });
+        match self {
+            Self::LostDatabase => Some(pages(1000, 500)),
+            Self::VerySlowPages => Some(pages(1000, 200)),
+            Self::SlowPages => Some(pages(300, 200)),
+            Self::HungThread => Some(Fault::HungThread),
+            Self::PowerCut => Some(Fault::PowerCut),
+            _ => None,
+        }
+    }
+
+    /// Returns the load of a further client, whose requests are left out of the results.
+    pub fn rogue_load(self) -> Option<f64> {
+        match self {
+            Self::BlockedClient => Some(0.2),
+            Self::RunawayClient => Some(0.8),
+            _ => None,
+        }
+    }
+}
+
+/// A case with one kind of server and one size of cluster.
+#[derive(Clone, Copy, Serialize)]
+pub struct Scenario {
+    pub case: Case,
+    pub server: Server,
+    pub hosts: u8,
+}
+
+impl Scenario {
+    /// Returns the speed of each host's server. See [`NORMAL_SPEED`].
+    pub fn speeds(self) -> Vec<u32> {
+        let (others, last) = match self.case {
+            Case::SlowOfFour | Case::SlowOfTwo | Case::PowerCut => (6, 2),
+            Case::SlowButNeeded => (NORMAL_SPEED, NORMAL_SPEED / 2),
+            // Their replies are so cheap that the clients could not send a surge otherwise.
+            _ if matches!(self.server, Server::Unbound | Server::Bind) => (2, 2),
+            _ => (NORMAL_SPEED, NORMAL_SPEED),
+        };
+
+        let mut speeds = vec![others; usize::from(self.hosts) - 1];
+        speeds.push(last);
+        speeds
+    }
+
+    pub fn clients(self) -> u16 {
+        match self.case {
+            Case::HeavyClients => 8,
+            Case::RunawayClient => 90,
+            _ if self.has_waiting_clients() => 100 * u16::from(self.hosts),
+            _ => 1000,
+        }
+    }
+
+    /// Returns whether a client skips its requests while it waits for a reply. PHP-FPM's queue is so
+    /// long that otherwise every reply would come too late, even in the control.
+    pub fn has_waiting_clients(self) -> bool {
+        self.server == Server::Php && matches!(self.case, Case::Surge | Case::SlowButNeeded)
     }
 }

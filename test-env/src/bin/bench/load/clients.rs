@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,25 +13,31 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::servers::{Server, replying_host};
+use super::servers::{Protocol, Server, replying_host};
 
 /// A later reply counts as lost. This is the default of the C library's resolver.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 const SEND_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The client that misbehaves in some cases. Its address follows those of the others.
+pub const ROGUE_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 3, 250));
+
 /// What to send during one phase.
 pub struct Demand {
     pub duration: Duration,
     pub per_second: f64,
+    pub skips_waiting_clients: bool,
 }
 
 /// What happened during one phase.
 #[derive(Clone, Default)]
 pub struct Tally {
     pub sent: u32,
-    /// Requests of this phase that got a reply in time.
-    pub answered: u32,
-    /// Those of them whose reply arrived before the phase ended.
+    /// When each request was sent that got no valid reply in time.
+    pub lost: Vec<std::time::Instant>,
+    /// The clients of those requests.
+    pub hurt: BTreeSet<IpAddr>,
+    /// Requests whose reply arrived in time, and before the phase ended.
     pub delivered: u32,
     pub duplicates: u32,
     /// Clients that were answered by another host than before.
@@ -96,13 +102,17 @@ async fn send_requests(server: Server, clients: &[Arc<Client>], phases: &[Demand
         while ticks.tick().await < phase_end {
             due += demand.per_second * SEND_INTERVAL.as_secs_f64();
             while due >= 1.0 {
-                let client = &clients[rng.below(clients.len())];
-                let index = client.record_request(phase, phase_end);
-                match server {
-                    Server::Dns => client.query(message.clone(), index).await?,
-                    Server::Web => client.start_download(message.clone(), index)?,
-                }
                 due -= 1.0;
+                let client = &clients[rng.below(clients.len())];
+                if demand.skips_waiting_clients && client.is_waiting() {
+                    continue;
+                }
+
+                let index = client.record_request(phase, phase_end);
+                match server.protocol() {
+                    Protocol::Dns => client.query(message.clone(), index).await?,
+                    Protocol::Http => client.start_download(message.clone(), index)?,
+                }
             }
         }
     }
@@ -156,6 +166,13 @@ impl Client {
         Ok(())
     }
 
+    fn is_waiting(&self) -> bool {
+        let requests = self.requests.lock();
+        requests
+            .last()
+            .is_some_and(|last| last.answered_at.is_none() && last.sent_at.elapsed() < TIMEOUT)
+    }
+
     /// Returns the index of the new request.
     fn record_request(&self, phase: usize, phase_end: Instant) -> usize {
         let mut requests = self.requests.lock();
@@ -182,17 +199,20 @@ impl Client {
         for request in self.requests.lock().iter() {
             let tally = &mut tallies[request.phase];
             tally.sent += 1;
-            let Some(answered_at) = request.answered_at else {
-                continue;
-            };
-
-            if answered_at <= request.sent_at + TIMEOUT {
-                tally.answered += 1;
-                tally.delivered += u32::from(answered_at <= request.phase_end);
+            match request.answered_at {
+                Some(at) if at <= request.sent_at + TIMEOUT => {
+                    tally.delivered += u32::from(at <= request.phase_end);
+                }
+                _ => {
+                    tally.lost.push(request.sent_at.into_std());
+                    tally.hurt.insert(self.address);
+                }
             }
             tally.duplicates += u32::from(request.hosts.len() > 1);
 
-            let host = request.hosts[0];
+            let Some(&host) = request.hosts.first() else {
+                continue;
+            };
             if previous_host.is_some_and(|previous| previous != host) {
                 tally.moved.insert(self.address);
             }

@@ -1,18 +1,23 @@
-//! A lab whose servers have CPU quotas, behind onemac or dnsdist.
+//! A lab whose servers have a limited capacity, behind onemac or dnsdist.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use onemac_test_env::clients::numbered;
 use onemac_test_env::clients::tcp::{self, ConnectionPool};
-use onemac_test_env::{Cgroup, Host, Lab, Plan, Process, addr};
+use onemac_test_env::{Cgroup, Host, Lab, PausedThread, Plan, Process, addr};
 use serde::Serialize;
 
-use super::capacity;
-use super::servers::{Server, start_dnsdist};
+use super::cases::{Case, Scenario};
+use super::servers::{Page, Server, start_dnsdist_in_front};
+use super::{capacity, timeline};
+
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What distributes the requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
@@ -32,25 +37,50 @@ impl Setup {
     pub fn has_agents(self) -> bool {
         matches!(self, Self::Fixed | Self::Balanced)
     }
+
+    pub fn suits(self, scenario: Scenario) -> bool {
+        match self {
+            Self::Fixed | Self::Balanced => true,
+            Self::Dnsdist => scenario.server == Server::Dns && scenario.case != Case::PowerCut,
+            // This control shows how much of their capacity the servers themselves lose.
+            Self::Direct => matches!(scenario.case, Case::Surge | Case::SlowButNeeded),
+        }
+    }
+}
+
+/// What runs in one of the labs that are compared.
+#[derive(Clone, Debug, Serialize)]
+pub struct Contender {
+    pub setup: Setup,
+    /// The agents' binary, unless it is the one that was just built.
+    pub baseline: Option<PathBuf>,
+}
+
+impl fmt::Display for Contender {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.baseline {
+            Some(binary) => write!(out, "{:?} with {}", self.setup, binary.display()),
+            None => write!(out, "{:?}", self.setup),
+        }
+    }
 }
 
 pub struct Cluster {
-    pub setup: Setup,
+    pub contender: Contender,
     /// The addresses that clients use.
     pub targets: Vec<SocketAddr>,
     /// Replies per second that the servers can deliver together.
     pub capacity: f64,
     _quotas: Vec<Cgroup>,
-    _processes: Vec<Process>,
+    processes: Vec<Process>,
     pub lab: Lab,
 }
 
 impl Cluster {
-    pub fn start(setup: Setup, server: Server, quotas: &[u32], link: &str) -> Result<Self> {
-        let mut plan = Plan::hosts(quotas.len().try_into()?)
-            .default_timing()
-            .link(link);
-        plan.config.more += &service_config(setup, server);
+    pub fn start(contender: &Contender, scenario: Scenario, link: &str) -> Result<Self> {
+        let server = scenario.server;
+        let mut plan = Plan::hosts(scenario.hosts).default_timing().link(link);
+        plan.config.more += &service_config(contender.setup, server);
         let lab = Lab::build(&plan)?;
 
         // Otherwise the kernel retransmits abandoned requests for minutes, which prolongs a surge.
@@ -59,26 +89,27 @@ impl Cluster {
 
         let mut processes = Vec::new();
         let mut groups = Vec::new();
-        for (host, quota) in lab.hosts().iter().zip(quotas) {
-            let process = server.start(host)?;
-            let group =
-                Cgroup::with_cpu_quota(&format!("{}{}", lab.prefix(), host.name()), *quota)?;
-            group.add(process.pid())?;
-            processes.push(process);
-            groups.push(group);
+        for (host, speed) in lab.hosts().iter().zip(scenario.speeds()) {
+            let started = server.start(host)?;
+            if server.runs_php() {
+                Page::at_speed(speed).install(host)?;
+            } else {
+                let group =
+                    Cgroup::with_cpu_quota(&format!("{}{}", lab.prefix(), host.name()), speed)?;
+                group.add(started[0].pid())?;
+                groups.push(group);
+            }
+            processes.extend(started);
         }
-        let capacity = capacity::measure(&lab, server)?;
+        let capacity = capacity::measure(&lab, scenario)?;
 
-        let addresses = match setup {
+        let addresses = match contender.setup {
             Setup::Fixed | Setup::Balanced => {
-                lab.start_responders()?;
-                lab.start_echo_servers()?;
-                lab.start_agents()?;
-                lab.wait_settled()?;
+                start_agents(&lab, contender)?;
                 vec![addr::VIP4]
             }
             Setup::Dnsdist => {
-                processes.push(start_dnsdist(&lab)?);
+                processes.push(start_dnsdist_in_front(&lab)?);
                 vec![addr::NEIGHBOUR4]
             }
             Setup::Direct => lab.hosts().iter().map(Host::v4).collect(),
@@ -86,11 +117,11 @@ impl Cluster {
         let targets = addresses.into_iter().map(|ip| (ip, server.port()).into());
 
         Ok(Self {
-            setup,
+            contender: contender.clone(),
             targets: targets.collect(),
             capacity,
             _quotas: groups,
-            _processes: processes,
+            processes,
             lab,
         })
     }
@@ -102,6 +133,13 @@ impl Cluster {
             ..tcp::Load::with_connections(40)
         };
         ConnectionPool::open_with(self.lab.clients(), load)
+    }
+
+    /// Stops one thread of the first host's Unbound, and blocks until `end`.
+    pub fn hang_thread_until(&self, end: Instant) -> Result<()> {
+        let _paused = PausedThread::new(self.processes[0].pid(), "unbound")?;
+        sleep(end - Instant::now());
+        Ok(())
     }
 
     /// Cuts the power of the first host, and returns the longest outage of a client. The responders
@@ -127,6 +165,27 @@ impl Cluster {
             .context("the power cut affected no client")?;
         Ok(outage.length)
     }
+}
+
+fn start_agents(lab: &Lab, contender: &Contender) -> Result<()> {
+    if let Some(binary) = &contender.baseline {
+        // The hosts need it on the file system of the lab.
+        let copy = lab.dir().join("baseline");
+        fs::copy(binary, &copy).with_context(|| format!("cannot copy {}", binary.display()))?;
+        for host in lab.hosts() {
+            host.install_binary(&copy)?;
+        }
+    }
+
+    lab.start_responders()?;
+    lab.start_echo_servers()?;
+    lab.start_agents()?;
+
+    lab.wait_until("every host serves", STARTUP_TIMEOUT, || {
+        let status = lab.host(1).agent_status()?;
+        Ok(!timeline::slices_per_host(&status)?.contains(&0))
+    })?;
+    lab.wait_settled().map(drop)
 }
 
 /// The service includes the ports of the long-lived connections and of the responders, so that

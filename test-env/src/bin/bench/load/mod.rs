@@ -1,4 +1,5 @@
-//! Measures how much of its servers' capacity a cluster uses under overload and uneven load.
+//! Measures how much of its servers' capacity a cluster uses under overload and uneven load, and
+//! whether it tells a broken server from a busy one.
 //!
 //! Fixed shares are the control, and dnsdist is the peer. Each setup has a lab of its own, and the
 //! labs run side by side, so that the machine's speed affects them alike.
@@ -9,24 +10,23 @@ mod capacity;
 mod cases;
 mod clients;
 mod cluster;
+mod report;
 mod servers;
+mod timeline;
+mod trial;
 
-use std::fmt;
 use std::panic::resume_unwind;
-use std::thread::{self, sleep};
-use std::time::Duration;
+use std::path::PathBuf;
+use std::thread::{self, ScopedJoinHandle};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use onemac_test_env::client_v4;
-use onemac_test_env::clients::numbered::{AGENT_PRIORITY, set_realtime_priority};
 use onemac_testkit::say;
-use serde::Serialize;
 
-use self::cases::Case;
-use self::clients::{Demand, Tally};
-use self::cluster::{Cluster, Setup};
+use self::cases::{Case, Scenario};
+use self::cluster::{Cluster, Contender, Setup};
+use self::report::Row;
 use self::servers::Server;
 
 /// Measures how much of its servers' capacity a cluster uses under overload and uneven load.
@@ -36,8 +36,14 @@ pub struct Options {
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Case::value_variants().to_vec())]
     cases: Vec<Case>,
     /// The servers to load.
-    #[arg(long, value_delimiter = ',', default_value = "dns,web")]
+    #[arg(long, value_delimiter = ',', value_enum, default_values_t = Server::value_variants().to_vec())]
     servers: Vec<Server>,
+    /// The cluster sizes to measure.
+    #[arg(long, value_delimiter = ',', default_value = "2,3,4")]
+    hosts: Vec<u8>,
+    /// A further onemac binary to measure, such as an earlier release. Can be repeated.
+    #[arg(long, value_name = "FILE")]
+    baseline: Vec<PathBuf>,
     /// The setups to compare.
     #[arg(
         long,
@@ -59,39 +65,28 @@ pub struct Options {
     json: bool,
 }
 
-/// The result of one phase.
-#[derive(Serialize)]
-struct Row {
-    case: Case,
-    server: Server,
-    setup: Setup,
-    phase: &'static str,
-    capacity_per_second: f64,
-    capacity_used_percent: f64,
-    lost_percent: f64,
-    clients_moved: usize,
-    failover_ms: Option<u128>,
-}
+impl Options {
+    fn scenarios(&self) -> Vec<Scenario> {
+        let all = self.cases.iter().flat_map(|case| case.scenarios());
+        all.filter(|scenario| self.servers.contains(&scenario.server))
+            .filter(|scenario| self.hosts.contains(&scenario.hosts))
+            .filter(|scenario| self.setups.iter().any(|setup| setup.suits(*scenario)))
+            .collect()
+    }
 
-impl fmt::Display for Row {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let label = format!(
-            "{:?}, {:?}, {:?}, {}",
-            self.case, self.server, self.setup, self.phase
-        );
-        write!(
-            out,
-            "{label:<40}{:>4.0} % of {:>5.0}/s used,{:>6.2} % lost,{:>5} clients moved",
-            self.capacity_used_percent,
-            self.capacity_per_second,
-            self.lost_percent,
-            self.clients_moved
-        )?;
-
-        match self.failover_ms {
-            Some(ms) => write!(out, ", failover in {ms} ms"),
-            None => Ok(()),
+    fn contenders(&self, scenario: Scenario) -> Vec<Contender> {
+        let mut contenders = Vec::new();
+        for &setup in self.setups.iter().filter(|setup| setup.suits(scenario)) {
+            contenders.push(Contender {
+                setup,
+                baseline: None,
+            });
+            if setup.has_agents() {
+                let baselines = self.baseline.iter().cloned().map(Some);
+                contenders.extend(baselines.map(|baseline| Contender { setup, baseline }));
+            }
         }
+        contenders
     }
 }
 
@@ -100,118 +95,42 @@ pub fn run(options: &Options) -> Result<()> {
     let (_, most_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, most_files, most_files)?;
 
-    for &case in &options.cases {
-        for &server in &options.servers {
-            for row in compare_setups(options, case, server)? {
-                if options.json {
-                    say!("{}", serde_json::to_string(&row)?);
-                } else {
-                    say!("{row}");
-                }
+    let scenarios = options.scenarios();
+    ensure!(
+        !scenarios.is_empty(),
+        "none of these cases runs with these servers, hosts and setups; see test-env/bench/load \
+         --help"
+    );
+
+    for scenario in scenarios {
+        for row in compare(options, scenario)? {
+            if options.json {
+                say!("{}", serde_json::to_string(&row)?);
+            } else {
+                say!("{row}");
             }
         }
     }
     Ok(())
 }
 
-fn compare_setups(options: &Options, case: Case, server: Server) -> Result<Vec<Row>> {
-    let mut setups = options.setups.clone();
-    if server == Server::Web || case == Case::PowerCut {
-        setups.retain(|setup| *setup != Setup::Dnsdist);
-    }
-    // This control shows how much of their capacity the servers themselves lose in a surge.
-    if case != Case::Surge {
-        setups.retain(|setup| *setup != Setup::Direct);
-    }
+fn compare(options: &Options, scenario: Scenario) -> Result<Vec<Row>> {
+    let speedup = if options.quick { 10 } else { 1 };
+    let results = side_by_side(options.contenders(scenario), |contender| {
+        let cluster = Cluster::start(&contender, scenario, &options.link)?;
+        let rows = trial::run(&cluster, scenario, speedup);
 
-    let rows = side_by_side(setups, |setup| {
-        let cluster = Cluster::start(setup, server, case.quotas(), &options.link)?;
-        let rows = measure(options, &cluster, case, server);
-
-        if options.logs && setup.has_agents() {
+        if options.logs && contender.setup.has_agents() {
             for host in cluster.lab.hosts() {
-                eprintln!("== {setup:?}, {}\n{}", host.name(), host.agent_log(200));
+                eprintln!("== {contender}, {}\n{}", host.name(), host.agent_log(200));
             }
         }
-        rows
+        rows.context(contender)
     })?;
-    Ok(rows.into_iter().flatten().collect())
-}
 
-fn measure(options: &Options, cluster: &Cluster, case: Case, server: Server) -> Result<Vec<Row>> {
-    let phases = case.phases();
-    let speedup = if options.quick { 10 } else { 1 };
-    let demands: Vec<Demand> = phases
-        .iter()
-        .map(|phase| Demand {
-            duration: Duration::from_secs(phase.seconds) / speedup,
-            per_second: phase.load * cluster.capacity,
-        })
-        .collect();
-
-    // A power cut breaks the connections of its host.
-    let mut connections = None;
-    if cluster.setup.has_agents() && case != Case::PowerCut {
-        connections = Some(cluster.open_connections()?);
-    }
-    let (tallies, failover) = apply_load(cluster, case, server, &demands)?;
-    if let Some(connections) = connections {
-        connections.close()?.ensure_unbroken("under load")?;
-    }
-
-    let mut rows = Vec::new();
-    for ((phase, demand), tally) in phases.iter().zip(&demands).zip(tallies) {
-        ensure!(
-            tally.duplicates == 0,
-            "{} queries were answered twice",
-            tally.duplicates
-        );
-
-        let deliverable = cluster.capacity * demand.duration.as_secs_f64();
-        rows.push(Row {
-            case,
-            server,
-            setup: cluster.setup,
-            phase: phase.name,
-            capacity_per_second: cluster.capacity,
-            capacity_used_percent: 100.0 * f64::from(tally.delivered) / deliverable,
-            lost_percent: 100.0 * f64::from(tally.sent - tally.answered) / f64::from(tally.sent),
-            clients_moved: tally.moved.len(),
-            failover_ms: None,
-        });
-    }
-    if let Some(last) = rows.last_mut() {
-        last.failover_ms = failover.map(|outage| outage.as_millis());
-    }
+    let mut rows: Vec<Row> = results.into_iter().flatten().collect();
+    report::compare_with_control(&mut rows);
     Ok(rows)
-}
-
-/// Runs the clients. Also returns the failover time, if the case has a power cut.
-fn apply_load(
-    cluster: &Cluster,
-    case: Case,
-    server: Server,
-    demands: &[Demand],
-) -> Result<(Vec<Tally>, Option<Duration>)> {
-    let addresses = client_v4(case.clients());
-
-    thread::scope(|scope| {
-        let sender = scope.spawn(|| {
-            cluster.lab.clients().within(|| {
-                set_realtime_priority(AGENT_PRIORITY);
-                clients::run(server, &cluster.targets, &addresses, demands)
-            })
-        });
-
-        let mut failover = None;
-        if case == Case::PowerCut {
-            sleep(demands[0].duration);
-            failover = Some(cluster.cut_power()?);
-        }
-
-        let tallies = sender.join().unwrap_or_else(|panic| resume_unwind(panic))?;
-        Ok((tallies, failover))
-    })
 }
 
 /// Runs `job` for every input, each on a thread of its own.
@@ -224,9 +143,10 @@ fn side_by_side<I: Send, O: Send>(
             .into_iter()
             .map(|input| scope.spawn(|| job(input)))
             .collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
-            .collect()
+        threads.into_iter().map(join).collect()
     })
+}
+
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
