@@ -1,18 +1,22 @@
-//! Tests that a busy server keeps its clients and is reported, whereas a broken one loses them.
+//! Tests that a busy server is reported, and keeps its clients only if the other hosts need it.
 
 mod models;
 
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Host, Lab};
+use serde_json::Value;
 
-use self::models::{Model, PORT, Workers};
+use self::models::{Model, PORT, SERVICE_TIME, Workers};
 use super::cluster::{
-    DNS, PATIENCE, build, owned_per_host, start, wait_owned, wait_service_moved_off,
+    DNS, PATIENCE, build, owned_per_host, service_status, start, wait_owned, wait_service_moved_off,
 };
+
+/// Starts the reason of a host that leaves although its timeouts could be excused.
+const ON_TRIAL: &str = "overloaded: ";
 
 #[test]
 #[ignore = "needs root"]
@@ -41,10 +45,60 @@ fn internal_queue_is_excused_until_the_server_hangs() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn replies_alone_excuse_no_timeout() -> Result<()> {
-    let (lab, _servers) = start_model(Model::NoUpstream)?;
-    let _clients = Model::NoUpstream.start_clients(lab.clients())?;
+    let (lab, _servers) = start_model(Model::NoUpstream, &[SERVICE_TIME; 2])?;
+    let _clients = start_clients_of(&lab, lab.host(1), Model::NoUpstream)?;
 
-    wait_for_status(&lab, lab.host(1), "[service-unhealthy]").map(drop)
+    wait_for_status(&lab, lab.host(1), "[service-unhealthy]")?;
+    let log = lab.host(1).agent_log(100);
+    ensure!(!log.contains(ON_TRIAL), "{log}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn host_with_a_full_socket_leaves_if_its_peers_have_room() -> Result<()> {
+    slow_host_leaves(Model::FullSocket, 4)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn host_with_an_accept_queue_leaves_if_its_peer_has_room() -> Result<()> {
+    slow_host_leaves(Model::AcceptQueue, 2)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn runaway_client_is_suspected_and_becomes_critical() -> Result<()> {
+    let (lab, _servers) = start_model(Model::FullSocket, &[SERVICE_TIME; 2])?;
+    let _client = start_clients_of(&lab, lab.host(1), Model::FullSocket)?;
+    let observer = lab.host(2);
+    let exit_code = |args: &[&str]| observer.onemac(args).map(|output| output.code);
+
+    let status = wait_for_status(&lab, observer, "h1 gets far more than its share")?;
+    ensure!(!status.contains("balance: load"), "{status}");
+
+    lab.wait_until("the overload is critical", PATIENCE * 2, || {
+        Ok(exit_code(&["status", "--nagios"])? == 2)
+    })?;
+    ensure!(exit_code(&["status", "--check"])? == 0);
+    ensure!(exit_code(&["status", "--nagios", "--service", "default"])? != 2);
+    wait_owned(&lab, "app", &[512; 2])?;
+
+    let status = observer.status()?;
+    let overload = |host: usize| &status["hosts"][host]["services"]["app"]["overload"];
+    ensure!(overload(0)["loss_percent"].as_u64() > Some(10), "{status}");
+    ensure!(overload(1).is_null(), "{status}");
+
+    let metrics = observer.onemac(&["metrics"])?.stdout;
+    ensure!(
+        metrics.matches("onemac_host_loss_ratio{").count() == 1,
+        "{metrics}"
+    );
+    ensure!(
+        metrics.contains(r#"code="service-overloaded",urgent="true""#),
+        "{metrics}"
+    );
+    Ok(())
 }
 
 #[test]
@@ -86,18 +140,33 @@ fn command_supplies_the_signal() -> Result<()> {
     Ok(())
 }
 
+fn slow_host_leaves(model: Model, hosts: usize) -> Result<()> {
+    let mut service_times = vec![Duration::ZERO; hosts];
+    service_times[0] = SERVICE_TIME;
+    let (lab, _servers) = start_model(model, &service_times)?;
+    let _clients = start_clients_of(&lab, lab.host(1), model)?;
+
+    // Without clients its check passes, so it leaves again and again.
+    lab.wait_until("h1 is held down for longer than at first", PATIENCE, || {
+        Ok(service_status(lab.host(1), "app")?["held_out_s"].as_u64() > Some(5))
+    })?;
+    wait_service_moved_off(&lab, lab.host(1), "app", "")?;
+
+    let log = lab.host(1).agent_log(100);
+    ensure!(log.contains(ON_TRIAL), "{log}");
+    Ok(())
+}
+
 fn keeps_clients_until_hung(model: Model) -> Result<()> {
-    let (lab, servers) = start_model(model)?;
+    let (lab, servers) = start_model(model, &[SERVICE_TIME; 2])?;
     let status = lab.host(1).onemac(&["status"])?.stdout;
     ensure!(!status.contains("overloaded"), "{status}");
 
-    let clients = model.start_clients(lab.clients())?;
-    let status = wait_for_status(&lab, lab.host(1), "while there is room on")?;
-    let busy = if status.contains("overloaded on h1") {
-        1
-    } else {
-        2
-    };
+    let clients = [
+        start_clients_of(&lab, lab.host(1), model)?,
+        start_clients_of(&lab, lab.host(2), model)?,
+    ];
+    wait_for_status(&lab, lab.host(1), "overloaded on h1, h2")?;
 
     // This lasts three times as long as a check needs to fail.
     for _ in 0..9 {
@@ -105,30 +174,44 @@ fn keeps_clients_until_hung(model: Model) -> Result<()> {
         ensure!(
             owned_per_host(&lab, "app")? == [512; 2],
             "{}",
-            lab.host(busy).agent_log(20)
+            lab.host(1).agent_log(20)
         );
     }
 
-    servers[busy - 1].hang();
-    wait_service_moved_off(&lab, lab.host(busy), "app", "within")?;
+    servers[0].hang();
+    wait_service_moved_off(&lab, lab.host(1), "app", "within")?;
     drop(clients);
     Ok(())
 }
 
-fn start_model(model: Model) -> Result<(Lab, Vec<Workers>)> {
+/// Starts clients that all reach this host.
+fn start_clients_of(lab: &Lab, host: &Host, model: Model) -> Result<Workers> {
+    for address in model.client_addresses() {
+        let output = host.onemac(&["owner", &address.to_string(), "--service", "app", "--json"])?;
+        if serde_json::from_str::<Value>(&output.stdout)?["owner"] == host.name() {
+            return model.start_clients(lab.clients(), address);
+        }
+    }
+    bail!("{} has no client", host.name())
+}
+
+/// Starts one host for each of the service times.
+fn start_model(model: Model, service_times: &[Duration]) -> Result<(Lab, Vec<Workers>)> {
     let keys = model.service_keys();
     let lab = build(
-        2,
+        service_times.len() as u8,
         &format!("  - {{ name: app, ports: [{PORT}], {keys} }}\n"),
     )?;
     let servers = lab
         .hosts()
         .iter()
-        .map(|host| model.start_server(host.netns()))
+        .zip(service_times)
+        .map(|(host, time)| model.start_server(host.netns(), *time))
         .collect::<Result<_>>()?;
 
     lab.start_agents()?;
-    wait_owned(&lab, "app", &[512; 2])?;
+    let hosts = service_times.len();
+    wait_owned(&lab, "app", &vec![1024 / hosts as u64; hosts])?;
     Ok((lab, servers))
 }
 
