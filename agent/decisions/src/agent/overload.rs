@@ -18,6 +18,11 @@ impl Agent {
         attempt: Attempt,
     ) {
         let (service, _) = check;
+        if let Some(relieved) = self.overloads.relieved_check(at, check, attempt) {
+            let inputs = self.healths.readmit(at, service, &[relieved]);
+            self.handle_all(now, inputs);
+        }
+
         let own = self.own_state(service);
         let verdict = self.overloads.judge_attempt(at, check, attempt, own);
 
@@ -74,7 +79,7 @@ impl Agent {
         let Some(checks) = self.overloads.end_failed_trial(now, service) else {
             return;
         };
-        let inputs = self.healths.return_from_trial(now, service, &checks);
+        let inputs = self.healths.readmit(now, service, &checks);
         self.handle_all(now, inputs);
 
         if self.overloads.has_heavy_client(service) {

@@ -1,4 +1,4 @@
-//! Carries out the trials that [`crate::overload`] decides on.
+//! Carries out the departures and returns that [`crate::overload`] decides on.
 
 use onemac_config::Check;
 use onemac_core::node::Input;
@@ -30,12 +30,7 @@ impl HealthTracker {
     }
 
     /// Makes these checks of a service pass at once.
-    pub(crate) fn return_from_trial(
-        &mut self,
-        now: Time,
-        service: &str,
-        checks: &[Check],
-    ) -> Vec<Input> {
+    pub(crate) fn readmit(&mut self, now: Time, service: &str, checks: &[Check]) -> Vec<Input> {
         self.update_checks(now, |name, state| {
             if name == service && checks.contains(&state.check) && !state.health.is_healthy() {
                 state.assume_healthy(now)

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use onemac_config::{Check, ClusterConfig, Service};
-use onemac_core::attempt::Attempt;
+use onemac_core::attempt::{Attempt, Ending};
 use onemac_core::node::Node;
 use onemac_core::time::Time;
 
@@ -115,6 +115,20 @@ impl Overloads {
             return Verdict::Leave;
         }
         Verdict::Excused
+    }
+
+    /// Returns the check if this attempt, which is not recorded yet, brings the host back without
+    /// waiting for `rise`. A server that stops rejecting as soon as its clients have gone was only
+    /// full, and in a surge every second without it is lost capacity.
+    pub(crate) fn relieved_check(
+        &self,
+        at: Time,
+        (service, index): (&str, usize),
+        attempt: Attempt,
+    ) -> Option<Check> {
+        let check = self.get(service)?.server.just_rejected_check(index)?;
+        let returns = attempt.ending == Ending::Passed && self.waives_hold_down(at, service, check);
+        returns.then(|| check.clone())
     }
 
     /// Takes note of what the hosts publish. Call this once for each reading.

@@ -77,6 +77,14 @@ impl LocalServer {
             .collect()
     }
 
+    /// Returns the check with this index, if rejections have only just made it fail.
+    pub(super) fn just_rejected_check(&self, index: usize) -> Option<&Check> {
+        let check = self.config.check.get(index)?;
+        self.checks[index]
+            .has_just_failed_by_rejections(check)
+            .then_some(check)
+    }
+
     /// Returns whether a check's latest failures were all timeouts or rejections.
     pub(super) fn may_have_failed_from_load(&self, check: &Check) -> bool {
         let mut checks = self.config.check.iter().zip(&self.checks);

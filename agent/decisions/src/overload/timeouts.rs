@@ -65,6 +65,13 @@ impl CheckHistory {
         self.worst_failure == FailureKind::Hard
     }
 
+    /// Returns whether rejections have only just made the check fail. One more may have been under
+    /// way while the clients moved.
+    pub(super) fn has_just_failed_by_rejections(&self, check: &Check) -> bool {
+        let further_failures = self.failures_in_a_row.checked_sub(check.fall);
+        self.worst_failure == FailureKind::Rejection && matches!(further_failures, Some(0 | 1))
+    }
+
     /// Returns whether the server was too busy for the check, and still shows signs of life.
     pub(super) fn is_merely_slow(&self, now: Time) -> bool {
         let Some(last_busy_at) = self.last_busy_at else {

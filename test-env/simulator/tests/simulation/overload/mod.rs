@@ -196,7 +196,7 @@ fn surge_of_rejections_holds_no_host_down() {
 
         let surge = site.run(60);
         let departures = surge.departures.len() as u64;
-        assert!(departures > 0 && surge.seconds_out <= departures * (RISE + 1));
+        assert!(departures > 0 && surge.seconds_out < departures * RISE);
 
         site.set_load(20);
         site.run(RISE + 2);
