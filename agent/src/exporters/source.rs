@@ -60,10 +60,7 @@ impl AgentCache {
                 CACHE_TTL,
                 |status| {
                     status.counters.packets = counters.read();
-                    // Anyone who can reach the metrics port can read this status.
-                    for slice in &mut status.moving {
-                        slice.clients.clear();
-                    }
+                    remove_clients(status);
                 },
             )
             .await
@@ -91,6 +88,20 @@ impl AgentCache {
     /// Returns the packet rates, or `None` until there have been two readings.
     pub async fn rates(&self, status: &Status) -> Option<Rates> {
         self.0.traffic.lock().await.read(status)
+    }
+}
+
+/// Removes the clients' addresses, because anyone who can reach the metrics port reads this status.
+fn remove_clients(status: &mut Status) {
+    for slice in &mut status.moving {
+        slice.clients.clear();
+    }
+    for server in status
+        .services
+        .iter_mut()
+        .flat_map(|service| &mut service.backends)
+    {
+        server.open_connections = Default::default();
     }
 }
 

@@ -9,7 +9,8 @@ use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Host, Lab, Plan, addr};
 use serde_json::{Value, json};
 
-use super::{DNS, json, start};
+use super::{DNS, PATIENCE, json, run, start};
+use crate::director::deploys::site;
 
 /// The number of sockets of the heavy client. Every other client has one.
 const HEAVY_SOCKETS: usize = 40;
@@ -107,6 +108,32 @@ fn relay_view_is_partial_and_client_port_has_several_hosts() -> Result<()> {
         ensure!(
             listing["partial"] == true && listing["clients"][0]["hosts"] == hosts,
             "{listing}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn metrics_port_names_no_clients_during_a_deploy() -> Result<()> {
+    const CLIENT_NETWORK: &str = "198.18.";
+    let metrics = "metrics: { listen: '127.0.0.1:9946' }\n".into();
+    let (lab, _machines) = site::start(&[site::service(site::WEB, site::DIRECT, 2), metrics])?;
+    site::wait_for_entries(&lab, "s2", |entry| entry["healthy"] == true)?;
+    let _connections = site::connect(&lab, 30)?;
+
+    let host = lab.host(1);
+    run(host, "backend drain s1")?;
+    lab.wait_until("the status to name clients", PATIENCE, || {
+        Ok(run(host, "status --json")?.contains(CLIENT_NETWORK))
+    })?;
+
+    for path in ["", "metrics", "status.json", "events.json"] {
+        let url = format!("http://127.0.0.1:9946/{path}");
+        let body = host.netns().run("curl", &["-sf", "--noproxy", "*", &url])?;
+        ensure!(
+            body.contains("192.0.2.151") && !body.contains(CLIENT_NETWORK),
+            "{url}: {body}"
         );
     }
     Ok(())
