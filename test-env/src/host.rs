@@ -423,9 +423,18 @@ impl Host {
     /// # Errors
     /// Returns an error if the agent does not respond.
     pub fn agent_status(&self) -> Result<Value> {
+        self.query_agent("/status")
+    }
+
+    /// Gets a JSON document from the agent's control socket.
+    ///
+    /// # Errors
+    /// Returns an error if the agent does not respond with JSON.
+    pub fn query_agent(&self, path: &str) -> Result<Value> {
+        let request = format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
         let mut stream = UnixStream::connect(self.run_dir().join("control.sock"))?;
         stream.set_read_timeout(Some(Duration::from_secs(20)))?;
-        stream.write_all(b"GET /status HTTP/1.0\r\nhost: localhost\r\n\r\n")?;
+        stream.write_all(request.as_bytes())?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         let (_, body) = answer.split_once("\r\n\r\n").context("no body")?;

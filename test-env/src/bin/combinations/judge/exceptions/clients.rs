@@ -1,0 +1,328 @@
+//! The harm to clients that the manual announces.
+
+use onemac_config::{Affinity, Method, Protocol, Service, Track};
+
+use super::Exception;
+use crate::case::Setup;
+use crate::cluster::Cluster;
+use crate::judge::Harm::{self, Broken, Duplicate, Lost, Moved, Unanswered, WrongServer};
+use crate::scenario::Step;
+use crate::site::{method, real_servers};
+use crate::traffic::{Flow, Kind, Place};
+
+pub struct ClientHarm<'a> {
+    pub harm: Harm,
+    pub step: Step,
+    pub flow: &'a Flow,
+    pub cluster: &'a Cluster<'a>,
+    pub service: &'a Service,
+    /// These differ from the current ones only in a reload.
+    pub previous_service: &'a Service,
+    pub previous_setup: &'a Setup,
+}
+
+type Test = fn(&ClientHarm) -> bool;
+
+pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
+    // Clients that are not served like the others.
+    Exception {
+        name: "client-on-director",
+        page: "reference/director.md",
+        sentence: "A director's own packets do not pass through the forwarding rules.",
+        applies: |seen| {
+            seen.harm != Duplicate && seen.is_local() && seen.service.backends.is_some()
+        },
+    },
+    Exception {
+        name: "ipv6-container",
+        page: "getting-started/promises.md",
+        sentence: "Over IPv6, they [reach only their own host]",
+        applies: |seen| {
+            seen.harm != Duplicate && seen.is_container() && seen.flow.client.target.is_ipv6()
+        },
+    },
+    Exception {
+        name: "fragments-belong-to-default",
+        page: "reference/configuration.md",
+        sentence: "This includes all other ports and protocols, ARP, ping and IP fragments.",
+        applies: |seen| seen.harm == WrongServer && seen.has_stray_fragments(),
+    },
+    Exception {
+        name: "fragments-with-direct",
+        page: "reference/director.md",
+        sentence: "fragmented packets are not forwarded",
+        applies: |seen| {
+            matches!(seen.harm, WrongServer | Unanswered)
+                && seen.is(Kind::FragmentedRequest)
+                && method(seen.service) == Some(Method::Direct)
+        },
+    },
+    Exception {
+        name: "client-of-local-proxy",
+        page: "how-to/kubernetes-ingress.md",
+        sentence: "reach the VIP through kube-proxy, even if the node is not serving",
+        applies: |seen| {
+            seen.harm != Duplicate
+                && seen.is_local()
+                && seen.either_service(|service| service.forwarded)
+        },
+    },
+    Exception {
+        name: "fragments-with-gateway",
+        page: "reference/configuration.md",
+        sentence: "Fragmented requests may get no reply, because they reach another director",
+        applies: |seen| {
+            seen.harm == Unanswered && seen.has_stray_fragments() && has_gateway(seen.service)
+        },
+    },
+    Exception {
+        name: "fragments-from-host",
+        page: "reference/configuration.md",
+        sentence: "Its fragmented requests can be lost.",
+        applies: |seen| seen.harm == Unanswered && seen.has_stray_fragments() && seen.is_local(),
+    },
+    // Flows that do not stay on their host.
+    Exception {
+        name: "udp-moves",
+        page: "getting-started/promises.md",
+        sentence: "Sessions move to another host at once, even in a drain, unless the service uses",
+        applies: |seen| {
+            seen.harm == Moved
+                && seen.may_move_slices()
+                && seen.either_service(|service| !keeps_sessions(service))
+        },
+    },
+    Exception {
+        name: "udp-follows-real-servers",
+        page: "reference/director.md",
+        sentence: "every datagram is forwarded by the hash, so UDP clients follow each change at once",
+        applies: |seen| seen.harm == Moved && method(seen.service) == Some(Method::Direct),
+    },
+    Exception {
+        name: "cut-or-untracked",
+        page: "getting-started/promises.md",
+        sentence: "Connections break whenever their slice moves",
+        applies: |seen| {
+            seen.is_interrupted()
+                && seen.may_move_slices()
+                && seen.either_service(|service| {
+                    service.cut_connections || service.track == Track::Never
+                })
+        },
+    },
+    Exception {
+        name: "addresses-move",
+        page: "getting-started/promises.md",
+        sentence: "are lost on every move, even a planned one",
+        applies: |seen| {
+            seen.is_interrupted()
+                && seen.may_move_slices()
+                && seen.flow.client.place == Place::Upstream
+        },
+    },
+    Exception {
+        name: "failed-server-is-reset",
+        page: "reference/configuration.md",
+        sentence: "`false` resets them",
+        applies: |seen| {
+            let resets = seen
+                .service
+                .backends
+                .iter()
+                .any(|backends| !backends.inhibit_on_failure);
+            let has_failed = seen.step.part() == "check"
+                && seen.flow.servers().first() == real_servers(seen.service).first();
+            seen.is_interrupted() && resets && has_failed
+        },
+    },
+    Exception {
+        name: "implicit-default-untracked",
+        page: "reference/configuration.md",
+        sentence: "resets connections to the VIPs' other ports",
+        applies: |seen| {
+            let is_untracked =
+                |setup| seen.flow.client.service(setup).name == "default" && !tracks_default(setup);
+            seen.harm == Broken
+                && seen.may_move_slices()
+                && (is_untracked(seen.cluster.setup) || is_untracked(seen.previous_setup))
+        },
+    },
+    Exception {
+        name: "own-sessions",
+        page: "reference/configuration.md",
+        sentence: "UDP sockets that the drained host's own programs already have open",
+        applies: |seen| {
+            seen.is_interrupted()
+                && seen.may_move_slices()
+                && seen.is_local()
+                && seen.is(Kind::Udp)
+                && seen.either_service(|service| service.track == Track::Sessions)
+        },
+    },
+    Exception {
+        name: "gateway-handover",
+        page: "reference/director.md",
+        sentence: "During the handover, a reply can arrive twice or be lost.",
+        applies: |seen| {
+            matches!(seen.harm, Duplicate | Lost)
+                && seen.may_move_slices()
+                && seen.either_service(has_gateway)
+                && seen.flow.has_recovered()
+        },
+    },
+    Exception {
+        name: "router-handover",
+        page: "reference/configuration.md",
+        sentence: "A datagram can be forwarded twice during a handover",
+        applies: |seen| {
+            seen.harm == Duplicate
+                && seen.flow.client.place == Place::Transit
+                && seen.may_move_slices()
+                && seen.flow.has_recovered()
+        },
+    },
+    Exception {
+        name: "tracked-container-udp",
+        page: "reference/applications.md",
+        sentence: "A guest's tracked UDP from a fixed source port",
+        applies: |seen| {
+            let tracks_udp = |service: &Service| {
+                matches!(service.track, Track::Always | Track::Sessions) || service.forwarded
+            };
+            seen.is_interrupted()
+                && seen.is_container()
+                && seen.is(Kind::Udp)
+                && seen.previous_setup.services().any(tracks_udp)
+        },
+    },
+    // Reloads and restarts.
+    Exception {
+        name: "method-changes",
+        page: "how-to/change-the-configuration.md",
+        sentence: "or changing their `method`, breaks its existing connections",
+        applies: |seen| {
+            seen.is_interrupted() && method(seen.service) != method(seen.previous_service)
+        },
+    },
+    Exception {
+        name: "service-gains-traffic",
+        page: "internals/restart-and-reload.md",
+        sentence: "A few requests may be lost during that time, but none is answered twice.",
+        applies: |seen| seen.harm == Lost && seen.service_gains_traffic(),
+    },
+    Exception {
+        name: "restart-drops-one",
+        page: "getting-started/promises.md",
+        sentence: "a restart may drop a single request",
+        applies: |seen| seen.harm == Lost && seen.step == Step::Restart && seen.flow.losses() == 1,
+    },
+    Exception {
+        name: "new-sessions-wait",
+        page: "reference/configuration.md",
+        sentence: "New flows are briefly delayed during the move.",
+        applies: |seen| {
+            let deciding = if seen.is(Kind::FragmentedRequest) {
+                &seen.cluster.setup.default
+            } else {
+                seen.service
+            };
+            seen.harm == Lost && seen.flow.is_new() && deciding.track == Track::Sessions
+        },
+    },
+    Exception {
+        name: "affinity-changes",
+        page: "reference/configuration.md",
+        sentence: "Open connections to those ports may be reset.",
+        applies: |seen| {
+            seen.is_interrupted() && seen.service.affinity != seen.previous_service.affinity
+        },
+    },
+    Exception {
+        name: "gateway-removed",
+        page: "how-to/change-the-configuration.md",
+        sentence: "Removing a `gateway` breaks its connections and UDP flows",
+        applies: |seen| {
+            seen.is_interrupted()
+                && has_gateway(seen.previous_service)
+                && !has_gateway(seen.service)
+        },
+    },
+];
+
+impl ClientHarm<'_> {
+    /// Returns the name of the exception that allows this.
+    pub fn exception(&self) -> Option<&'static str> {
+        let exception = EXCEPTIONS
+            .iter()
+            .find(|exception| (exception.applies)(self))?;
+        Some(exception.name)
+    }
+
+    fn is(&self, kind: Kind) -> bool {
+        self.flow.client.kind == kind
+    }
+
+    fn is_local(&self) -> bool {
+        self.flow.client.local_host().is_some()
+    }
+
+    fn is_container(&self) -> bool {
+        matches!(self.flow.client.place, Place::Container(_))
+    }
+
+    /// Returns whether the request is fragmented, and may therefore reach another host.
+    fn has_stray_fragments(&self) -> bool {
+        let setup = self.cluster.setup;
+        let is_linked = setup.are_linked(self.service, &setup.default);
+        let hashes_port = self.service.affinity == Affinity::ClientPort;
+        self.is(Kind::FragmentedRequest) && (!is_linked || hashes_port)
+    }
+
+    fn is_interrupted(&self) -> bool {
+        matches!(self.harm, Broken | Moved | Lost) && !self.flow.is_new()
+    }
+
+    fn may_move_slices(&self) -> bool {
+        !matches!(self.step, Step::ServerWeight | Step::Restart)
+    }
+
+    fn either_service(&self, test: impl Fn(&Service) -> bool) -> bool {
+        test(self.service) || test(self.previous_service)
+    }
+
+    fn service_gains_traffic(&self) -> bool {
+        let setup = self.cluster.setup;
+        let endpoints = [setup.endpoints(), self.previous_setup.endpoints()].concat();
+
+        endpoints.into_iter().any(|(target, protocol)| {
+            let has_it =
+                |setup: &Setup| setup.service_for(target, protocol).name == self.service.name;
+            has_it(setup) && !has_it(self.previous_setup)
+        })
+    }
+}
+
+/// `backends` takes precedence over `track`.
+fn keeps_sessions(service: &Service) -> bool {
+    service.track == Track::Sessions && service.backends.is_none()
+}
+
+fn has_gateway(service: &Service) -> bool {
+    service
+        .backends
+        .iter()
+        .any(|backends| backends.gateway.is_some())
+}
+
+fn tracks_default(setup: &Setup) -> bool {
+    let is_tracked = |service: &Service| {
+        let has_connections = service.protocols.contains(&Protocol::Tcp) || keeps_sessions(service);
+        has_connections
+            && service.track != Track::Never
+            && !service.cut_connections
+            && method(service) != Some(Method::Direct)
+    };
+
+    let config = &setup.config;
+    config.router || config.service("default").is_some() || config.services.iter().any(is_tracked)
+}

@@ -1,0 +1,113 @@
+//! The refusals, warnings and changes to a host that the manual announces.
+
+use onemac_config::Method;
+
+use super::Exception;
+use crate::case::Case;
+use crate::judge::Harm;
+use crate::scenario::Step;
+use crate::site::method;
+
+pub struct HostHarm<'a> {
+    pub harm: Harm,
+    pub step: Step,
+    /// The message, the entry of the status, or the line of kernel state.
+    pub text: &'a str,
+    pub case: &'a Case,
+}
+
+type Test = fn(&HostHarm) -> bool;
+
+pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
+    Exception {
+        name: "needs-restart",
+        page: "how-to/change-the-configuration.md",
+        sentence: "marks the keys that `onemac apply` and `onemac reload` cannot change",
+        applies: |seen| {
+            seen.harm == Harm::Refused && seen.step == Step::Reload && seen.edit_needs_restart()
+        },
+    },
+    Exception {
+        name: "forwarding-stays-on",
+        page: "reference/configuration.md",
+        sentence: "IP forwarding stays on until the agent stops",
+        applies: |seen| {
+            let had_nat = seen
+                .case
+                .after
+                .services()
+                .any(|service| method(service) == Some(Method::Nat));
+            had_nat && seen.remains_after_reload("forwarding=")
+        },
+    },
+    Exception {
+        name: "removed-server-stays",
+        page: "reference/director.md",
+        sentence: "keeps connections when you drain, add or remove real servers",
+        applies: |seen| {
+            seen.text.starts_with('+')
+                && seen.edit_changes_backends()
+                && (seen.remains_after_reload(" to_")
+                    || seen.remains_after_reload("set masqueraded"))
+        },
+    },
+    Exception {
+        name: "no-host-to-take-over",
+        page: "how-to/maintenance.md",
+        sentence: "refuses to drain a host if no other host could take over",
+        applies: |seen| {
+            let has_standby = seen.case.before.choices.is("weights", "zero");
+            seen.harm == Harm::Refused
+                && has_standby
+                && seen.text.contains("no other host could take over")
+        },
+    },
+    Exception {
+        name: "sysctls-stay",
+        page: "reference/sysctls.md",
+        sentence: "When the last agent on a host stops, it restores the original values.",
+        applies: |seen| {
+            let settings = [
+                "nf_conntrack_timestamp=",
+                "nf_conntrack_tcp_timeout_close_wait=",
+                "eth1/arp_ignore=",
+                "onemac1/rp_filter=",
+            ];
+            settings
+                .iter()
+                .any(|setting| seen.remains_after_reload(setting))
+        },
+    },
+];
+
+impl HostHarm<'_> {
+    /// Returns the name of the exception that allows this.
+    pub fn exception(&self) -> Option<&'static str> {
+        let exception = EXCEPTIONS
+            .iter()
+            .find(|exception| (exception.applies)(self))?;
+        Some(exception.name)
+    }
+
+    fn remains_after_reload(&self, state: &str) -> bool {
+        self.harm == Harm::KernelState && self.step == Step::ReloadBack && self.text.contains(state)
+    }
+
+    fn edit_changes_backends(&self) -> bool {
+        let [before, after] = self
+            .case
+            .setups()
+            .map(|setup| setup.services().map(|service| &service.backends));
+        before.ne(after)
+    }
+
+    fn edit_needs_restart(&self) -> bool {
+        let [before, after] = self.case.setups();
+        let changes_affinity = before.services().any(|old| {
+            after
+                .services()
+                .any(|new| new.name == old.name && new.affinity != old.affinity)
+        });
+        changes_affinity || before.config.mac != after.config.mac
+    }
+}

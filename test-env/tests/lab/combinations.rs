@@ -1,0 +1,39 @@
+//! Fixed cases for the tester of configurations. See docs/internals/combinations.md.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+#[test]
+#[ignore = "needs root"]
+fn small_seeds() -> Result<()> {
+    run(&["--from", "1", "--seeds", "2"])
+}
+
+#[test]
+#[ignore = "needs root"]
+fn dense_seeds() -> Result<()> {
+    run(&["--dense", "--from", "1", "--seeds", "4"])
+}
+
+#[test]
+#[ignore = "needs root"]
+fn cases_that_have_found_faults() -> Result<()> {
+    run(&[
+        "only=reload a.protocols=udp a.mode=single a.track=sessions -> a.ports=list",
+        "only=maintenance a.backends=gateway",
+        "only=maintenance a.protocols=tcp a.backends=direct a.servers=local",
+        "only=maintenance link=relay stack=ipv6",
+    ])
+}
+
+fn run(arguments: &[&str]) -> Result<()> {
+    // A longer reduction could exceed the time limit of a test.
+    let status = Command::new(env!("CARGO_BIN_EXE_onemac-combinations"))
+        .args(["--reduce-for", "60"])
+        .args(arguments)
+        .status()?;
+
+    ensure!(status.success(), "a case has failed; see the output above");
+    Ok(())
+}
