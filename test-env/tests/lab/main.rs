@@ -7,6 +7,7 @@
 
 mod addresses;
 mod coexistence;
+mod combinations;
 mod director;
 mod faults;
 mod harness;
