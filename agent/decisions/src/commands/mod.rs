@@ -352,7 +352,7 @@ fn ensure_successor(
     if others.is_empty() {
         return Err(format!(
             "{me} is the last one serving {service}, and no other host could take over; start or \
-             resume another host first"
+             resume another host first, and make sure that its weight is above 0"
         ));
     }
 
