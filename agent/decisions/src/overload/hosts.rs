@@ -22,6 +22,9 @@ const CRITICAL_LOSS_PERCENT: u8 = 10;
 /// Number of bad readings that show a peer to be in trouble. One may be due to a burst.
 const TROUBLE_READINGS: u8 = 2;
 
+/// How long it takes to see whether a host that has just got clients copes with them.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
+
 /// A host probably has one heavy client if its packet rate exceeds every other's by this factor.
 const HEAVY_CLIENT_FACTOR: f64 = 2.5;
 
@@ -30,7 +33,7 @@ const HEAVY_CLIENT_FACTOR: f64 = 2.5;
 pub(super) enum Peers {
     /// A healthy peer serves, and none has recently been in trouble.
     Calm,
-    /// No healthy peer serves, or one has just had its first bad reading.
+    /// No healthy peer serves, or one has just begun to serve or had its first bad reading.
     Uncertain,
     /// A serving peer has recently failed its check, or has been overloaded for a moment.
     Troubled,
@@ -107,7 +110,7 @@ impl HostLoads {
         }
 
         let is_served = others.iter().any(|host| host.is_serving && host.is_healthy);
-        if is_served && others.iter().all(|host| host.overload.score == 0) {
+        if is_served && others.iter().all(|host| host.is_steady(now)) {
             Peers::Calm
         } else {
             Peers::Uncertain
@@ -196,7 +199,7 @@ impl HostLoads {
     }
 }
 
-/// The recent past of one service on one host. Each time is the end of an [`AFTERMATH`].
+/// The recent past of one service on one host. The times say until when an event is recent.
 #[derive(Debug, Default)]
 struct HostLoad {
     is_serving: bool,
@@ -205,6 +208,7 @@ struct HostLoad {
     overload: Debounced,
     /// The latest measured signals, in thousandths.
     losses: VecDeque<u16>,
+    settling_until: Time,
     served_until: Time,
     troubled_until: Time,
     overloaded_until: Time,
@@ -215,6 +219,10 @@ struct HostLoad {
 impl HostLoad {
     fn has_room(&self) -> bool {
         self.is_serving && self.has_signal && self.overload.score == 0
+    }
+
+    fn is_steady(&self, now: Time) -> bool {
+        self.overload.score == 0 && now >= self.settling_until
     }
 
     fn loss_percent(&self) -> Option<u8> {
@@ -239,6 +247,9 @@ impl HostLoad {
     }
 
     fn record_load(&mut self, now: Time, is_serving: bool, load: ServiceLoad) {
+        if is_serving && !self.is_serving {
+            self.settling_until = now + SETTLING_TIME;
+        }
         self.is_serving = is_serving;
         self.has_signal = load.overload_per_mille.is_some();
         if is_serving {
