@@ -61,7 +61,7 @@ impl Masker {
         }
 
         for value in &self.values {
-            masked = mask_value(&masked, value);
+            masked = mask_truncated(&mask_value(&masked, value), value);
         }
         masked
     }
@@ -131,6 +131,20 @@ fn mask_value(text: &str, value: &str) -> String {
     masked + &text[copied..]
 }
 
+/// Masks the start of a value before an ellipsis, since errors are truncated to fit in a heartbeat.
+fn mask_truncated(text: &str, value: &str) -> String {
+    let mut pieces: Vec<String> = text.split('…').map(String::from).collect();
+    for piece in pieces.iter_mut().rev().skip(1) {
+        let mut starts = (MIN_VALUE_LEN..value.len())
+            .rev()
+            .filter_map(|length| value.get(..length));
+        if let Some(before) = starts.find_map(|start| piece.strip_suffix(start)) {
+            *piece = format!("{before}{MASK}");
+        }
+    }
+    pieces.join("…")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -174,6 +188,7 @@ services:
             "{text}"
         );
         assert!(text.contains("/bin/page"), "{text}");
+        assert_eq!(masker.mask("bad token hidd… on b"), "bad token ***… on b\n");
 
         assert_eq!(
             masker.mask("eth0: bad token hidden1, hidden7 or c0ffee01 for http://a/hidden9"),

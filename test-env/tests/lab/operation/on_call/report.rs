@@ -14,13 +14,20 @@ const FAILING_SERVICE: &str = "  - { name: app, ports: [81], check: { type: exec
 
 fn write_report(host: &Host, name: &str) -> Result<String> {
     let file = host.dir().join(name);
-    let command = format!(
-        "report {} --config {}",
-        file.display(),
-        host.config_path().display()
+
+    // On a busy machine, the report can take longer than `Host::onemac` allows.
+    let mut command = host.netns().command(&host.binary_path()?.to_string_lossy());
+    command.arg("report").arg(&file);
+    command.arg("--config").arg(host.config_path());
+    command.arg("--run-dir").arg(host.run_dir());
+
+    let output = command.output()?;
+    let has_warned = String::from_utf8_lossy(&output.stdout).contains("addresses");
+    ensure!(output.status.success() && has_warned, "{output:?}");
+    ensure!(
+        !command.output()?.status.success(),
+        "the file was overwritten"
     );
-    ensure!(run(host, &command)?.contains("addresses"));
-    ensure!(run(host, &command).is_err(), "the file was overwritten");
 
     ensure!(fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600);
     Ok(fs::read_to_string(file)?)
