@@ -78,7 +78,7 @@ fn overloaded_text(
                  client",
                 host.name
             ),
-            "find that client in the server's log or with tcpdump, and limit its rate; if it is a \
+            "find that client with `onemac clients`, and limit its rate; if it is a \
              proxy or a forwarder, spread it over the hosts with `affinity: client-port`",
         );
     }
