@@ -17,7 +17,7 @@ PROJECT_PAGES = {
     "Fuzzing": "fuzz/README.md",
 }
 PAGES = ["README.md", *PROJECT_PAGES.values(), "docs/**/*.md"]
-ASSETS = ["LICENSE-*", "docs/*.css", "docs/**/*.svg", "examples/**/*.*"]
+ASSETS = ["LICENSE-*", "docs/*.css", "docs/*.png", "docs/**/*.svg", "examples/**/*.*"]
 
 def on_config(config: MkDocsConfig) -> None:
     """Takes the navigation from the manual's index: a section for each heading, and a page for each table row."""

@@ -113,7 +113,7 @@ fn server_row(server: &Backend) -> String {
     }
 
     format!(
-        "<tr><td>{}<td class=\"{class}\">{state}{reason}<td>{}<td>{}\n",
+        "<tr class=\"server\"><td>{}<td class=\"{class}\">{state}{reason}<td>{}<td>{}\n",
         Text(names::label(
             server.name.as_deref(),
             &overview::endpoint(server)
