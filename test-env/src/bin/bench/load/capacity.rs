@@ -4,14 +4,15 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use onemac_test_env::Lab;
+use anyhow::{Context, Result, ensure};
+use onemac_test_env::{Host, Lab, poll_until};
 
 use super::cases::Scenario;
 use super::clients::TIMEOUT;
 use super::servers::{Page, Protocol, Server, replying_host};
 use super::side_by_side;
 
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 const DURATION: Duration = Duration::from_secs(6);
 /// Requests that are sent together. They keep a server busy without overflowing its queue.
 const BATCH: usize = 16;
@@ -37,6 +38,21 @@ pub fn measure(lab: &Lab, scenario: Scenario) -> Result<f64> {
     Ok(replies.iter().sum::<usize>() as f64 / DURATION.as_secs_f64())
 }
 
+/// Waits until a host's server sends a valid reply.
+pub fn wait_for_reply(lab: &Lab, server: Server, host: &Host) -> Result<()> {
+    let address = SocketAddr::from((host.v4(), server.port()));
+    let request = server.request()?;
+
+    poll_until(STARTUP_TIMEOUT, || {
+        let mut socket = lab.clients().within(|| send(server, address, &request))?;
+        let mut reply = [0; 8192];
+        let length = socket.read(&mut reply)?;
+        Ok(replying_host(&reply[..length]).is_some())
+    })
+    .with_context(|| format!("the server at {address} has not started"))?;
+    Ok(())
+}
+
 /// Returns the number of valid replies that arrived within [`DURATION`].
 fn saturate(server: Server, address: SocketAddr) -> Result<usize> {
     let request = server.request()?;
@@ -51,7 +67,9 @@ fn saturate(server: Server, address: SocketAddr) -> Result<usize> {
 
         for mut socket in batch {
             let mut reply = [0; 8192];
-            let length = socket.read(&mut reply)?;
+            let length = socket
+                .read(&mut reply)
+                .with_context(|| format!("no reply from {address}; is the machine busy?"))?;
             if Instant::now() < end && replying_host(&reply[..length]).is_some() {
                 replies += 1;
             }

@@ -94,6 +94,9 @@ impl Cluster {
             if server.runs_php() {
                 Page::at_speed(speed).install(host)?;
             } else {
+                // Under its quota, a server would take many seconds to finish starting.
+                capacity::wait_for_reply(&lab, server, host)?;
+
                 let group =
                     Cgroup::with_cpu_quota(&format!("{}{}", lab.prefix(), host.name()), speed)?;
                 group.add(started[0].pid())?;

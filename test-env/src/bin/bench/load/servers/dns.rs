@@ -68,7 +68,6 @@ pub fn unbound(host: &Host) -> Result<Process> {
             log-queries: yes
             log-replies: yes
             log-time-ascii: yes
-            verbosity: 5
         auth-zone:
             name: example.org
             zonefile: {dir}/zone
