@@ -13,7 +13,7 @@ fn small_seeds() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn dense_seeds() -> Result<()> {
-    run(&["--dense", "--from", "1", "--seeds", "4"])
+    run(&["--dense", "--from", "2", "--seeds", "2"])
 }
 
 #[test]

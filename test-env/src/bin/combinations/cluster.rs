@@ -66,7 +66,10 @@ impl<'a> Cluster<'a> {
     }
 
     pub fn fails_check(&self, name: &str, checked: &Service) -> bool {
-        matches!(&self.impairment, Impairment::FailedCheck { machine, service } if machine == name && *service == checked.name)
+        let Impairment::FailedCheck { machine, service } = &self.impairment else {
+            return false;
+        };
+        machine == name && *service == checked.name
     }
 
     /// Returns the hosts that may own slices of a service, going only by the manual.

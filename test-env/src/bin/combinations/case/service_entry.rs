@@ -187,11 +187,12 @@ impl ServiceEntry<'_> {
 
     fn backends(&self) -> Value {
         let version = IpVersion::of(self.vips()[0]);
+        let gateway = Network::Behind.address(version, GATEWAY);
         let mut backends = match self.choice("backends") {
             "direct" => json!({ "method": "direct", "engine": "nft" }),
             "gateway" => json!({
                 "method": "nat",
-                "gateway": { "address": Network::Behind.address(version, GATEWAY), "interface": "eth1" },
+                "gateway": { "address": gateway, "interface": "eth1" },
             }),
             _ => json!({ "method": "nat", "snat": true }),
         };
@@ -249,7 +250,8 @@ impl ServiceEntry<'_> {
         };
 
         if self.choice("servers") == "hosts" {
-            return json!({ "name": format!("h{number}"), "address": network.host(version, number) });
+            let address = network.host(version, number);
+            return json!({ "name": format!("h{number}"), "address": address });
         }
 
         let mut server = json!({

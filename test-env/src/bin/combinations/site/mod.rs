@@ -132,7 +132,8 @@ impl<'a> Site<'a> {
         clients
             .ip("route add local 198.19.0.0/16 dev lo\nroute add local 2001:db8:19::/48 dev lo")?;
 
-        let routes = "route add 198.19.0.0/16 via 203.0.113.2\nroute add 2001:db8:19::/48 via 2001:db8:0:2::2";
+        let routes = "route add 198.19.0.0/16 via 203.0.113.2
+            route add 2001:db8:19::/48 via 2001:db8:0:2::2";
         let other_subnet =
             self.address_commands("eth0", |version| Network::OtherSubnet.address(version, 1));
         self.lab.router().ip(&(other_subnet + routes))?;

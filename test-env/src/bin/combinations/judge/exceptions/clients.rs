@@ -95,7 +95,7 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     Exception {
         name: "udp-follows-real-servers",
         page: "reference/director.md",
-        sentence: "every datagram is forwarded by the hash, so UDP clients follow each change at once",
+        sentence: "UDP clients follow each change at once",
         applies: |seen| seen.harm == Moved && method(seen.service) == Some(Method::Direct),
     },
     Exception {

@@ -1,6 +1,8 @@
 //! The refusals, warnings and changes to a host that the manual announces.
 
-use onemac_config::Method;
+use std::collections::BTreeSet;
+
+use onemac_config::{Method, ServerAddress, Service};
 
 use super::Exception;
 use crate::case::Case;
@@ -44,12 +46,7 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         name: "removed-server-stays",
         page: "reference/director.md",
         sentence: "keeps connections when you drain, add or remove real servers",
-        applies: |seen| {
-            seen.text.starts_with('+')
-                && seen.edit_changes_backends()
-                && (seen.remains_after_reload(" to_")
-                    || seen.remains_after_reload("set masqueraded"))
-        },
+        applies: |seen| seen.remains_after_reload(": table ") && seen.way_back_removes_server(),
     },
     Exception {
         name: "no-host-to-take-over",
@@ -93,12 +90,17 @@ impl HostHarm<'_> {
         self.harm == Harm::KernelState && self.step == Step::ReloadBack && self.text.contains(state)
     }
 
-    fn edit_changes_backends(&self) -> bool {
-        let [before, after] = self
-            .case
-            .setups()
-            .map(|setup| setup.services().map(|service| &service.backends));
-        before.ne(after)
+    /// Returns whether undoing the edit takes a real server from a service that stays forwarded.
+    fn way_back_removes_server(&self) -> bool {
+        let [before, after] = self.case.setups();
+        after.services().any(|edited| {
+            let original = before
+                .config
+                .service(&edited.name)
+                .map(servers)
+                .unwrap_or_default();
+            !original.is_empty() && !servers(edited).is_subset(&original)
+        })
     }
 
     fn edit_needs_restart(&self) -> bool {
@@ -110,4 +112,14 @@ impl HostHarm<'_> {
         });
         changes_affinity || before.config.mac != after.config.mac
     }
+}
+
+fn servers(service: &Service) -> BTreeSet<(ServerAddress, Option<u16>)> {
+    let servers = service
+        .backends
+        .iter()
+        .flat_map(|backends| &backends.servers);
+    servers
+        .map(|server| (server.address, server.port))
+        .collect()
 }
