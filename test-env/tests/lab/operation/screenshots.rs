@@ -121,9 +121,8 @@ fn start_with(host: &Host, files: impl FnOnce() -> Result<()>) -> Result<()> {
 #[ignore = "needs root"]
 fn top_and_status_page_show_cluster_state() -> Result<()> {
     let lab = with_page(3)?;
-    let config = lab.config();
     let mut pictures = Screenshots::open(&lab)?;
-    let (here, second, third) = (lab.host(1), lab.host(2), lab.host(3));
+    let (here, second) = (lab.host(1), lab.host(2));
     pictures.expect_healthy()?;
 
     let clients = Prober::new(lab.clients(), 20, 0).watch(Duration::from_millis(500))?;
@@ -194,6 +193,18 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
     lab.switch().heal_partition()?;
     pictures.expect_healthy()?;
 
+    show_misconfigured_host(&lab, &mut pictures)?;
+
+    pictures.top.press(&["q"])?;
+    lab.wait_until("top to end", PATIENCE, || Ok(pictures.top.text().is_err()))?;
+    Ok(())
+}
+
+fn show_misconfigured_host(lab: &Lab, pictures: &mut Screenshots) -> Result<()> {
+    let config = lab.config();
+    let here = lab.host(1);
+    let third = lab.host(3);
+
     start_with(third, || third.write_secret(&"5a".repeat(32), 0o600))?;
     pictures.show(
         "wrong secret",
@@ -218,9 +229,6 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
     )?;
     start_with(third, || third.write_config(config))?;
     pictures.expect_healthy()?;
-
-    pictures.top.press(&["q"])?;
-    lab.wait_until("top to end", PATIENCE, || Ok(pictures.top.text().is_err()))?;
     Ok(())
 }
 
