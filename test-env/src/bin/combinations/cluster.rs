@@ -335,14 +335,15 @@ impl<'a> Cluster<'a> {
             else {
                 continue;
             };
-            let is_live = self
-                .site
-                .lab
-                .host_named(machine)
-                .map_or(true, Host::agent_is_running);
-            let is_healthy = !self.fails_check(machine, service);
+            let is_subject = machine == self.subject().name();
+            let is_healthy = match self.impairment {
+                // Whether a host without a lease still works as a real server depends on the method.
+                Impairment::Hung if is_subject => continue,
+                Impairment::PoweredOff => !is_subject,
+                _ => !self.fails_check(machine, service),
+            };
             ensure!(
-                !is_live || server["healthy"] == is_healthy,
+                server["healthy"] == is_healthy,
                 "{host} is wrong about {machine}: {}",
                 server["why"]
             );

@@ -170,7 +170,7 @@ impl ServiceEntry<'_> {
 
     fn check(&self) -> Value {
         let mut check = json!({
-            "type": self.choice("check"),
+            "type": "tcp",
             "port": Ports::of(self.name).health,
             "interval": "500ms",
             "timeout": "2s",
@@ -179,6 +179,7 @@ impl ServiceEntry<'_> {
         });
 
         if self.choice("check") == "udp" {
+            check["type"] = json!("udp");
             check["send"] = json!("0a");
             check["reply"] = json!("any");
         }
@@ -198,6 +199,11 @@ impl ServiceEntry<'_> {
         };
         self.add_servers(&mut backends);
         self.add_health(&mut backends);
+
+        // These real servers lose power with their host, which only a check would notice.
+        if self.choice("servers") == "hosts" {
+            backends["check"] = self.check();
+        }
 
         match self.choice("scheduler") {
             "wrr" => backends["scheduler"] = json!("wrr"),
