@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Draws the requests that are lost under uneven load, from the JSON output of a benchmark.
 
-    test-env/bench/load --json > load.json
+    test-env/bench/load --cases slow-of-four,slow-of-two,heavy-clients --json > load.json
     docs/tools/load_chart.py load.json > docs/reference/load.svg
 """
 
@@ -54,7 +54,8 @@ def bars(rows: Rows, server: str, title: str, left: int) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("results", type=Path, help="output of test-env/bench/load --json")
-    rows = [row for row in read(parser.parse_args().results) if row["phase"] == "settled"]
+    results = read(parser.parse_args().results)
+    rows = [row for row in results if row["phase"] == "settled" and not row.get("baseline")]
     if not rows:
         parser.error(f"the file has no result for any of these cases: {', '.join(CASES)}")
 
