@@ -258,6 +258,11 @@ impl History {
     /// Returns whether an event repeats the latest one about the same host and service. Those up
     /// to `initial_id` are from earlier agents, and do not count.
     fn is_duplicate(&self, event: &Event, initial_id: u64, now: SystemTime) -> bool {
+        // Each of these counts other connections, even if the number is the same.
+        if event.kind == Kind::ConnectionsClosed {
+            return false;
+        }
+
         let previous = self
             .events
             .iter()
@@ -481,6 +486,15 @@ mod tests {
         events.record(NewEvent::new(Kind::WarningResolved, Level::Info, "over").host("b"));
         events.record(news("again").host("b"));
         assert_eq!(events.after(0).len(), 4);
+    }
+
+    #[test]
+    fn equal_counts_of_closed_connections_are_both_kept() {
+        let events = Events::new("c", "a");
+        for _ in 0..2 {
+            events.record(NewEvent::warning(Kind::ConnectionsClosed, "closed 4"));
+        }
+        assert_eq!(events.after(0).len(), 2);
     }
 
     #[test]
