@@ -247,6 +247,17 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
                 && !has_gateway(seen.service)
         },
     },
+    Exception {
+        name: "hosts-removed-from-servers",
+        page: "reference/director.md",
+        sentence: "A reload that removes the last such host from `servers` can reset their \
+                   connections",
+        applies: |seen| {
+            seen.is_interrupted()
+                && has_hosts_as_direct_servers(seen.previous_setup, seen.previous_service)
+                && !has_hosts_as_direct_servers(seen.cluster.setup, seen.service)
+        },
+    },
 ];
 
 impl ClientHarm<'_> {
@@ -305,6 +316,10 @@ impl ClientHarm<'_> {
 /// `backends` takes precedence over `track`.
 fn keeps_sessions(service: &Service) -> bool {
     service.track == Track::Sessions && service.backends.is_none()
+}
+
+fn has_hosts_as_direct_servers(setup: &Setup, service: &Service) -> bool {
+    setup.choice(service, "servers") == Some("hosts") && method(service) == Some(Method::Direct)
 }
 
 fn has_gateway(service: &Service) -> bool {
