@@ -264,9 +264,10 @@ fn http_clients_do_not_delay_lease_renewal() -> Result<()> {
         || {
             let page = get(lab.neighbour(), here.v4(), "/")?;
             let parts = [
-                "<th scope=\"row\"><i class=\"c1\"></i>h2<td>● active",
+                "<b>h2</b> <span class=\"\">● active",
                 "OK: clients go to",
-                "default: h1 50 %, h2 50 %",
+                "<td>h1<td>50 %",
+                "<td>h2<td>50 %",
             ];
             Ok(parts.iter().all(|part| page.contains(part)))
         },
