@@ -198,7 +198,7 @@ impl Links {
         let own = crate::util::runtime::runtime()?;
         let runtime = own.handle().clone();
         crate::util::runtime::realtime_thread("devices", move || {
-            own.block_on(std::future::pending())
+            own.block_on(std::future::pending::<()>());
         })?;
 
         let _runtime = runtime.enter();
