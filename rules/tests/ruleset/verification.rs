@@ -93,12 +93,6 @@ fn verification_detects_each_kind_of_tampering() {
                 None,
             ),
             (
-                "flush chain inet onemac connections".into(),
-                "table inet onemac, chain connections, rule 1".into(),
-                Some("meta mark 0x6f6e656d goto known comment \"marked during a handover\""),
-                None,
-            ),
-            (
                 "delete element netdev onemac slices { 5 }; add element netdev onemac slices { 5 \
                  : goto moving }"
                     .into(),
@@ -136,6 +130,33 @@ fn verification_detects_each_kind_of_tampering() {
                 "after `nft {command}`"
             );
         }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn verification_reports_every_rule_of_a_flushed_chain() {
+    in_namespace(|| {
+        let rules = ruleset(&onemac_rules::DesiredState {
+            just_moved: true,
+            ..dual_stack()
+        });
+        let mut netfilter = Netfilter::open().unwrap();
+        netfilter.install(&rules).unwrap();
+
+        run("nft", &["flush chain inet onemac connections"]);
+
+        let chain = rules
+            .tables
+            .iter()
+            .find_map(|table| table.chain("connections"))
+            .unwrap();
+        let expected = [1, 2].map(|number| Difference {
+            place: format!("table inet onemac, chain connections, rule {number}"),
+            wanted: Some(chain.rules[number - 1].to_nft()),
+            found: None,
+        });
+        assert_eq!(netfilter.verify(&rules).unwrap(), expected);
     });
 }
 
