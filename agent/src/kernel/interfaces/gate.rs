@@ -181,7 +181,7 @@ mod tests {
         // affecting other tests.
         const ALONE: &str = "ONEMAC_TEST_ALONE";
         if env::var_os(ALONE).is_none() {
-            let test = "kernel::gate::tests::takes_interfaces_down_when_out_of_file_descriptors";
+            let test = "kernel::interfaces::gate::tests::takes_interfaces_down_when_out_of_file_descriptors";
             let mut alone = Command::new(env::current_exe().unwrap());
             let run = alone
                 .args(["--exact", "--ignored", test])
