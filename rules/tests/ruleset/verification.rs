@@ -135,7 +135,7 @@ fn verification_detects_each_kind_of_tampering() {
 
 #[test]
 #[ignore = "needs root"]
-fn verification_reports_every_rule_of_a_flushed_chain() {
+fn verification_detects_a_flushed_chain_in_the_inet_table() {
     in_namespace(|| {
         let rules = ruleset(&onemac_rules::DesiredState {
             just_moved: true,
