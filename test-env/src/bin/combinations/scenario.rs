@@ -141,7 +141,7 @@ impl<'a> Scenario<'a, '_> {
         self.step(Step::Start, |cluster| cluster.site.lab.start_agents())
     }
 
-    /// The way back is a reload too, and its result can be compared with the cold start.
+    /// Reverting is a reload too, and its result can be compared with the cold start.
     fn reload_and_back(&mut self) -> Result<()> {
         let [before, after] = self.case.setups();
         let cold_start = KernelState::read(self.cluster.site.lab.hosts())?;
