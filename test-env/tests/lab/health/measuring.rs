@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use onemac_linux::bpf;
 use onemac_linux::sock_diag::{self, States, Transport};
-use onemac_test_env::{Host, Lab, Process, addr, has_warning};
+use onemac_test_env::{AgentOptions, Host, Lab, Process, addr, has_warning};
 use socket2::SockRef;
 
-use super::cluster::{DNS, ECHO, PATIENCE, start, wait_owned};
+use super::cluster::{DNS, ECHO, PATIENCE, build, start, wait_owned};
 
 const DEFERRED_PORT: u16 = 9000;
 const FILTERED_PORT: u16 = 9001;
@@ -69,8 +69,18 @@ fn deferred_accepts_and_filtered_clients_are_no_overload() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn only_threads_that_serving_needs_have_realtime_priority() -> Result<()> {
-    let lab = start(2, &format!("{DNS}{ECHO}"))?;
+    let lab = build(2, &format!("{DNS}{ECHO}"))?;
+
+    // The lab itself starts the recorder only if it saves evidence.
+    let recording = lab.dir().join("recording");
+    lab.host(1).start_agent_with(AgentOptions {
+        arguments: vec!["--record".into(), recording.into()],
+        ..AgentOptions::default()
+    })?;
+    lab.host(2).start_agent()?;
     wait_owned(&lab, "dns", &[512; 2])?;
+
+    // docs/internals/architecture.md gives the reasons.
     let expected = [
         "devices",
         "frame-watch",
@@ -79,6 +89,7 @@ fn only_threads_that_serving_needs_have_realtime_priority() -> Result<()> {
         "netfilter",
         "netfilter-watch",
         "onemac",
+        "recorder",
     ];
 
     // A thread that has just started has not lowered its priority yet.
