@@ -4,6 +4,7 @@
 //! skips `yes` instructions if its test holds for A, and `no` instructions otherwise.
 
 use std::io;
+use std::net::IpAddr;
 
 use nix::libc::{
     self, BPF_ABS, BPF_ALU, BPF_AND, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JA, BPF_JEQ, BPF_JGE,
@@ -13,6 +14,9 @@ use socket2::{SockFilter, Socket};
 
 /// The offset of the IP header, whatever the type of the interface.
 pub const NETWORK_HEADER: u32 = libc::SKF_NET_OFF.cast_unsigned();
+
+/// The number of values that a filter compares at most, because a conditional jump has eight bits.
+pub const MAX_COMPARED: usize = 128;
 
 /// A `struct sock_filter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,6 +148,26 @@ pub fn capture(bytes: u32) -> Instruction {
 /// Ends a socket filter, and drops the packet.
 pub fn reject() -> Instruction {
     end(0)
+}
+
+/// Drops the packet unless A holds the last four bytes of one of the addresses. With more than
+/// [`MAX_COMPARED`] of them, every packet passes.
+pub fn require_address(addresses: &[IpAddr]) -> Vec<Instruction> {
+    if addresses.len() > MAX_COMPARED {
+        return Vec::new();
+    }
+
+    let mut program = Vec::new();
+    for (index, address) in addresses.iter().enumerate() {
+        let last_bytes = match address {
+            IpAddr::V4(address) => address.to_bits(),
+            IpAddr::V6(address) => address.to_bits() as u32,
+        };
+        let remaining = (addresses.len() - index) as u8;
+        program.push(jump_if_equal(last_bytes, remaining, 0));
+    }
+    program.push(reject());
+    program
 }
 
 fn statement(code: u32, value: u32) -> Instruction {

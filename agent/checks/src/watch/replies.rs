@@ -2,7 +2,6 @@
 //! Unlike a counter in the ruleset, this costs nothing while the checks pass.
 
 use std::io::{self, Read};
-use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -21,8 +20,6 @@ use crate::sockets::ServicePorts;
 
 /// Only the start of the IP header is copied.
 const CAPTURED_BYTES: usize = 1;
-/// The filter compares this many VIPs and port ranges at most, which keeps its jumps short.
-const MAX_COMPARED: usize = 128;
 
 const LOOPBACK_INDEX: u32 = 1;
 const TCP_PUSH: u32 = 0x08;
@@ -78,12 +75,12 @@ impl ReplyTap {
 fn filter(service: &ServicePorts) -> Vec<Instruction> {
     let mut program = Vec::from(leaves_host());
     program.extend(parse_ip_header());
-    program.extend(is_from_vip(&service.vips));
+    program.extend(bpf::require_address(&service.vips));
     program.extend(carries_data(&service.protocols));
 
     // The source port.
     program.push(load_indexed(Half, 0));
-    for range in service.ports.iter().take(MAX_COMPARED) {
+    for range in service.ports.iter().take(bpf::MAX_COMPARED) {
         program.extend([
             jump_if_at_least(range.first.into(), 0, 2),
             jump_if_greater(range.last.into(), 1, 0),
@@ -125,23 +122,6 @@ fn parse_ip_header() -> [Instruction; 13] {
         store(0),
         load(Word, 20),
     ]
-}
-
-fn is_from_vip(vips: &[IpAddr]) -> Vec<Instruction> {
-    if vips.len() > MAX_COMPARED {
-        return Vec::new();
-    }
-
-    let mut program = Vec::new();
-    for (index, vip) in vips.iter().enumerate() {
-        let last_bytes = match vip {
-            IpAddr::V4(vip) => vip.to_bits(),
-            IpAddr::V6(vip) => vip.to_bits() as u32,
-        };
-        program.push(jump_if_equal(last_bytes, (vips.len() - index) as u8, 0));
-    }
-    program.push(reject());
-    program
 }
 
 /// The kernel sends handshakes and acknowledgements for a hung server too, but without PSH.

@@ -147,14 +147,7 @@ fn require_vip(
     let vips: Vec<IpAddr> = config.vips.iter().copied().filter(has_version).collect();
 
     let mut program = vec![load(Size::Word, offset)];
-    for (index, vip) in vips.iter().enumerate() {
-        let last_bytes = match vip {
-            IpAddr::V4(vip) => vip.to_bits(),
-            IpAddr::V6(vip) => vip.to_bits() as u32,
-        };
-        program.push(jump_if_equal(last_bytes, (vips.len() - index) as u8, 0));
-    }
-    program.push(reject());
+    program.extend(bpf::require_address(&vips));
     program
 }
 
