@@ -100,7 +100,7 @@ impl Applied {
         self.offline
             .iter()
             .filter(|host| {
-                node.live_report(host).is_some() && node.supports(host, Capability::Apply)
+                node.live_report(host).is_some() && node.supports(host, Capability::SealedMessages)
             })
             .cloned()
             .collect()
