@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
+use onemac_core::node::Node;
+use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::core_config::check_service;
 use onemac_director::open_connections::{self, OpenReport, PeerConnections};
@@ -62,6 +64,8 @@ pub struct RealServers {
     /// The running hosts whose release can neither move clients nor scale weights. `None` until the
     /// worker thread has been told.
     older_hosts: Option<Vec<String>>,
+    /// The incarnation and state of each live peer when it was last brought up to date.
+    briefed: BTreeMap<String, (u64, HostState)>,
 }
 
 impl RealServers {
@@ -83,6 +87,7 @@ impl RealServers {
             peer_clients: PeerReports::default(),
             peer_connections: PeerConnections::default(),
             older_hosts: None,
+            briefed: BTreeMap::new(),
         }
     }
 
@@ -146,6 +151,33 @@ impl RealServers {
             self.instruct(Instruction::ScaleRamps(hosts.is_empty()));
             self.older_hosts = Some(hosts);
         }
+    }
+
+    /// Returns the peers that have appeared or changed their state since the last call.
+    pub fn take_arrivals(&mut self, config: &ClusterConfig, node: &Node) -> Vec<String> {
+        if self.worker.is_none() {
+            return Vec::new();
+        }
+
+        let mut arrivals = Vec::new();
+        for host in &config.hosts {
+            let Some(report) = node.live_report(&host.name) else {
+                self.briefed.remove(&host.name);
+                continue;
+            };
+
+            let current = (report.stamp.incarnation, report.state);
+            if self.briefed.get(&host.name) != Some(&current) {
+                self.briefed.insert(host.name.clone(), current);
+                arrivals.push(host.name.clone());
+            }
+        }
+        arrivals
+    }
+
+    /// Reports all pinned connections to the other directors again, without the usual delay.
+    pub fn repeat_pinned(&self) {
+        self.instruct(Instruction::RepeatPinned);
     }
 
     fn instruct(&self, instruction: Instruction) {

@@ -27,6 +27,8 @@ pub enum Instruction {
     },
     /// Another director has pinned connections, whose servers cannot be derived from the slots.
     Pinned(PinnedConnections),
+    /// A director has arrived, which does not know this one's pinned connections.
+    RepeatPinned,
     /// Operators have made runtime changes to the servers.
     Changes(Changes),
     /// Whether all running directors can scale weights during slow start.

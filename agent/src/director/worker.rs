@@ -510,6 +510,11 @@ impl Worker {
                 self.import_pinned(report);
                 return;
             }
+            Instruction::RepeatPinned => {
+                self.pinned_reports = ReportSchedule::default();
+                self.count_schedule.is_urgent = true;
+                return;
+            }
             Instruction::Reconfigure {
                 config,
                 hosts,

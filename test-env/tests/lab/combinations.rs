@@ -24,6 +24,7 @@ fn cases_that_have_found_faults() -> Result<()> {
         "only=maintenance a.backends=gateway",
         "only=maintenance a.protocols=tcp a.backends=direct a.servers=local",
         "only=maintenance link=relay stack=ipv6",
+        "only=power a.backends=direct",
     ])
 }
 

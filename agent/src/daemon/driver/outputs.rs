@@ -24,6 +24,7 @@ impl Driver {
         self.run_probes();
         self.process_outputs();
         self.run_relay();
+        self.brief_arriving_directors();
 
         self.connections.scanner.schedule_if_needed(&self.agent);
         self.close_expired_connections().await;

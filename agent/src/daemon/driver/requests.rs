@@ -191,6 +191,22 @@ impl Driver {
         }
     }
 
+    /// Sends the real server changes and the pinned connections to a director that is joining. It
+    /// would otherwise forward its first slices' connections to servers that reset them.
+    pub(super) fn brief_arriving_directors(&mut self) {
+        let arrivals = self
+            .real_servers
+            .take_arrivals(&self.context.config, &self.agent);
+        if arrivals.is_empty() {
+            return;
+        }
+
+        for host in &arrivals {
+            self.send_to_director(host, &self.real_servers.change_messages());
+        }
+        self.real_servers.repeat_pinned();
+    }
+
     /// Sends pending unsolicited messages to the other directors, and notes which are older.
     pub(super) fn notify_directors(&mut self) {
         let mut peers: Vec<String> = self.agent.configs.peers().into_values().collect();

@@ -109,9 +109,14 @@ impl<'a> Cluster<'a> {
         Ok(owner.to_owned())
     }
 
-    /// Runs a command on the subject, which must succeed.
+    /// Runs a command that must succeed, on the subject unless that has no power.
     pub fn command(&self, arguments: &[&str]) -> Result<()> {
-        let output = self.subject().onemac(arguments)?;
+        let host = match self.impairment {
+            Impairment::PoweredOff => self.live_hosts()[0],
+            _ => self.subject(),
+        };
+
+        let output = host.onemac(arguments)?;
         ensure!(
             output.code == 0,
             "`onemac {}` failed: {output:?}",

@@ -1,10 +1,11 @@
 //! What the tester does to a cluster, in order.
 
 use std::fs;
+use std::thread::sleep;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::{binary, run as run_program};
+use onemac_test_env::{LAB_LEASE, binary, run as run_program};
 
 use crate::case::Case;
 use crate::cluster::{Cluster, EVENTUALLY, Impairment};
@@ -24,6 +25,7 @@ pub enum Step {
     FailedCheck,
     Recovery,
     PowerCut,
+    MissedServerWeight,
     Return,
     Hang,
     Stop,
@@ -37,7 +39,7 @@ impl Step {
             Self::Reload | Self::ReloadBack => "reload",
             Self::ServerWeight | Self::Drain | Self::Resume | Self::Restart => "maintenance",
             Self::FailedCheck | Self::Recovery => "check",
-            Self::PowerCut | Self::Return => "power",
+            Self::PowerCut | Self::MissedServerWeight | Self::Return => "power",
             Self::Hang => "hang",
         }
     }
@@ -155,21 +157,24 @@ impl<'a> Scenario<'a, '_> {
     }
 
     fn maintenance(&mut self) -> Result<()> {
-        let setup = self.cluster.setup;
-
-        // Afterwards, some connections are on another server than the hash selects.
-        if let Some(server) = setup.services().flat_map(real_servers).next() {
-            self.step(Step::ServerWeight, |cluster| {
-                cluster.command(&["backend", "weight", server, "8"])
-            })?;
-        }
-
+        self.set_server_weight(Step::ServerWeight, "8")?;
         self.refusable_step(Step::Drain, Cluster::drain)?;
         self.step(Step::Resume, |cluster| {
             cluster.impairment = Impairment::None;
             cluster.command(&["resume"])
         })?;
         self.step(Step::Restart, |cluster| cluster.command(&["restart"]))
+    }
+
+    /// Afterwards, some connections are on another real server than the hash selects.
+    fn set_server_weight(&mut self, step: Step, weight: &str) -> Result<()> {
+        let setup = self.cluster.setup;
+        let Some(server) = setup.services().flat_map(real_servers).next() else {
+            return Ok(());
+        };
+        self.step(step, |cluster| {
+            cluster.command(&["backend", "weight", server, weight])
+        })
     }
 
     /// Fails the first check, on a real server if its service has any, or else on the subject.
@@ -206,6 +211,7 @@ impl<'a> Scenario<'a, '_> {
             cluster.impairment = Impairment::PoweredOff;
             cluster.site.power_off(number)
         })?;
+        self.set_server_weight(Step::MissedServerWeight, "3")?;
 
         self.judge
             .observe(Step::Return, &mut self.cluster, |cluster| {
@@ -223,7 +229,11 @@ impl<'a> Scenario<'a, '_> {
     fn hang(&mut self) -> Result<()> {
         self.step(Step::Hang, |cluster| {
             cluster.impairment = Impairment::Hung;
-            cluster.subject().signal_agent(Signal::SIGSTOP)
+            cluster.subject().signal_agent(Signal::SIGSTOP)?;
+
+            // A peer that has lost its quorum settles without waiting for the lease.
+            sleep(LAB_LEASE);
+            Ok(())
         })?;
         self.cluster.subject().signal_agent(Signal::SIGCONT)
     }

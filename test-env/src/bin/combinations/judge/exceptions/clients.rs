@@ -294,7 +294,10 @@ impl ClientHarm<'_> {
     }
 
     fn may_move_slices(&self) -> bool {
-        !matches!(self.step, Step::ServerWeight | Step::Restart)
+        !matches!(
+            self.step,
+            Step::ServerWeight | Step::MissedServerWeight | Step::Restart
+        )
     }
 
     fn either_service(&self, test: impl Fn(&Service) -> bool) -> bool {
