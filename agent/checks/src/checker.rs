@@ -11,7 +11,7 @@ use onemac_core::attempt::Ending;
 use crate::bounded::{BoundedStream, Endpoints};
 use crate::deadline::Deadline;
 use crate::exec::{self, CommandInput, Running};
-use crate::failure::{Failure, REFUSED};
+use crate::failure::{CLOSED, Failure, REFUSED, RESET};
 use crate::feedback::percentage;
 use crate::{dns, http, smtp, tls, udp};
 
@@ -157,7 +157,7 @@ impl Checker {
             )
         });
         let (results, endings): (Vec<_>, Vec<_>) = join_all(attempts).await.into_iter().unzip();
-        self.has_retransmitted = endings.contains(&Ending::Retransmitted);
+        self.has_retransmitted = endings.contains(&Some(Ending::Retransmitted));
 
         let mut percentages = Vec::new();
         let mut failures = Vec::new();
@@ -278,27 +278,62 @@ struct Success {
     has_lost_query: bool,
 }
 
-/// Classifies the result that one endpoint has just returned.
-fn classify(result: &Result<Success, String>, deadline: Deadline) -> Ending {
-    match result {
+/// Classifies the result that one endpoint has just returned. A dropped connection has no ending of
+/// its own, because both broken and overloaded servers drop connections.
+fn classify(result: &Result<Success, String>, deadline: Deadline) -> Option<Ending> {
+    Some(match result {
         Ok(success) if success.has_lost_query => Ending::Retransmitted,
         Ok(_) => Ending::Passed,
         Err(why) if why == REFUSED => Ending::Refused,
         Err(why) if http::is_rejection(why) => Ending::Rejected,
         Err(_) if deadline.has_reached(1.0) => Ending::TimedOut,
+        Err(why) if why == RESET || why == CLOSED => return None,
         Err(_) => Ending::Failed,
-    }
+    })
 }
 
 /// Returns how an attempt ended in which at least one endpoint failed.
-fn combine_failures(endings: &[Ending]) -> Ending {
-    if endings.iter().all(|ending| *ending == Ending::Refused) {
+fn combine_failures(endings: &[Option<Ending>]) -> Ending {
+    let has = |ending| endings.contains(&Some(ending));
+
+    if endings
+        .iter()
+        .all(|ending| *ending == Some(Ending::Refused))
+    {
         Ending::Refused
-    } else if endings.contains(&Ending::Refused) || endings.contains(&Ending::Failed) {
+    } else if has(Ending::Refused) || has(Ending::Failed) {
         Ending::Failed
-    } else if endings.contains(&Ending::Rejected) {
+    } else if has(Ending::Rejected) {
         Ending::Rejected
-    } else {
+    } else if has(Ending::TimedOut) {
         Ending::TimedOut
+    } else {
+        Ending::Failed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// dnsdist drops the odd TCP connection while its UDP socket overflows.
+    #[test]
+    fn dropped_connection_counts_as_a_timeout_only_beside_one() {
+        let deadline = Deadline::start(Duration::from_secs(3600));
+        for (error, other_endpoint, expected) in [
+            (RESET, Ending::TimedOut, Ending::TimedOut),
+            (CLOSED, Ending::TimedOut, Ending::TimedOut),
+            (RESET, Ending::Passed, Ending::Failed),
+            (RESET, Ending::Refused, Ending::Failed),
+            (REFUSED, Ending::TimedOut, Ending::Failed),
+            ("returned SERVFAIL", Ending::TimedOut, Ending::Failed),
+        ] {
+            let endings = [classify(&Err(error.into()), deadline), Some(other_endpoint)];
+            assert_eq!(
+                combine_failures(&endings),
+                expected,
+                "{error}, {other_endpoint:?}"
+            );
+        }
     }
 }

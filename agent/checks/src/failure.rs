@@ -16,6 +16,10 @@ pub(crate) const MAX_EXCERPT_LEN: usize = 200;
 /// The error of an endpoint whose port is closed.
 pub(crate) const REFUSED: &str = "connection refused";
 
+/// The errors of an endpoint that accepts a connection, but drops it without an answer.
+pub(crate) const RESET: &str = "connection reset";
+pub(crate) const CLOSED: &str = "connection closed";
+
 /// The reason why an attempt failed, with the address and protocol if the check has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
@@ -112,9 +116,9 @@ impl Error for Failure {}
 pub(crate) fn io_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => REFUSED.to_owned(),
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => "connection reset".to_owned(),
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => RESET.to_owned(),
         io::ErrorKind::AddrNotAvailable => "the address is not on this host".to_owned(),
-        io::ErrorKind::UnexpectedEof => "connection closed".to_owned(),
+        io::ErrorKind::UnexpectedEof => CLOSED.to_owned(),
         _ => {
             let text = error.to_string();
             text.split(" (os error").next().unwrap_or(&text).to_owned()
