@@ -167,6 +167,9 @@ impl Selector {
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
                 let was_unhealthy = self.previously_unhealthy.remove(&key);
+                let was_known = self.continued || previously_known.contains_key(&key);
+                let was_healthy = (was_known || was_unhealthy).then_some(!was_unhealthy);
+
                 let mut known = previously_known
                     .remove(&key)
                     .unwrap_or_else(|| ServerHealth {
@@ -176,7 +179,7 @@ impl Selector {
                     });
 
                 known.health =
-                    check.map(|check| self.resume_health(known.health, check, was_unhealthy, now));
+                    check.map(|check| resume_health(known.health, check, was_healthy, now));
 
                 let is_probed = server.address != ServerAddress::Local
                     && client_probe::is_probed(service, backends);
@@ -196,30 +199,6 @@ impl Selector {
                 .extend(self.services.iter().map(|service| service.name.clone()));
         }
         jobs
-    }
-
-    /// Returns the state of a health check, continuing from what this or the previous agent knew.
-    fn resume_health(
-        &self,
-        previous: Option<Health>,
-        check: &Check,
-        was_unhealthy: bool,
-        now: Time,
-    ) -> Health {
-        let rules = Rules {
-            interval: check.interval,
-            timeout: check.timeout,
-            fall: check.fall,
-            rise: check.rise,
-        };
-
-        match previous {
-            Some(health) => health.resume_with(rules, now),
-            None if was_unhealthy || self.continued => {
-                Health::with_state(rules, !was_unhealthy, now)
-            }
-            None => Health::new(rules, now),
-        }
     }
 
     fn health_check(&self, (name, server): &Key) -> Option<&Check> {
@@ -596,6 +575,28 @@ fn changed_server(service: &Service, server: &Server, why: Option<String>) -> Ch
         address: server.text(),
         name: names::name_of(service, server).map(str::to_owned),
         why,
+    }
+}
+
+/// Returns the state of a health check, continuing from what this or the previous agent knew. Only a
+/// new server waits for its first result, so adding a check takes no server out of service.
+fn resume_health(
+    previous: Option<Health>,
+    check: &Check,
+    was_healthy: Option<bool>,
+    now: Time,
+) -> Health {
+    let rules = Rules {
+        interval: check.interval,
+        timeout: check.timeout,
+        fall: check.fall,
+        rise: check.rise,
+    };
+
+    match (previous, was_healthy) {
+        (Some(health), _) => health.resume_with(rules, now),
+        (None, Some(is_healthy)) => Health::with_state(rules, is_healthy, now),
+        (None, None) => Health::new(rules, now),
     }
 }
 

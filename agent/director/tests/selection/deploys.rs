@@ -109,6 +109,22 @@ fn resume_restores_the_weight_from_before_repeated_drains() {
 }
 
 #[test]
+fn added_check_keeps_servers_in_service_until_it_fails() {
+    let mut site = Site::new(SERVERS);
+    let mut unchecked = site.service.clone();
+    unchecked.backends.as_mut().unwrap().check = None;
+
+    for service in [unchecked, site.service.clone()] {
+        site.director.reload(&[service], site.now);
+        site.director.evaluate(site.now);
+        assert!(site.director.selection.unhealthy_servers.is_empty());
+    }
+
+    site.run(1, &[A]);
+    assert_eq!(site.weights(), [0, 1]);
+}
+
+#[test]
 fn late_drain_details_do_not_undo_a_resume() {
     let mut site = Site::new(SERVERS);
     site.command(A, DrainAndMove);
