@@ -26,11 +26,12 @@ pub fn notes(config: &ClusterConfig) -> Vec<String> {
     notes
 }
 
-/// Returns the notes that a change adds.
+/// Returns the notes that a change adds, and those about the change itself.
 pub fn added_notes(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     let known = notes(before);
     let mut added = notes(after);
     added.retain(|note| !known.contains(note));
+    added.extend(super::disruptions::notes(before, after));
     added
 }
 

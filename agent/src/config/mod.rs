@@ -3,6 +3,7 @@
 
 pub mod changed_keys;
 pub mod combinations;
+mod disruptions;
 pub mod instance;
 pub mod secret;
 mod secret_mode;
