@@ -84,7 +84,7 @@ impl Case {
             Self::Surge => &[
                 (4, &[Dns, Web]),
                 (3, &[Unbound, Bind, Dnsdist, Php, Apache, Haproxy]),
-                (3, &[LimitConn, LimitConnAccepted]),
+                (3, &[LimitConn, LimitConnAccepted, HaproxyPriority]),
                 (2, &[Dns, Php]),
             ],
             Self::SlowOfTwo => &[(2, &[Dns, Web])],

@@ -21,6 +21,9 @@ pub const NORMAL_SPEED: u32 = 4;
 /// Precedes the number of the host in every reply.
 const HOST_MARKER: &str = "served-by-h";
 
+/// The HAProxy rule that the manual recommends.
+const CHECKS_FIRST: &str = "http-request set-priority-class int(-1) if { src_is_local }";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Server {
@@ -43,6 +46,8 @@ pub enum Server {
     Apache,
     /// HAProxy, which queues the requests for an Apache on the same host.
     Haproxy,
+    /// The same, but the check goes to the front of the queue.
+    HaproxyPriority,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -100,7 +105,8 @@ impl Server {
                 web::nginx_with_php(host, "limit_conn all 8;")?
             }
             Self::Apache => vec![web::apache(host, self.port())?],
-            Self::Haproxy => web::haproxy_with_apache(host)?,
+            Self::Haproxy => web::haproxy_with_apache(host, "")?,
+            Self::HaproxyPriority => web::haproxy_with_apache(host, CHECKS_FIRST)?,
         };
 
         wait_listening(host.netns(), self.port(), &processes[0])?;

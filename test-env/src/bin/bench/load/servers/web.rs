@@ -135,7 +135,7 @@ pub fn apache(host: &Host, port: u16) -> Result<Process> {
     launch(host, "apache2", &["-DFOREGROUND", "-f"], &config)
 }
 
-pub fn haproxy_with_apache(host: &Host) -> Result<Vec<Process>> {
+pub fn haproxy_with_apache(host: &Host, directives: &str) -> Result<Vec<Process>> {
     const APACHE_PORT: u16 = 8080;
     let config = format!(
         "global
@@ -148,6 +148,7 @@ pub fn haproxy_with_apache(host: &Host) -> Result<Vec<Process>> {
             timeout queue 2s
             timeout client 50s
             timeout server 50s
+            {directives}
             server apache 127.0.0.1:{APACHE_PORT} maxconn {WORKERS}\n"
     );
 
