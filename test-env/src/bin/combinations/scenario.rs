@@ -180,10 +180,7 @@ impl<'a> Scenario<'a, '_> {
     /// Fails the first check, on a real server if its service has any, or else on the subject.
     fn failed_check(&mut self) -> Result<()> {
         let setup = self.cluster.setup;
-        let mut services = setup.services();
-        let Some(service) =
-            services.find(|service| matches!(setup.choice(service, "check"), Some("tcp" | "udp")))
-        else {
+        let Some(service) = setup.checked_service() else {
             return Ok(());
         };
         let machine = real_servers(service)

@@ -109,6 +109,12 @@ impl Setup {
         self.services().find(is_followed).unwrap_or(service)
     }
 
+    /// Returns the service whose check the scenario fails.
+    pub fn checked_service(&self) -> Option<&Service> {
+        self.services()
+            .find(|service| matches!(self.choice(service, "check"), Some("tcp" | "udp")))
+    }
+
     pub fn are_linked(&self, one: &Service, other: &Service) -> bool {
         self.leader(one).name == self.leader(other).name
     }

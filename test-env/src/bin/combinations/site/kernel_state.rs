@@ -29,6 +29,9 @@ const VOLATILE: &[&str] = &[
 /// Link-local addresses appear with a delay, and this chain exists only around a handover.
 const TRANSIENT: &[&str] = &["fe80::", "chain connections:"];
 
+/// The elements of these maps depend on which hosts own a slice, or have connections in it.
+const SLICE_MAPS: &[&str] = &["slices", "map relays", "map answers", "map holder"];
+
 #[derive(Default)]
 pub struct KernelState(BTreeSet<String>);
 
@@ -129,7 +132,7 @@ fn object_lines(name: &str, body: &str) -> Vec<String> {
         lines.push(format!("{position}: {}", without_count.trim()));
     }
 
-    let is_volatile = name.contains("slices")
+    let is_volatile = SLICE_MAPS.iter().any(|map| name.contains(map))
         || declaration.contains("dynamic")
         || declaration.contains("timeout");
     if !is_volatile {

@@ -130,9 +130,27 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
                 .backends
                 .iter()
                 .any(|backends| !backends.inhibit_on_failure);
-            let has_failed = seen.step.part() == "check"
-                && seen.flow.servers().first() == real_servers(seen.service).first();
-            seen.is_interrupted() && resets && has_failed
+            seen.is_interrupted() && resets && seen.has_failed_server()
+        },
+    },
+    Exception {
+        name: "udp-leaves-failed-server",
+        page: "reference/director.md",
+        sentence: "A flow can lose a datagram as it leaves an unhealthy server.",
+        applies: |seen| seen.harm == Lost && seen.flow.losses() == 1 && seen.has_failed_server(),
+    },
+    Exception {
+        name: "router-fails-check",
+        page: "how-to/default-gateway.md",
+        sentence: "Connections to the VIPs break too if their service is `default` or is linked",
+        applies: |seen| {
+            let setup = seen.cluster.setup;
+            let is_gateway =
+                |service| setup.config.router && setup.are_linked(service, &setup.default);
+            seen.is_interrupted()
+                && seen.step.part() == "check"
+                && is_gateway(seen.service)
+                && setup.checked_service().is_some_and(is_gateway)
         },
     },
     Exception {
@@ -230,6 +248,18 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         },
     },
     Exception {
+        name: "flows-become-sessions",
+        page: "reference/configuration.md",
+        sentence: "Flows that are already open can lose a datagram. One that has changed hosts",
+        applies: |seen| {
+            matches!(seen.harm, Lost | Duplicate)
+                && seen.is(Kind::Udp)
+                && !seen.flow.is_new()
+                && keeps_sessions(seen.service)
+                && !keeps_sessions(seen.previous_service)
+        },
+    },
+    Exception {
         name: "affinity-changes",
         page: "reference/configuration.md",
         sentence: "Open connections to those ports may be reset.",
@@ -287,6 +317,12 @@ impl ClientHarm<'_> {
         let is_linked = setup.are_linked(self.service, &setup.default);
         let hashes_port = self.service.affinity == Affinity::ClientPort;
         self.is(Kind::FragmentedRequest) && (!is_linked || hashes_port)
+    }
+
+    /// Returns whether the flow was on the real server whose check the scenario fails.
+    fn has_failed_server(&self) -> bool {
+        self.step.part() == "check"
+            && self.flow.servers().first() == real_servers(self.service).first()
     }
 
     fn is_interrupted(&self) -> bool {

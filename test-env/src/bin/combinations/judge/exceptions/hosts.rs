@@ -1,11 +1,12 @@
 //! The refusals, warnings and changes to a host that the manual announces.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use onemac_config::{Method, ServerAddress, Service};
 
 use super::Exception;
-use crate::case::Case;
+use crate::case::{Case, Setup};
 use crate::judge::Harm;
 use crate::scenario::Step;
 use crate::site::method;
@@ -45,7 +46,7 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     Exception {
         name: "removed-server-stays",
         page: "reference/director.md",
-        sentence: "keeps connections when you drain, add or remove real servers",
+        sentence: "stays in the rules for a minute, or for as long as it has connections",
         applies: |seen| seen.remains_after_reload(": table ") && seen.way_back_removes_server(),
     },
     Exception {
@@ -62,7 +63,7 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     Exception {
         name: "sysctls-stay",
         page: "reference/sysctls.md",
-        sentence: "When the last agent on a host stops, it restores the original values.",
+        sentence: "A reload restores none, even if the new configuration no longer needs them.",
         applies: |seen| {
             let settings = [
                 "nf_conntrack_timestamp=",
@@ -70,9 +71,12 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
                 "eth1/arp_ignore=",
                 "onemac1/rp_filter=",
             ];
-            settings
-                .iter()
-                .any(|setting| seen.remains_after_reload(setting))
+            let is_for_removed_vip =
+                seen.edit_adds_ipv4() && seen.remains_after_reload("/net/ipv4/conf/");
+            is_for_removed_vip
+                || settings
+                    .iter()
+                    .any(|setting| seen.remains_after_reload(setting))
         },
     },
 ];
@@ -101,6 +105,11 @@ impl HostHarm<'_> {
                 .unwrap_or_default();
             !original.is_empty() && !servers(edited).is_subset(&original)
         })
+    }
+
+    fn edit_adds_ipv4(&self) -> bool {
+        let has_ipv4 = |setup: &Setup| setup.config.vips.iter().any(IpAddr::is_ipv4);
+        !has_ipv4(&self.case.before) && has_ipv4(&self.case.after)
     }
 
     fn edit_needs_restart(&self) -> bool {
