@@ -435,6 +435,10 @@ impl Lab {
                 unsettled == 0,
                 "{unsettled} slices are being handed over on {name}"
             );
+            ensure!(
+                !is_starting_director(&status),
+                "{name} is not ready to forward"
+            );
             views.insert(status["view"]["id"].to_string());
             owned += owned_slices(&status)?;
         }
@@ -460,6 +464,20 @@ impl Lab {
         }
         Ok(())
     }
+}
+
+/// Returns whether a host still waits for its real servers' first checks, or for the other
+/// directors' connections. It then has yet to take its slices.
+fn is_starting_director(status: &Value) -> bool {
+    let list = |key: &str| status[key].as_array().into_iter().flatten();
+    let Some(own) = list("hosts").find(|host| host["name"] == status["host"]) else {
+        return false;
+    };
+
+    list("services")
+        .filter(|service| service["backends"].get(0).is_some())
+        .filter_map(|service| service["name"].as_str())
+        .any(|name| own["services"][name]["check"] == "pending")
 }
 
 /// Returns the number of slices of the first service that a host's kernel accepts, according to the

@@ -7,7 +7,8 @@
 //!
 //! Directors send each other the runtime [`changes`] that operators make with a [`command`], the
 //! [`pinned`] connections that the slots do not predict, their [`shares`] of each server's traffic,
-//! and the [`remaining`] clients and [`open_connections`] of drained servers.
+//! and the [`remaining`] clients and [`open_connections`] of drained servers. A joining director
+//! waits for a [`briefing`].
 //!
 //! `agent/src/director` runs the checks and installs the result in the kernel.
 #![forbid(unsafe_code)]
@@ -22,6 +23,7 @@
 )]
 
 pub mod advice;
+pub mod briefing;
 pub mod changes;
 pub mod client_probe;
 pub mod command;

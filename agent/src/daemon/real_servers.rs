@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
 use onemac_core::node::Node;
-use onemac_core::report::HostState;
 use onemac_core::time::Time;
+use onemac_core::unhealthy::Unhealthy;
 use onemac_decisions::core_config::check_service;
+use onemac_director::briefing::Briefing;
 use onemac_director::open_connections::{self, OpenReport, PeerConnections};
 use onemac_director::pinned::PinnedConnections;
 use onemac_director::remaining::{self, PeerReports, RemainingReport};
@@ -64,8 +65,9 @@ pub struct RealServers {
     /// The running hosts whose release can neither move clients nor scale weights. `None` until the
     /// worker thread has been told.
     older_hosts: Option<Vec<String>>,
-    /// The incarnation and state of each live peer when it was last brought up to date.
-    briefed: BTreeMap<String, (u64, HostState)>,
+    briefing: Briefing,
+    /// For each service, the latest reason from the worker thread why this host cannot forward it.
+    failures: BTreeMap<String, Option<String>>,
 }
 
 impl RealServers {
@@ -87,7 +89,8 @@ impl RealServers {
             peer_clients: PeerReports::default(),
             peer_connections: PeerConnections::default(),
             older_hosts: None,
-            briefed: BTreeMap::new(),
+            briefing: Briefing::default(),
+            failures: BTreeMap::new(),
         }
     }
 
@@ -104,6 +107,10 @@ impl RealServers {
         let config = &context.config;
         self.reported
             .retain(|name, _| config.service(name).is_some_and(is_forwarded));
+
+        if continued {
+            self.briefing.record_serving();
+        }
 
         let had_conflicts = self
             .changes
@@ -155,24 +162,45 @@ impl RealServers {
 
     /// Returns the peers that have appeared or changed their state since the last call.
     pub fn take_arrivals(&mut self, config: &ClusterConfig, node: &Node) -> Vec<String> {
-        if self.worker.is_none() {
-            return Vec::new();
-        }
-
         let mut arrivals = Vec::new();
-        for host in &config.hosts {
-            let Some(report) = node.live_report(&host.name) else {
-                self.briefed.remove(&host.name);
-                continue;
-            };
-
-            let current = (report.stamp.incarnation, report.state);
-            if self.briefed.get(&host.name) != Some(&current) {
-                self.briefed.insert(host.name.clone(), current);
-                arrivals.push(host.name.clone());
+        if self.worker.is_some() {
+            let now = clock::now();
+            for host in &config.hosts {
+                let report = node.live_report(&host.name);
+                let presence = report.map(|report| (report.stamp.incarnation, report.state));
+                if self.briefing.record_peer(now, &host.name, presence) {
+                    arrivals.push(host.name.clone());
+                }
             }
         }
+
+        if node.state().is_serving() {
+            self.briefing.record_serving();
+        }
         arrivals
+    }
+
+    pub fn awaits_briefing(&self) -> bool {
+        self.briefing.is_waiting(clock::now())
+    }
+
+    /// Returns each service along with the reason, if any, why this host cannot forward it.
+    pub fn forwarding_failures(
+        &self,
+        config: &ClusterConfig,
+        node: &Node,
+    ) -> BTreeMap<String, Option<String>> {
+        let mut failures = self.failures.clone();
+        if !self.awaits_briefing() {
+            return failures;
+        }
+
+        for (name, failure) in &mut failures {
+            if config.service(name).is_some_and(needs_briefing) && node.peer_can_serve(name) {
+                failure.get_or_insert_with(|| Unhealthy::Pending.encode());
+            }
+        }
+        failures
     }
 
     /// Reports all pinned connections to the other directors again, without the usual delay.
@@ -195,13 +223,8 @@ impl RealServers {
         }
     }
 
-    /// Processes an update from the worker thread. Returns each service along with the reason, if
-    /// any, why this host cannot forward it.
-    pub fn handle_update(
-        &mut self,
-        update: Option<Update>,
-        events: &Events,
-    ) -> Result<Vec<(String, Option<String>)>> {
+    /// Processes an update from the worker thread.
+    pub fn handle_update(&mut self, update: Option<Update>, events: &Events) -> Result<()> {
         let update = update.ok_or_else(|| {
             Failure::failed("the real server monitoring thread exited unexpectedly")
         })?;
@@ -210,6 +233,7 @@ impl RealServers {
             events.emit(health_event(change));
         }
         self.reported = update.servers;
+        self.failures = update.unhealthy;
 
         for report in update.pinned {
             self.queue_pinned(report);
@@ -227,7 +251,7 @@ impl RealServers {
             }
         }
 
-        Ok(update.unhealthy.into_iter().collect())
+        Ok(())
     }
 
     fn queue_pinned(&mut self, mut report: PinnedConnections) {
@@ -404,6 +428,14 @@ impl RealServers {
 
 fn is_forwarded(service: &Service) -> bool {
     service.backends.is_some()
+}
+
+/// With `nat`, connections stay on their director in a handover.
+fn needs_briefing(service: &Service) -> bool {
+    service
+        .backends
+        .iter()
+        .any(|backends| backends.method != Method::Nat)
 }
 
 /// Returns the service with its VIPs spelled out, so that a command knows its IP versions.

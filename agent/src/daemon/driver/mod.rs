@@ -245,14 +245,22 @@ impl Driver {
     }
 
     fn handle_real_server_update(&mut self, update: Option<Update>) -> Result<()> {
-        let now = self.now();
         let events = self.context.warnings.events();
-        for (service, failure) in self.real_servers.handle_update(update, events)? {
-            self.agent.set_forwarding_failure(now, service, failure);
-        }
+        self.real_servers.handle_update(update, events)?;
 
+        self.update_forwarding_failures();
         self.notify_directors();
         Ok(())
+    }
+
+    fn update_forwarding_failures(&mut self) {
+        let now = self.now();
+        let failures = self
+            .real_servers
+            .forwarding_failures(&self.context.config, &self.agent);
+        for (service, failure) in failures {
+            self.agent.set_forwarding_failure(now, service, failure);
+        }
     }
 
     fn handle_scan(&mut self, result: (ConntrackScan, Option<(ConfigId, Clients)>)) {

@@ -22,9 +22,9 @@ impl Driver {
         self.agent.faults = faults.iter().map(ClientFault::encode).collect();
 
         self.run_probes();
+        self.run_briefing();
         self.process_outputs();
         self.run_relay();
-        self.brief_arriving_directors();
 
         self.connections.scanner.schedule_if_needed(&self.agent);
         self.close_expired_connections().await;

@@ -191,20 +191,23 @@ impl Driver {
         }
     }
 
-    /// Sends the real server changes and the pinned connections to a director that is joining. It
-    /// would otherwise forward its first slices' connections to servers that reset them.
-    pub(super) fn brief_arriving_directors(&mut self) {
+    /// Sends the real server changes and the pinned connections to directors that are joining, or
+    /// waits for them if this one is.
+    pub(super) fn run_briefing(&mut self) {
         let arrivals = self
             .real_servers
             .take_arrivals(&self.context.config, &self.agent);
-        if arrivals.is_empty() {
-            return;
-        }
-
         for host in &arrivals {
             self.send_to_director(host, &self.real_servers.change_messages());
         }
-        self.real_servers.repeat_pinned();
+        if !arrivals.is_empty() {
+            self.real_servers.repeat_pinned();
+        }
+
+        // After the wait, the worker's next update puts the services into service.
+        if self.real_servers.awaits_briefing() {
+            self.update_forwarding_failures();
+        }
     }
 
     /// Sends pending unsolicited messages to the other directors, and notes which are older.
