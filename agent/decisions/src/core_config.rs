@@ -194,7 +194,9 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
     let mut sessions = BTreeSet::new();
     for service in &config.services {
         // The sessions of a forwarded service are held by its real servers.
-        let keeps_sessions = service.track == Track::Sessions && service.backends.is_none();
+        let keeps_sessions = service.track == Track::Sessions
+            && service.backends.is_none()
+            && !service.cut_connections;
         if keeps_sessions {
             sessions.insert(service.name.clone());
         }
@@ -328,6 +330,22 @@ pub fn service_at(config: &ClusterConfig, vip: IpAddr, protocol: Protocol, port:
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cut_connections_takes_precedence_over_sessions() {
+        for cuts in [false, true] {
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n\
+                 hosts: [{{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}]\n\
+                 services: [{{ name: vpn, ports: [1194], protocols: [tcp, udp], mode: single, \
+                 track: sessions, cut_connections: {cuts} }}]\n"
+            );
+            let tracking = connection_tracking(&onemac_config::parse("a.yaml", &text).unwrap());
+
+            assert_eq!(tracking.sessions.contains("vpn"), !cuts);
+            assert_eq!(tracking.services.contains("vpn"), !cuts);
+        }
+    }
 
     #[test]
     fn sources_are_previous_owners_of_ports_and_vips() {

@@ -352,9 +352,9 @@ impl ClientHarm<'_> {
     }
 }
 
-/// `backends` takes precedence over `track`.
+/// `backends` and `cut_connections` take precedence over `track`.
 fn keeps_sessions(service: &Service) -> bool {
-    service.track == Track::Sessions && service.backends.is_none()
+    service.track == Track::Sessions && service.backends.is_none() && !service.cut_connections
 }
 
 fn has_hosts_as_direct_servers(setup: &Setup, service: &Service) -> bool {
