@@ -29,7 +29,8 @@ fn disruption(config: &ClusterConfig, old: &Service, new: &Service) -> Option<&'
     if old.gateway.is_some() && new.gateway.is_none() {
         return Some(
             "removing `gateway` breaks its open connections and UDP flows; for UDP clients that \
-             keep their source port, run `conntrack -D -p udp -d VIP` on every director",
+             keep their source port, run `conntrack -D -p udp -d VIP` for each VIP on every \
+             director",
         );
     }
 
