@@ -20,7 +20,8 @@ codes! {
          or all serving hosts have been overloaded, for a minute."
         "If other hosts have room, set `balance: load` for the service or adjust the weights. \
          Otherwise add capacity or reduce the load. If a UDP server drops requests only in short \
-         bursts, enlarge its receive buffer.";
+         bursts, enlarge its receive buffer. If the warning suspects a single client, find it with \
+         `onemac clients` and limit its rate.";
 
     LOAD_SIGNAL_MISSING "load-signal-missing" ["load-signal"]
         "The load of a service is unknown"
