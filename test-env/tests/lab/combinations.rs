@@ -24,7 +24,16 @@ fn cases_that_have_found_faults() -> Result<()> {
         "only=maintenance a.backends=gateway",
         "only=maintenance a.protocols=tcp a.backends=direct a.servers=local",
         "only=maintenance link=relay stack=ipv6",
+    ])
+}
+
+#[test]
+#[ignore = "needs root"]
+fn returning_host_harms_no_client() -> Result<()> {
+    run(&[
         "only=power a.backends=direct",
+        "only=power link=relay hosts=3 containers=on weights=zero a.mode=single a.track=sessions \
+         a.hosts=two a.cut_connections=on",
     ])
 }
 

@@ -210,7 +210,8 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
             seen.is_interrupted()
                 && seen.is_container()
                 && seen.is(Kind::Udp)
-                && seen.previous_setup.services().any(tracks_udp)
+                && (seen.previous_setup.services().any(tracks_udp)
+                    || !tracks_default(seen.previous_setup))
         },
     },
     // Reloads and restarts.
