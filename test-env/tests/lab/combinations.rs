@@ -23,6 +23,7 @@ fn cases_that_have_found_faults() -> Result<()> {
         "only=reload a.protocols=udp a.mode=single a.track=sessions -> a.ports=list",
         "only=maintenance a.backends=gateway",
         "only=maintenance a.protocols=tcp a.backends=direct a.servers=local",
+        "only=maintenance a.protocols=tcp a.backends=direct a.servers=local a.persistence=on",
         "only=maintenance link=relay stack=ipv6",
     ])
 }

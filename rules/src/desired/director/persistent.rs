@@ -4,11 +4,12 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use super::forward::{Forward, RealServer, SERVERS};
+use super::direct::LOCAL;
+use super::forward::{Forward, RealServer, SERVERS, ServerLocation};
 use crate::desired::slices::ports::verdicts;
 use crate::desired::terms::fields::{IP4_SADDR, IP6_SADDR};
 use crate::desired::terms::ip::{IpTerms, V4, V6};
-use crate::desired::{Affinity, Plan, chain, is, is_not, join, jump, rule};
+use crate::desired::{Affinity, Plan, chain, goto, is, is_not, join, jump, rule};
 use crate::model::*;
 
 /// Maximum number of persistent clients per service and IP version. Further clients are assigned by
@@ -27,6 +28,15 @@ pub struct Persistence {
     /// Indexes in [`Forward::servers`] of the servers that keep their persistent clients. Clients
     /// of other servers fall back to the slots.
     pub keeping: Vec<u16>,
+}
+
+impl Persistence {
+    /// Returns the servers that keep their persistent clients.
+    fn servers<'a>(&self, forward: &'a Forward) -> impl Iterator<Item = &'a RealServer> {
+        self.keeping
+            .iter()
+            .filter_map(|index| forward.servers.get(usize::from(*index)))
+    }
 }
 
 impl Forward {
@@ -145,10 +155,7 @@ impl Plan<'_> {
             });
         }
 
-        let servers = persistence
-            .keeping
-            .iter()
-            .filter_map(|index| forward.servers.get(usize::from(*index)));
+        let servers = persistence.servers(forward);
         let about = (
             "real servers that keep their clients",
             "The real servers that keep their clients, by number.",
@@ -203,6 +210,59 @@ impl Plan<'_> {
             "clients that stay with their server",
             why,
             rules,
+        ))
+    }
+
+    /// Builds the rule and the chain that apply persistence to the segments of a shared slice, which
+    /// carry the mark for the conntrack check. The previous owner reports its connections only every
+    /// few seconds, so this is all that finds the server of a new one.
+    pub(super) fn persistent_in_shared_slice(&self, forward: &Forward) -> Option<(Rule, Chain)> {
+        let persistence = forward.persistence.as_ref().filter(|_| self.tracked)?;
+        let check_mark = self.conntrack_check_mark();
+
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            let (_, client) = forward.client(&version);
+            let load_server_id = Statement::SetMarkFromMap(client, forward.clients(&version));
+            rules.push(forward.client_rule(
+                &version,
+                "Look up the client's server.",
+                vec![load_server_id],
+            ));
+        }
+
+        let servers = persistence.servers(forward);
+        for local in servers.filter(|server| server.at == ServerLocation::Local) {
+            let is_local = is(Expr::Mark, Value::Number(local.id));
+            rules.push(rule(
+                "The connection may end on the previous owner, so it still needs the check.",
+                "",
+                vec![is_local, Statement::SetMark(check_mark), goto(LOCAL)],
+            ));
+        }
+
+        let to_server = Statement::Vmap(Expr::Mark, forward.object_name("keeping"));
+        rules.push(rule(
+            "Use any other server that keeps its clients.",
+            "",
+            vec![to_server],
+        ));
+        rules.push(rule(
+            "Otherwise the slots choose the server.",
+            "",
+            vec![Statement::SetMark(check_mark)],
+        ));
+
+        let name = forward.object_name("sticky");
+        let why = "A client also stays with its server during a handover.";
+        let is_marked = is(Expr::Mark, Value::Number(check_mark));
+        Some((
+            rule(
+                why,
+                "persistent client in a shared slice",
+                vec![is_marked, jump(&name)],
+            ),
+            chain(&name, "persistent clients in shared slices", why, rules),
         ))
     }
 }
