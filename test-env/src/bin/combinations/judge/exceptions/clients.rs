@@ -140,6 +140,19 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         applies: |seen| seen.harm == Lost && seen.flow.losses() == 1 && seen.has_failed_server(),
     },
     Exception {
+        name: "directors-remember-differently",
+        page: "reference/configuration.md",
+        sentence: "Directors can remember different servers for a client whose slice moved",
+        applies: |seen| {
+            let may_disagree = seen.service.backends.iter().any(|backends| {
+                backends.method == Method::Direct
+                    && backends.persistence.is_some()
+                    && backends.slow_start.is_some()
+            });
+            seen.harm == Broken && matches!(seen.step, Step::Drain | Step::Resume) && may_disagree
+        },
+    },
+    Exception {
         name: "router-fails-check",
         page: "how-to/default-gateway.md",
         sentence: "Connections to the VIPs break too if their service is `default` or is linked",
