@@ -81,6 +81,18 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         sentence: "Its fragmented requests can be lost.",
         applies: |seen| seen.harm == Unanswered && seen.has_stray_fragments() && seen.is_local(),
     },
+    Exception {
+        name: "linked-services-split",
+        page: "reference/configuration.md",
+        sentence: "is drained or has weight 0, it moves there without the other.",
+        // Only fragments need two services to be on the same host.
+        applies: |seen| {
+            matches!(seen.harm, WrongServer | Unanswered)
+                && seen.is(Kind::FragmentedRequest)
+                && seen.step == Step::FailedCheck
+                && seen.cluster.setup.choices.is("weights", "zero")
+        },
+    },
     // Flows that do not stay on their host.
     Exception {
         name: "udp-moves",
