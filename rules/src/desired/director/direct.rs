@@ -329,10 +329,7 @@ impl Plan<'_> {
         for forward in self.forwards(Forwarding::Direct) {
             chains.push(self.choose_server_chain(forward));
             chains.extend(self.persistent(forward));
-            chains.extend(
-                self.persistent_in_shared_slice(forward)
-                    .map(|(_, chain)| chain),
-            );
+            chains.extend(self.persistent_in_shared_slice(forward));
             chains.extend(self.direct_error_chains(forward));
             for server in &forward.servers {
                 chains.extend(self.direct_server(forward, server));
@@ -385,10 +382,7 @@ impl Plan<'_> {
         }
 
         rules.extend(forward.remembered_client());
-        rules.extend(
-            self.persistent_in_shared_slice(forward)
-                .map(|(rule, _)| rule),
-        );
+        rules.extend(self.remembered_in_shared_slice(forward));
         for version in self.versions() {
             let to = self.by_slot(forward, &version, version.source);
             rules.push(rule(

@@ -213,10 +213,24 @@ impl Plan<'_> {
         ))
     }
 
-    /// Builds the rule and the chain that apply persistence to the segments of a shared slice, which
-    /// carry the mark for the conntrack check. The previous owner reports its connections only every
-    /// few seconds, so this is all that finds the server of a new one.
-    pub(super) fn persistent_in_shared_slice(&self, forward: &Forward) -> Option<(Rule, Chain)> {
+    /// Like [`Forward::remembered_client`], for the segments of a shared slice, which carry the mark
+    /// for the conntrack check.
+    pub(super) fn remembered_in_shared_slice(&self, forward: &Forward) -> Option<Rule> {
+        if forward.persistence.is_none() || !self.tracked {
+            return None;
+        }
+
+        let is_marked = is(Expr::Mark, Value::Number(self.conntrack_check_mark()));
+        Some(rule(
+            "A client also stays with its server during a handover.",
+            "persistent client in a shared slice",
+            vec![is_marked, jump(&forward.object_name("sticky"))],
+        ))
+    }
+
+    /// Like [`Self::persistent`], but restores that mark. The previous owner reports its connections
+    /// only every few seconds, so this is all that finds the server of a new one.
+    pub(super) fn persistent_in_shared_slice(&self, forward: &Forward) -> Option<Chain> {
         let persistence = forward.persistence.as_ref().filter(|_| self.tracked)?;
         let check_mark = self.conntrack_check_mark();
 
@@ -253,16 +267,12 @@ impl Plan<'_> {
             vec![Statement::SetMark(check_mark)],
         ));
 
-        let name = forward.object_name("sticky");
         let why = "A client also stays with its server during a handover.";
-        let is_marked = is(Expr::Mark, Value::Number(check_mark));
-        Some((
-            rule(
-                why,
-                "persistent client in a shared slice",
-                vec![is_marked, jump(&name)],
-            ),
-            chain(&name, "persistent clients in shared slices", why, rules),
+        Some(chain(
+            &forward.object_name("sticky"),
+            "persistent clients in shared slices",
+            why,
+            rules,
         ))
     }
 }
