@@ -2,7 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use onemac_config::{Backends, Check, Method, Quorum, ServerAddress, Service, SorryServer};
+use onemac_config::{
+    Backends, Check, ClusterConfig, Method, Quorum, ServerAddress, Service, SorryServer,
+};
 use onemac_core::delivery::{IpVersion, PerVersion};
 
 /// Value of [`Server::slow_start_progress`] for a server that has reached its full weight.
@@ -88,6 +90,13 @@ pub fn ip(address: ServerAddress) -> Option<IpAddr> {
     } else {
         None
     }
+}
+
+/// Returns whether a cluster host is among the servers, by its own address.
+pub fn lists_hosts(config: &ClusterConfig, backends: &Backends) -> bool {
+    addresses(backends)
+        .filter_map(ip)
+        .any(|address| config.is_host(address))
 }
 
 /// Returns the addresses of the configured servers, with the sorry server last.

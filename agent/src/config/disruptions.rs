@@ -1,7 +1,7 @@
 //! Notes about changes of a service that disturb its open flows. `onemac apply` prints them.
 
-use onemac_config::{Backends, ClusterConfig, Method, Service};
-use onemac_director::pool;
+use onemac_config::{ClusterConfig, Method, Service};
+use onemac_director::pool::lists_hosts;
 
 /// Returns a note for each service whose flows the change disturbs.
 pub(super) fn notes(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
@@ -39,12 +39,6 @@ fn disruption(config: &ClusterConfig, old: &Service, new: &Service) -> Option<&'
         "connections to the cluster hosts that leave `servers` may be reset, unless you have \
          drained those servers with `onemac backend drain --wait`",
     )
-}
-
-fn lists_hosts(config: &ClusterConfig, backends: &Backends) -> bool {
-    pool::addresses(backends)
-        .filter_map(pool::ip)
-        .any(|address| config.is_host(address))
 }
 
 #[cfg(test)]

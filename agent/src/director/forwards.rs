@@ -25,14 +25,11 @@ pub fn hosts_are_real_servers(config: &ClusterConfig) -> bool {
         .services
         .iter()
         .filter_map(|service| service.backends.as_ref());
-    let direct = backends.filter(|backends| {
+    let mut direct = backends.filter(|backends| {
         backends.method == Method::Direct && backends.effective_engine() == Engine::Nft
     });
 
-    direct
-        .flat_map(pool::addresses)
-        .filter_map(pool::ip)
-        .any(|address| config.is_host(address))
+    direct.any(|backends| pool::lists_hosts(config, backends))
 }
 
 /// Returns how many TCP connections to track per IP version on a machine with this much memory. At
