@@ -252,7 +252,7 @@ fn readme_quick_start_works() {
     let mut script = Command::new("python3");
     script
         .arg("-B")
-        .arg(root().join("docs/tools/quickstart.py"))
+        .arg(root().join("test-env/guides/quickstart.py"))
         .arg(env!("CARGO_BIN_EXE_onemac"));
     let output = script.output().unwrap();
     let (stdout, stderr) = (

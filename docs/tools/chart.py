@@ -1,8 +1,14 @@
-"""Draws the result of every client request during a failover as an SVG timeline."""
+"""Draws the result of every client request during a failover as an SVG timeline.
+
+`test-env/guides/quickstart.py --write` runs this, with the arguments of `draw` as a JSON object on standard input.
+"""
 
 import itertools
+import json
+import sys
 
-from clients import INTERVAL_S, Sample
+# A client's address, the start of its request, and the host that replied.
+Sample = tuple[str, float, str | None]
 
 COLOURS = {"web1": "#0072b2", "web2": "#e6a817", None: "#d7191c"}
 FONT = 'font-family="sans-serif" font-size="12"'
@@ -13,9 +19,9 @@ def text(x: float, y: float, words: str, attributes: str = "") -> str:
     return f'<text x="{x:.0f}" y="{y:.0f}" {attributes}>{words}</text>'
 
 
-def draw(samples: list[Sample], events: list[tuple[float, str]]) -> str:
+def draw(samples: list[Sample], events: list[tuple[float, str]], interval_s: float) -> str:
     start = min(at for _, at, _ in samples)
-    duration = max(at for _, at, _ in samples) + INTERVAL_S - start
+    duration = max(at for _, at, _ in samples) + interval_s - start
 
     def x(at: float) -> float:
         return LEFT + (WIDTH - LEFT - RIGHT) * (at - start) / duration
@@ -53,3 +59,7 @@ def draw(samples: list[Sample], events: list[tuple[float, str]]) -> str:
         svg.append(f'<rect x="{left}" y="{bottom + 31}" width="14" height="14" fill="{colour}"/>')
         svg.append(text(left + 20, bottom + 42, label))
     return "\n".join([*svg, "</svg>", ""])
+
+
+if __name__ == "__main__":
+    sys.stdout.write(draw(**json.load(sys.stdin)))

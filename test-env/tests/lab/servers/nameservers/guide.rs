@@ -1,4 +1,4 @@
-//! Follows both paths of docs/how-to/nameservers.md with docs/tools/nameservers.py.
+//! Follows both paths of docs/how-to/nameservers.md with test-env/guides/nameservers.py.
 
 use std::path::Path;
 use std::process::Command;
@@ -19,7 +19,7 @@ fn resolver_cluster_survives_a_lost_upstream() -> Result<()> {
 }
 
 fn follow(path: &str) -> Result<()> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/tools/nameservers.py");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../test-env/guides/nameservers.py");
     let output = Command::new("python3")
         .arg("-B")
         .arg(script)

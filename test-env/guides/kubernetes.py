@@ -52,7 +52,7 @@ class Cluster:
         parts = re.findall(r"client-\w+-data: (\S+)", (pki / "super-admin.conf").read_text())
         (self.lab.directory / "admin.pem").write_bytes(b"".join(map(base64.b64decode, parts)))
         files = f"{pki}/ca.crt {self.lab.directory}/admin.pem"
-        return f"{sys.executable} {guides.ROOT}/docs/tools/api_clients.py {VIP} {files} {' '.join(CLIENTS)}"
+        return f"{sys.executable} {guides.ROOT}/test-env/guides/api_clients.py {VIP} {files} {' '.join(CLIENTS)}"
 
     def wait_until_served_by(self, nodes: set[str]) -> None:
         def is_served() -> bool:

@@ -21,7 +21,7 @@ class BootedMachine(Machine):
 
     def init_command(self) -> list[str]:
         enter_cgroup = ["sh", "-c", 'echo 0 >"$0/cgroup.procs" && exec "$@"', str(self.cgroup)]
-        script = [str(ROOT / "docs/tools/boot.sh"), str(self.etc), self.name]
+        script = [str(ROOT / "test-env/guides/boot.sh"), str(self.etc), self.name]
         return ["setpriv", "--pdeathsig=KILL", *enter_cgroup, *UNSHARE, "--ipc", "--cgroup", *script]
 
     def command(self, line: str) -> list[str]:

@@ -77,7 +77,7 @@ def podman(pair: Pair) -> None:
 
 def change_rpm(pair: Pair, host: Host, package: str) -> None:
     pid = host.run("systemctl show --value --property MainPID onemac").strip()
-    poll = pair.router.command(f"{sys.executable} {ROOT}/docs/tools/clients.py {VIP} {' '.join(CLIENTS[:4])}")
+    poll = pair.router.command(f"{sys.executable} {ROOT}/test-env/guides/clients.py {VIP} {' '.join(CLIENTS[:4])}")
 
     with subprocess.Popen(poll, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as clients:
         with pair.surviving_connection(host, f"the change to {package} on {host.name}"):

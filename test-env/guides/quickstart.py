@@ -22,12 +22,13 @@ import sys
 import tempfile
 import time
 
-import chart
 import guides
+from clients import INTERVAL_S
 from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, use_binary
 
-TOOLS = pathlib.Path(__file__).resolve().parent
-README = TOOLS.parent.parent / "README.md"
+README = guides.ROOT / "README.md"
+CLIENTS_SCRIPT = guides.ROOT / "test-env/guides/clients.py"
+CHART_SCRIPT = guides.ROOT / "docs/tools/chart.py"
 CHARTED_CLIENTS = CLIENTS[:12]
 BOTH = {"web1", "web2"}
 # The first line of a block of commands says where to run it.
@@ -64,7 +65,7 @@ def check_output(machine: Machine, command: str, quoted: str) -> None:
     while (real := normalise(machine.run(command))) != normalise(quoted):
         if time.monotonic() > deadline:
             diff = "\n".join(difflib.unified_diff(normalise(quoted), real, "README.md", command, lineterm=""))
-            raise SystemExit(f"{diff}\nThe README is out of date. Run docs/tools/quickstart.py --write to update it.")
+            raise SystemExit(f"{diff}\nThe README is out of date. Run test-env/guides/quickstart.py --write to update it.")
         time.sleep(0.5)
 
 
@@ -106,7 +107,7 @@ def check_failover(lab: Lab) -> None:
 
 def record_failover(lab: Lab) -> str:
     """Returns a chart of the clients' requests while web2 fails and comes back."""
-    command = lab.machines["router"].command(f"{sys.executable} {TOOLS}/clients.py {VIP} {' '.join(CHARTED_CLIENTS)}")
+    command = lab.machines["router"].command(f"{sys.executable} {CLIENTS_SCRIPT} {VIP} {' '.join(CHARTED_CLIENTS)}")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as clients:
         time.sleep(2.5)
         events = [(time.monotonic(), "web2 loses power")]
@@ -116,7 +117,9 @@ def record_failover(lab: Lab) -> str:
         lab.boot_web_server("web2").start("onemac")
         time.sleep(3.5)
         samples = json.loads(clients.communicate()[0])
-    return chart.draw(samples, events)
+
+    recording = json.dumps({"samples": samples, "events": events, "interval_s": INTERVAL_S})
+    return subprocess.check_output([sys.executable, CHART_SCRIPT], input=recording, text=True)
 
 
 def main() -> None:
@@ -136,7 +139,7 @@ def main() -> None:
                 lab.boot(host)
             quick_start(lab, arguments.write)
             if arguments.write:
-                (TOOLS.parent / "failover.svg").write_text(record_failover(lab))
+                (guides.ROOT / "docs/failover.svg").write_text(record_failover(lab))
             else:
                 check_failover(lab)
                 guides.change_the_configuration(lab)
