@@ -2,6 +2,7 @@
 //! which is linked once.
 
 mod cli;
+mod command_reference;
 mod package_scripts;
 mod pages;
 mod release;
