@@ -1,5 +1,5 @@
 # An active/standby NAT router. The LAN uses 192.0.2.1 as its default gateway, and the public address on eth1 moves with it.
-# Both hosts need IP forwarding and the NAT rule from docs/how-to/several-networks.md.
+# Both hosts need IP forwarding and the NAT rule from docs/how-to/default-gateway.md.
 
 cluster: router
 secret_file: secret.key

@@ -20,7 +20,7 @@ fn root() -> PathBuf {
 
 /// Returns the path (relative to the repository root) and the text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
-    let mut pages = vec![PathBuf::from("README.md"), PathBuf::from("CHANGELOG.md")];
+    let mut pages = Vec::from(["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(PathBuf::from));
     for folder in [
         "docs",
         "docs/getting-started",
@@ -118,7 +118,15 @@ fn mentioned_files_exist() {
         let typed = text.lines().map(str::trim_start);
         for named in quoted.chain(typed) {
             let path = named.split([' ', ':', '"', ')']).next().unwrap_or_default();
-            let folders = ["agent/", "rules/", "test-env/", "examples/", "docs/"];
+            let folders = [
+                "agent/",
+                "rules/",
+                "test-env/",
+                "examples/",
+                "docs/",
+                "packaging/",
+                "fuzz/",
+            ];
             if folders.iter().any(|folder| path.starts_with(folder)) && !path.contains(['*', '…'])
             {
                 assert!(
@@ -133,10 +141,99 @@ fn mentioned_files_exist() {
     assert!(found > 80, "{found}");
 }
 
+/// [`mentioned_files_exist`] cannot check a file that is named without its folder.
+#[test]
+fn code_map_uses_full_paths() {
+    for page in [
+        "CONTRIBUTING.md",
+        "docs/internals/architecture.md",
+        "docs/internals/testing.md",
+    ] {
+        let text = fs::read_to_string(root().join(page)).unwrap();
+        let quoted = lines(&text, false).flat_map(|line| line.split('`').skip(1).step_by(2));
+
+        for path in quoted.map(|name| root().join(name)) {
+            let is_source = path.extension() == Some("rs".as_ref());
+            assert!(
+                !is_source || path.exists(),
+                "{page} names {}",
+                path.display()
+            );
+        }
+    }
+}
+
+#[test]
+fn operator_pages_do_not_link_to_the_internals() {
+    // The index lists every page, and the figures link to their methods.
+    let exempt = [
+        "docs/internals",
+        "docs/README.md",
+        "docs/reference/figures.md",
+    ];
+
+    for (page, text) in pages() {
+        if !page.starts_with("docs") || exempt.iter().any(|path| page.starts_with(path)) {
+            continue;
+        }
+        for file in linked_files(&text) {
+            assert!(
+                !file.contains("internals/"),
+                "{} links to {file}",
+                page.display()
+            );
+        }
+    }
+}
+
+fn files_below(path: PathBuf) -> Vec<PathBuf> {
+    if !path.is_dir() {
+        return vec![path];
+    }
+
+    let entries = fs::read_dir(path).unwrap();
+    entries
+        .flat_map(|entry| files_below(entry.unwrap().path()))
+        .collect()
+}
+
+/// Messages, man pages, examples and alert rules send their readers to the manual.
+#[test]
+fn pages_named_in_the_source_exist() {
+    let folders = ["agent", "rules", "examples", "packaging"].map(|name| root().join(name));
+    let is_path_character = |c: char| c.is_ascii_alphanumeric() || "/-".contains(c);
+
+    let mut found = 0;
+    for file in folders.into_iter().flat_map(files_below) {
+        let bytes = fs::read(&file).unwrap();
+        let text = String::from_utf8_lossy(&bytes);
+        let candidates = text
+            .split("docs/")
+            .skip(1)
+            .filter_map(|rest| rest.split_once(".md"));
+
+        for (name, _) in candidates.filter(|(name, _)| name.chars().all(is_path_character)) {
+            let page = format!("docs/{name}.md");
+            assert!(
+                root().join(&page).exists(),
+                "{} names {page}",
+                file.display()
+            );
+            found += 1;
+        }
+    }
+    assert!(found > 80, "{found}");
+}
+
 #[test]
 fn documented_commands_parse() {
     let (mut found, mut wrong) = (0, String::new());
     for (page, text) in pages() {
+        // This page is generated, and the examples in `--help` have their own test.
+        if page.ends_with("commands.md") {
+            continue;
+        }
+
         let quoted = lines(&text, false).flat_map(|line| line.split('`').skip(1).step_by(2));
         // Only code blocks count, because a sentence can start with "onemac" too.
         let indented = lines(&text, false).filter(|line| line.starts_with("    "));

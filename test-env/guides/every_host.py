@@ -1,4 +1,4 @@
-"""Tests the recipes of docs/how-to/every-host-serves.md. Each test also shows the problem that its recipe solves."""
+"""Tests the recipes of every-host-serves.md, and certbot from web.md. Each test also shows the problem that its recipe solves."""
 
 import json
 import random
@@ -6,7 +6,7 @@ import re
 
 import booted
 from booted import BootedMachine
-from guides import REAL_SERVERS, fenced, named_file
+from guides import REAL_SERVERS, fenced, named_file, sections
 from lab import ADDRESSES, CLIENTS, VIP, Lab, expect, wait_for
 
 CONFIG = "/etc/onemac/cluster.yaml"
@@ -42,6 +42,7 @@ def start_pebble(lab: Lab, hosts: list[BootedMachine]) -> BootedMachine:
         f" -subj /CN=pebble -addext subjectAltName=IP:{address} | tee cert.pem"
     )
     settings = {"listenAddress": f"{address}:14000", "certificate": "cert.pem", "privateKey": "key.pem", "httpPort": 80}
+    settings["managementListenAddress"] = f"{address}:15000"
     authority.write("pebble.json", json.dumps({"pebble": settings}))
     authority.spawn("pebble", "env PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 PEBBLE_AUTHZREUSE=0 pebble -config pebble.json")
     flags = ["non-interactive", "agree-tos", "register-unsafely-without-email", "no-random-sleep-on-renew"]
@@ -49,6 +50,10 @@ def start_pebble(lab: Lab, hosts: list[BootedMachine]) -> BootedMachine:
         host.write("/etc/ssl/certs/ca-certificates.crt", certificate)
         host.write("/etc/letsencrypt/cli.ini", f"server = {url}\n" + "".join(f"{flag} = true\n" for flag in flags))
     wait_for("Pebble", lambda: hosts[0].attempt(f"curl --fail {url}").returncode == 0)
+
+    # The health check must trust the certificates that Pebble issues.
+    for host in hosts:
+        host.run(f"curl --fail https://{address}:15000/roots/0 | tee -a /etc/ssl/certs/ca-certificates.crt")
     return authority
 
 
@@ -62,11 +67,18 @@ def renew(host: BootedMachine, what: str) -> None:
     print(f"ok      {what}", flush=True)
 
 
-def certificates(lab: Lab, section: str) -> None:
+def certificates(lab: Lab) -> None:
+    guide = sections("web.md")
+    section = guide["Get and renew certificates"]
+
+    # The check fails on both hosts until they have their first certificates.
     hosts = start_pair(lab)
-    write_services(hosts[0], section)
-    hosts[0].run("onemac apply")
     authority = start_pebble(lab, hosts)
+    write_services(hosts[0], guide["Check the real site"])
+    hosts[0].run("onemac apply")
+    wait_for("the check to fail", lambda: hosts[0].run("onemac status").startswith("CRITICAL"))
+    lab.wait_until_served_by(BOTH)
+
     fetch = f"curl --silent --max-time 5 --insecure --location http://{SITE}/"
     reached, other = hosts if authority.run(fetch).strip() == "web1" else hosts[::-1]
     plain = other.attempt(f"certbot certonly --nginx -d {SITE}")
@@ -185,7 +197,6 @@ def ssh(lab: Lab, section: str) -> None:
 
 
 RECIPES = {
-    "Renew certificates": certificates,
     "Run a cron job on one host": cron,
     "Keep sessions": sessions,
     "Spread the clients of a proxy or NAT": nat,

@@ -88,7 +88,7 @@ def director_mode(lab: Lab) -> None:
 
 
 def witness(lab: Lab) -> None:
-    (example,) = blocks("witness.md", "yaml")
+    (example,) = fenced(sections("active-standby.md")["Use a witness"], "yaml")
     web1 = lab.machines["web1"]
     head = (web1.etc / "cluster.yaml").read_text().split("hosts:")[0]
 

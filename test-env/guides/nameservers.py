@@ -138,7 +138,9 @@ def check_examples(host: Machine) -> None:
         with_services(host, fenced(GUIDE["Two VIPs"], "yaml")[0]),
         host.run(f"cat {CONFIG}") + "  " + fenced(GUIDE["DNS over TLS and QUIC"], "yaml")[0],
     ]
-    for key in re.findall(r"\| `(.*?)` \|", GUIDE["Uneven load"]):
+    affinity, slow_start, balance = re.findall(r"`(\w+: \S+)`", GUIDE["Uneven load"])
+    configs.append(host.run(f"sed '/follows: dns/d' {CONFIG}") + f"    {affinity}\n")
+    for key in slow_start, balance:
         configs.append(host.run(f"cat {CONFIG}") + f"    {key}\n")
 
     for config in configs:

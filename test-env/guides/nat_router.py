@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the NAT router of several-networks.md, and a web service, on two booted hosts with netplan."""
+"""Runs the NAT router of default-gateway.md, and a web service, on two booted hosts with netplan."""
 
 import argparse
 import contextlib
@@ -13,7 +13,7 @@ from booted import BootedMachine
 from guides import ROOT, fenced, named_file, sections
 from lab import ADDRESSES, Lab, Machine, expect, use_binary, wait_for
 
-GUIDE = sections("several-networks.md")
+GUIDE = sections("default-gateway.md")
 ROUTER = GUIDE["A NAT router"]
 CONNTRACKD = GUIDE["Keep connections with conntrackd"]
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs recipes.md, every-host-serves.md and ansible.md of docs/how-to on hosts in network namespaces."""
+"""Runs the recipes of web.md, nameservers.md, every-host-serves.md and ansible.md on hosts in network namespaces."""
 
 import argparse
 import contextlib
@@ -65,14 +65,15 @@ def run_recipe(lab: Lab, name: str, section: str) -> None:
 
 
 def all_recipes() -> dict[str, Callable[[Lab], None]]:
-    """Returns the tests by name. A section of a guide that has no test is an error."""
+    """Returns the tests by name. A section of every-host-serves.md that has no test is an error."""
     recipes: dict[str, Callable[[Lab], None]] = {}
-    for heading, section in sections("recipes.md").items():
-        recipes[heading.lower()] = functools.partial(run_recipe, name=heading, section=section)
+    servers = sections("web.md") | sections("nameservers.md")
+    for heading in RECIPES:
+        recipes[heading.lower()] = functools.partial(run_recipe, name=heading, section=servers[heading])
     for heading, section in sections("every-host-serves.md").items():
         test = every_host.RECIPES[heading]
         recipes[test.__name__] = functools.partial(test, section=section)
-    return {**recipes, "ansible": playbook.run_guide}
+    return {**recipes, "certificates": every_host.certificates, "ansible": playbook.run_guide}
 
 
 def main() -> None:

@@ -58,7 +58,8 @@ fn documented_examples_are_valid() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut found = 0;
     for page in [
-        "README",
+        "docs/how-to/virtual-machines",
+        "docs/reference/applications",
         "docs/reference/configuration",
         "docs/reference/director",
         "docs/how-to/default-gateway",

@@ -1,4 +1,4 @@
-//! Verifies each statement in docs/reference/dns-servers.md. Each of Debian's
+//! Verifies the server settings in docs/how-to/nameservers.md. Each of Debian's
 //! nameservers runs on three hosts with the configuration from that page, and is queried both
 //! through the VIPs and on the hosts' own addresses.
 
