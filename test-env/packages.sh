@@ -199,31 +199,53 @@ bare_debian() {
     rm -f "$made"
 }
 
+# declared_alternatives PROGRAMS
+# Prints a program and its generic name, such as "/usr/bin/mawk awk", for each choice that update-alternatives would make
+# if only these programs were installed. The machine's own choice may belong to another package.
+declared_alternatives() {
+    local group
+    update-alternatives --get-selections | while read -r group _; do
+        update-alternatives --query "$group"
+    done | awk '
+        function offer(name, program) {
+            if (!(program in declared) || (name in best && best[name] >= priority)) return
+            best[name] = priority
+            chosen[name] = program
+        }
+        function file_name(path) { sub(".*/", "", path); return path }
+
+        NR == FNR { declared[$1]; next }
+        $1 == "Link:" { generic = file_name($2); candidate = "" }
+        $1 == "Alternative:" { candidate = $2 }
+        $1 == "Priority:" { priority = $2 + 0; offer(generic, candidate) }
+
+        # Indented lines are slave links: first their paths, and then their targets for each candidate.
+        /^ / && candidate == "" { slave[$1] = file_name($2) }
+        /^ / && candidate != "" { offer(slave[$1], $2) }
+
+        END { for (name in chosen) print chosen[name], name }
+    ' <(echo "$1") - | sort
+}
+
 # declared_path PACKAGE...
 # Prints a PATH with the programs of these packages, of what every Debian has (essential and required packages), cargo
 # and rustc, and nothing else: a program of a package that nobody declared is not found, on whatever machine.
 declared_path() {
     # Not under target/: some tests run programs as other users, who cannot enter a home directory of mode 0700.
     # Not under /run either: some tests mount an empty one.
-    local cache=/var/cache/test-env-onemac packages programs path link new
+    local cache=/var/cache/test-env-onemac packages programs path link name new
     mapfile -t packages < <(
         dpkg-query --show --showformat='${Essential} ${Priority} ${Package}\n' | sed -n 's/^yes .* //p; s/^no required //p'
         printf '%s\n' "$@"
     )
-    # Links of /etc/alternatives are nobody's: they count if they point at one of these.
-    programs=$(
-        dpkg-query --listfiles "${packages[@]}" | grep -E '^(/usr)?/s?bin/[^/]+$' | sort -u
-        find /usr/bin /usr/sbin -maxdepth 1 -lname '/etc/alternatives/*' | while read -r link; do
-            echo "$link -> $(readlink "$(readlink "$link")")"
-        done
-    )
-    programs=$(awk 'NF == 1 { ours[$1]; print } $2 == "->" && ($3 in ours) { print $1 }' <<<"$programs")
+    programs=$(dpkg-query --listfiles "${packages[@]}" | grep -E '^(/usr)?/s?bin/[^/]+$' | sort -u)
+    programs+=$'\n'$(declared_alternatives "$programs")
     install -d -m 755 "$cache" || return
     path=$cache/$(sha256sum <<<"$programs $(command -v cargo rustc)" | cut -c 1-16)
     if [ ! -d "$path" ]; then
         new=$(mktemp -d "$cache/new.XXXXXX")
         chmod 755 "$new"
-        while read -r link; do ln -sf "$link" "$new/"; done <<<"$programs"
+        while read -r link name; do ln -sf "$link" "$new/$name"; done <<<"$programs"
         for link in cargo rustc; do ln -sf "$(command -v "$link")" "$new/"; done
         # Another run may have made it meanwhile.
         mv -T "$new" "$path" 2>/dev/null || rm -rf "$new"

@@ -57,6 +57,29 @@ fn other_binaries_document_their_options() {
     assert_eq!(options(&script), options(&help("examples/demo")));
 }
 
+#[test]
+fn alternatives_resolve_to_declared_programs() {
+    let script = r#"
+        . ./packages.sh
+        root=$(mktemp -d) && cd "$root" && mkdir links state || exit
+        update-alternatives() {
+            command update-alternatives --altdir $root/links --admindir $root/state --log log "$@"
+        }
+        provide() {
+            touch $1
+            update-alternatives --quiet --install $root/awk awk $root/$1 $2 --slave $root/nawk nawk $root/$1
+        }
+        provide gawk 10; provide mawk 5; provide original-awk 0
+        declared_alternatives "$(ls $root/mawk $root/original-awk)" | sed "s|$root/||"
+        rm -r "$root"
+    "#;
+    let mut shell = Command::new("bash");
+    shell.current_dir(env!("CARGO_MANIFEST_DIR"));
+    let output = shell.args(["-c", script]).output().unwrap();
+
+    assert_eq!(output.stdout, b"mawk awk\nmawk nawk\n", "{output:?}");
+}
+
 /// Runs `without_servers` on an empty root, with a function in place of apt that enables a server
 /// and then fails.
 #[test]
