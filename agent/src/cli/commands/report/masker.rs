@@ -9,6 +9,7 @@ use std::path::Path;
 use onemac_config::ClusterConfig;
 
 use super::config::MaskedConfig;
+use super::output;
 use crate::observe::redact::{MASK, mask_expected_values};
 
 /// Shorter values, such as `/` or `-c`, would match unrelated text everywhere.
@@ -55,7 +56,8 @@ impl Masker {
     pub fn mask(&self, text: &str) -> String {
         let mut masked = String::new();
         for line in text.lines().filter(|line| !is_config_excerpt(line)) {
-            let line = self.mask_config_error(line);
+            let line = self.mask_config_error(&output::leave_out(line));
+            let line: String = line.split_inclusive(' ').map(mask_word).collect();
             masked += &mask_keys(&mask_expected_values(&line));
             masked.push('\n');
         }
@@ -98,6 +100,28 @@ fn is_config_excerpt(line: &str) -> bool {
     // The journal puts its own prefix before each line.
     let margin = before.rsplit(": ").next().unwrap_or(before);
     margin.trim().chars().all(|c| c.is_ascii_digit())
+}
+
+/// Masks the path of a URL, or the value in `NAME=value`. The log may have these from a
+/// configuration that is gone or invalid, and whose values are therefore unknown.
+fn mask_word(word: &str) -> String {
+    let trailing_space = &word[word.trim_end().len()..];
+
+    if let Some((scheme, rest)) = word.split_once("://")
+        && let Some((server, _)) = rest.split_once('/')
+    {
+        return format!("{scheme}://{server}{MASK}{trailing_space}");
+    }
+
+    // Lower case would also match the sysctls in `doctor`'s advice.
+    match word.split_once('=') {
+        Some((name, _))
+            if name.contains(char::is_uppercase) && !name.contains(char::is_lowercase) =>
+        {
+            format!("{name}={MASK}{trailing_space}")
+        }
+        _ => word.into(),
+    }
 }
 
 /// Masks the seed of a hash expression, and anything that looks like a secret.
@@ -193,6 +217,14 @@ services:
         assert_eq!(
             masker.mask("eth0: bad token hidden1, hidden7 or c0ffee01 for http://a/hidden9"),
             "eth0: bad token ***, *** or *** for http://a***\n"
+        );
+    }
+
+    #[test]
+    fn paths_and_variables_are_masked_without_a_config() {
+        assert_eq!(
+            masker().mask("hook PASSWORD=hidden and http://a/?key=hidden failed: rp_filter=1"),
+            "hook PASSWORD=*** and http://a*** failed: rp_filter=1\n"
         );
     }
 

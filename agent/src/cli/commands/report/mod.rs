@@ -5,6 +5,7 @@
 
 mod config;
 mod masker;
+mod output;
 mod programs;
 mod rules;
 
@@ -24,8 +25,8 @@ use crate::util::durable;
 use crate::util::error::{Failure, Result};
 
 const WARNING: &str = "Read the report before you share it. Secrets, the hash seed and commands' \
-                       arguments are masked,\nbut addresses, host names and the output of your \
-                       commands and servers remain.";
+                       arguments are masked,\nand commands' output is left out, but addresses, \
+                       host names and servers' replies remain.";
 const LOG_LINES: &str = "500";
 
 /// A heading and its text.

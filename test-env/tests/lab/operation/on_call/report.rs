@@ -11,6 +11,9 @@ use crate::director::deploys::site;
 
 const FAILING_SERVICE: &str = "  - { name: app, ports: [81], check: { type: exec, \
                                command: [/bin/ls, /hidden-argument] } } # hidden-comment\n";
+/// Its check prints a word that is not in the config.
+const ECHOING_SERVICE: &str = "  - { name: api, ports: [82], check: { type: exec, \
+                               command: [/bin/sh, -c, 'echo neddih | rev; false'] } }\n";
 
 fn write_report(host: &Host, name: &str) -> Result<String> {
     let file = host.dir().join(name);
@@ -37,12 +40,14 @@ fn write_report(host: &Host, name: &str) -> Result<String> {
 #[ignore = "needs root"]
 fn report_has_no_secrets_with_or_without_an_agent() -> Result<()> {
     let dns = site::service(site::DNS, "method: direct, persistence: 10m", 1);
-    let (lab, _machines) = site::start(&[dns, FAILING_SERVICE.into()])?;
+    let (lab, _machines) = site::start(&[dns, FAILING_SERVICE.into(), ECHOING_SERVICE.into()])?;
     let host = lab.host(1);
     site::Resolvers::open(&lab, 30)?.wait_served_by(&lab, &["s1"])?;
     wait_for_events(&lab, host, "service app is unhealthy on this host", 1)?;
+    wait_for_events(&lab, host, "service api is unhealthy on this host", 1)?;
 
     ensure!(run(host, "events")?.contains("hidden-argument"));
+    ensure!(run(host, "events")?.contains("status 1: hidden"));
     let rules = host.netns().run("nft", &["list", "ruleset"])?;
     let client_network = "198.18.";
     ensure!(rules.contains(client_network), "{rules}");
