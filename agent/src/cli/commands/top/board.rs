@@ -27,6 +27,8 @@ pub struct Board {
     /// Result of the last command.
     pub message: Option<String>,
     pub colours: bool,
+    /// Whether the terminal can show characters beyond ASCII.
+    pub is_utf8: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +65,7 @@ impl Board {
             mode: Mode::Watching,
             message: None,
             colours,
+            is_utf8: false,
         }
     }
 

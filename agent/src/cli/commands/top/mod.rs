@@ -68,6 +68,7 @@ pub fn top(run_dir: &Path) -> Result<()> {
 
     let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let mut board = Board::new(status, colours);
+    board.is_utf8 = locale_is_utf8();
 
     install_signal_handlers();
     let (sender, messages) = mpsc::channel();
@@ -76,6 +77,15 @@ pub fn top(run_dir: &Path) -> Result<()> {
     spawn_key_reader(sender.clone());
 
     catch_panic(|| show(&mut board, &messages, &sender, run_dir))
+}
+
+fn locale_is_utf8() -> bool {
+    let locale = ["LC_ALL", "LC_CTYPE", "LANG"]
+        .into_iter()
+        .filter_map(|name| std::env::var(name).ok())
+        .find(|value| !value.is_empty());
+
+    locale.is_some_and(|name| name.to_lowercase().replace('-', "").contains("utf8"))
 }
 
 fn is_interactive_terminal() -> bool {

@@ -1,4 +1,4 @@
-//! Renders the screen. The output is plain ASCII, and no information is conveyed by colour alone.
+//! Renders the screen. It needs only ASCII, and no information is conveyed by colour alone.
 
 mod traffic;
 

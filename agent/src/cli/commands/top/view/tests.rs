@@ -89,6 +89,11 @@ fn hammered_host_stands_out() {
             "overloaded (62 % lost)",
         ],
     );
+
+    board.is_utf8 = true;
+    let text = screen(&board, 80, 24).join("\n");
+    assert!(text.contains("▁▇  830 at 01:00"), "{text}");
+
     for (width, height) in [(40, 8), (40, 18), (300, 100)] {
         screen(&board, width, height);
     }

@@ -7,8 +7,9 @@ use super::super::board::Board;
 use super::{BOLD, host_style};
 use crate::observe::overview::{format_rate, host_packet_rate, main_services};
 
-/// The first level stands for no traffic at all.
-const LEVELS: &[u8] = b"_.:-=+*#";
+/// The characters for rising rates. The first stands for no traffic at all.
+const BLOCK_LEVELS: &[char] = &['_', '▁', '▂', '▃', '▄', '▅', '▆', '▇'];
+const ASCII_LEVELS: &[char] = &['_', '.', ':', '|', '#'];
 /// The room for a peak such as "1200000 at 03:10".
 const PEAK_WIDTH: usize = 16;
 const MIN_SCREEN_HEIGHT: u16 = 18;
@@ -42,12 +43,21 @@ pub fn chart(board: &Board, screen: Rect) -> Vec<Line<'static>> {
     let name_width = longest_name.unwrap_or(0).min(title_width / 2);
     let chart_width = title_width - name_width - 2;
 
+    let symbols = if board.is_utf8 {
+        BLOCK_LEVELS
+    } else {
+        ASCII_LEVELS
+    };
+
     let header = format!("  {title:title_width$}  PEAK (UTC)");
     let mut lines = vec![Line::styled(header, BOLD)];
     for (host, peak) in rows {
         let name = &host.name;
         let columns = history.columns(name, chart_width);
-        let levels: String = columns.into_iter().map(|rate| level(rate, scale)).collect();
+        let levels: String = columns
+            .into_iter()
+            .map(|rate| level(rate, scale, symbols))
+            .collect();
         let peak = format!("{} at {}", format_rate(peak.rate), peak.time);
 
         let text = format!("  {name:name_width$.name_width$}  {levels}  {peak}");
@@ -56,11 +66,11 @@ pub fn chart(board: &Board, screen: Rect) -> Vec<Line<'static>> {
     lines
 }
 
-fn level(rate: Option<f64>, scale: f64) -> char {
+fn level(rate: Option<f64>, scale: f64, symbols: &[char]) -> char {
     let Some(rate) = rate else {
         return ' ';
     };
-    let highest = LEVELS.len() - 1;
+    let highest = symbols.len() - 1;
     let index = (rate / scale * highest as f64).ceil() as usize;
-    LEVELS[index.min(highest)].into()
+    symbols[index.min(highest)]
 }
