@@ -302,8 +302,8 @@ pub enum Command {
     /// ones, run `journalctl --unit onemac`. If no agent is running, this prints the saved events
     /// and exits with 3. See docs/reference/events.md for the event kinds.
     Events {
-        /// Skip earlier events; give an age such as 2h, or a time in UTC such as 03:00 or
-        /// "2027-01-31 03:00".
+        /// Skip earlier events; give an age such as 2h, a time in UTC such as 03:00, "yesterday
+        /// 03:00" or "2027-01-31 03:00", or a local time such as "03:00 local".
         #[arg(long, value_name = "TIME", value_parser = since::parse)]
         since: Option<SystemTime>,
         /// Keep printing new events until interrupted.

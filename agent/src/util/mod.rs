@@ -16,3 +16,4 @@ pub mod names;
 pub mod priority;
 pub mod random;
 pub mod runtime;
+pub mod time_zone;

@@ -4,16 +4,24 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use crate::cli::since;
 use crate::control::client;
 use crate::observe::events::{Event, Level, load_saved};
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
+use crate::util::time_zone::TimeZone;
 
 /// How long `--follow` waits for a restarting agent.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Prints past events and, if `follow` is set, keeps printing new ones.
 pub fn events(run_dir: &Path, since: Option<SystemTime>, follow: bool, json: bool) -> Result<()> {
+    if let Some(time) = since
+        && !json
+    {
+        eprintln!("note: {}", since::describe(time, TimeZone::LOCAL));
+    }
+
     let runtime = runtime()?;
     let mut last_response: Option<Instant> = None;
     let mut last_id = 0;
