@@ -29,8 +29,10 @@ mod size;
 mod slices;
 mod soak;
 mod takeover;
+mod tap;
 mod target;
 mod upgrade;
+mod web;
 
 use std::process::ExitCode;
 
@@ -66,6 +68,7 @@ enum Command {
     Soak(soak::Options),
     Takeover(takeover::Options),
     Upgrade(upgrade::Options),
+    Web(web::Options),
 }
 
 fn main() -> ExitCode {
@@ -103,5 +106,6 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Soak(options) => soak::run(options),
         Command::Takeover(options) => takeover::run(options).map(success),
         Command::Upgrade(options) => upgrade::run(options),
+        Command::Web(options) => web::run(&options).map(success),
     }
 }
