@@ -1,4 +1,4 @@
-//! Tests that this version can read messages recorded from releases 0.1.0 and 0.6.0.
+//! Tests that this version can read messages recorded from releases 0.1.0, 0.6.0 and 0.7.0.
 //!
 //! The files in `released` hold what that release's agents sent in a lab, in hexadecimal, with one
 //! frame or message on each line.
@@ -34,6 +34,8 @@ const FRAMES: [&str; 2] = [
 
 /// Secret of the cluster in which 0.6.0 was recorded.
 const SECRET_0_6_0: &str = "f74b3688fe6ec62ec029bad5083a924f44fdfde6573eb50d4131eae24b91c71d";
+/// Secret of the cluster in which 0.7.0 was recorded.
+const SECRET_0_7_0: &str = "18de397a8a105f04b942a7bf080a541a769739892d0cc6976c9f7d9ed09da783";
 
 fn bytes(digits: &str) -> Vec<u8> {
     let digits: Vec<u8> = digits
@@ -100,11 +102,19 @@ fn verifies_and_decodes_frames_from_0_6_0() {
 }
 
 #[test]
-fn peer_messages_from_0_6_0_keep_their_encoding() {
-    let lines: Vec<&str> = include_str!("released/0.6.0/peer-messages.txt")
-        .lines()
-        .collect();
-    assert_eq!(lines.len(), 7);
+fn verifies_and_decodes_frames_from_0_7_0() {
+    let frames: Vec<&str> = include_str!("released/0.7.0/frames.txt").lines().collect();
+    check_frames(SECRET_0_7_0, &frames, [28, 29], 13);
+}
+
+#[test]
+fn released_peer_messages_keep_their_encoding() {
+    let recorded = concat!(
+        include_str!("released/0.6.0/peer-messages.txt"),
+        include_str!("released/0.7.0/peer-messages.txt"),
+    );
+    let lines: Vec<&str> = recorded.lines().collect();
+    assert_eq!(lines.len(), 14);
 
     for line in lines {
         let (variant, digits) = line.split_once(' ').unwrap();
@@ -116,12 +126,17 @@ fn peer_messages_from_0_6_0_keep_their_encoding() {
 }
 
 #[test]
-fn decrypts_commands_and_replies_from_0_6_0() {
-    let key = Secrets::parse(SECRET_0_6_0).unwrap().frame_keys()[0];
+fn decrypts_released_commands_and_replies() {
+    check_sealed(SECRET_0_6_0, include_str!("released/0.6.0/sealed.txt"));
+    check_sealed(SECRET_0_7_0, include_str!("released/0.7.0/sealed.txt"));
+}
+
+fn check_sealed(secret: &str, recorded: &str) {
+    let key = Secrets::parse(secret).unwrap().frame_keys()[0];
 
     let mut commands = Vec::new();
     let mut replies = Vec::new();
-    for digits in include_str!("released/0.6.0/sealed.txt").lines() {
+    for digits in recorded.lines() {
         let Some(PeerMessage::Sealed(sealed)) = PeerMessage::decode(&bytes(digits)) else {
             panic!("not an encrypted message: {digits}");
         };
