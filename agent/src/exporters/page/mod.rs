@@ -44,6 +44,24 @@ impl<T: Display> Display for Text<T> {
     }
 }
 
+/// A message, in which backticks enclose commands and keys. It is escaped like [`Text`].
+struct Message<T>(T);
+
+impl<T: Display> Display for Message<T> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let message = self.0.to_string();
+        let mut rest = message.as_str();
+
+        while let Some((before, quoted)) = rest.split_once('`')
+            && let Some((code, after)) = quoted.split_once('`')
+        {
+            write!(f, "{}<code>{}</code>", Text(before), Text(code))?;
+            rest = after;
+        }
+        Text(rest).fmt(f)
+    }
+}
+
 /// Renders the complete page.
 pub fn html(status: &Status, history: &History, rates: Option<Rates>, events: &[Event]) -> String {
     let warnings = group_warnings(status);
@@ -96,7 +114,7 @@ pub fn html(status: &Status, history: &History, rates: Option<Rates>, events: &[
         cluster = Text(&status.cluster),
         host = Text(&status.host),
         vips = Text(status.describe_vips().join(" ")),
-        verdict = Text(verdict),
+        verdict = Message(verdict),
         notes = notes(status),
         traffic = traffic::section(status, history),
         real_servers = services::real_servers(status),
@@ -121,20 +139,20 @@ fn notes(status: &Status) -> String {
 fn note_box(what: &str, advice: &str) -> String {
     format!(
         r#"<div class="problem note"><b>{}</b><p>{}</p></div>"#,
-        Text(what),
-        Text(advice)
+        Message(what),
+        Message(advice)
     )
 }
 
 fn problem(group: &WarningGroup) -> String {
     let what: String = group
         .lines()
-        .map(|what| format!("<b>{}</b>", Text(what)))
+        .map(|what| format!("<b>{}</b>", Message(what)))
         .collect();
     let class = if group.urgent { " urgent" } else { "" };
     format!(
         r#"<div class="problem{class}">{what}<p>{}</p></div>"#,
-        Text(&group.remedy)
+        Message(&group.remedy)
     )
 }
 
@@ -190,7 +208,7 @@ fn local_details(status: &Status, rates: Option<Rates>) -> String {
 
     items
         .iter()
-        .map(|(label, value)| format!("<dt>{label}<dd>{}\n", Text(value)))
+        .map(|(label, value)| format!("<dt>{label}<dd>{}\n", Message(value)))
         .collect()
 }
 
@@ -220,7 +238,7 @@ fn list_item(event: &Event) -> String {
         Text(&event.time),
         Text(short_time),
         subject(event),
-        Text(&event.text),
+        Message(&event.text),
     )
 }
 
@@ -292,6 +310,28 @@ mod tests {
             "{page}"
         );
         assert!(page.contains("&lt;script&gt;alert(&#39;1&#39;)&lt;/script&gt;&quot;&amp;"));
+    }
+
+    #[test]
+    fn backticks_become_escaped_code() {
+        let mut status = example();
+        status.warnings = vec![Warning::example("odd ` <i>", "run `a <b>` or `c`")];
+
+        let page = html(&status, &History::default(), None, &[]);
+        assert!(
+            page.contains("run <code>a &lt;b&gt;</code> or <code>c</code>"),
+            "{page}"
+        );
+        assert!(page.contains("odd ` &lt;i&gt;"), "{page}");
+    }
+
+    #[test]
+    fn partly_checked_service_says_so() {
+        let mut status = example();
+        status.services[0].checked_ports = vec![80];
+
+        let page = html(&status, &History::default(), None, &[]);
+        assert!(page.contains("only port 80 is checked"), "{page}");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use onemac_director::names;
 
-use super::Text;
+use super::{Message, Text};
 use crate::observe::conditions::Unhealthy;
 use crate::observe::overview::{self, Standing};
 use crate::observe::status::{Backend, CheckState, Host, Service, Status};
@@ -12,7 +12,8 @@ use crate::util::names::join_abbreviated;
 pub fn services(status: &Status) -> String {
     let mut rows = String::new();
     for service in overview::main_services(status) {
-        let mut remark = join_abbreviated(&service.ports);
+        let mut remark =
+            join_abbreviated(&service.ports) + &overview::checked_ports_remark(service);
         if overview::active_hosts(status, service).is_empty() {
             remark += " (not served)";
         }
@@ -88,7 +89,7 @@ fn host_row(status: &Status, service: &Service, host: &Host) -> Option<String> {
         Text(&host.name),
         standing.percent,
         standing.health(),
-        Text(details.join("; "))
+        Message(details.join("; "))
     ))
 }
 
@@ -100,7 +101,7 @@ fn server_row(server: &Backend) -> String {
         (false, _) => ("bad", "✕ unhealthy"),
     };
     let reason = match &server.why {
-        Some(why) => format!("<br><small>{}</small>", Text(Unhealthy::decode(why))),
+        Some(why) => format!("<br><small>{}</small>", Message(Unhealthy::decode(why))),
         None => String::new(),
     };
 

@@ -266,6 +266,16 @@ pub fn main_services(status: &Status) -> impl Iterator<Item = &Service> {
         .filter(|service| service.mode != ServiceMode::Off && !service.incidental)
 }
 
+/// Returns the text that follows a service's ports if its checks cover only some of them.
+pub fn checked_ports_remark(service: &Service) -> String {
+    let ports = Vec::from_iter(service.checked_ports.iter().map(ToString::to_string));
+    match &ports[..] {
+        [] => String::new(),
+        [port] => format!("; only port {port} is checked"),
+        ports => format!("; only ports {} are checked", join_with_and(ports)),
+    }
+}
+
 /// Returns the names of the hosts that accept new clients of a service.
 pub fn active_hosts<'a>(status: &'a Status, service: &Service) -> Vec<&'a str> {
     let active = status.hosts.iter().filter(|host| {

@@ -107,16 +107,7 @@ fn name_with_ports(service: &Service) -> String {
         format!(" on {}", join_abbreviated(&vips))
     };
 
-    let checked: Vec<String> = service
-        .checked_ports
-        .iter()
-        .map(ToString::to_string)
-        .collect();
-    let checked = match &checked[..] {
-        [] => String::new(),
-        [port] => format!("; only port {port} is checked"),
-        ports => format!("; only ports {} are checked", join_with_and(ports)),
-    };
+    let checked = crate::observe::overview::checked_ports_remark(service);
 
     match &service.ports[..] {
         [] if service.name == DEFAULT_SERVICE => {
