@@ -140,7 +140,9 @@ fn sends_null_signal(command: &[String]) -> bool {
 /// Whether a command is known to work in the sandbox.
 #[must_use]
 pub fn is_unaffected(command: &[String]) -> bool {
-    let program = command.iter().find(|word| *word != "/usr/bin/env");
+    let program = command
+        .iter()
+        .find(|word| *word != "/usr/bin/env" && !word.contains('='));
     program.is_some_and(|program| {
         UNAFFECTED
             .iter()

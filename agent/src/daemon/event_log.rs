@@ -3,25 +3,21 @@
 //! [`crate::observe::conditions::event`].
 
 use std::collections::BTreeSet;
-use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
 use onemac_core::node::{Event, HoldReason};
-use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
 use super::shares::Shares;
 use crate::config::changed_keys::changed_keys;
+use crate::observe::conditions::codes::cluster::HOST_DOWN;
 use crate::observe::conditions::event::{admin_change, describe, hold_text};
 use crate::observe::events::{Events, Kind, Level, NewEvent};
 
 /// Idle time after which a handover is reported even if it has not finished. All of its steps are
 /// reported as one event.
 const QUIET: Duration = Duration::from_secs(1);
-/// How long the host must wait without serving before this is reported. Shorter waits are a normal
-/// part of startup.
-const HOLD_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Quiet period after which another machine using this host's name is reported again.
 const DUPLICATE_NAME_QUIET_PERIOD: Duration = Duration::from_secs(10);
 
@@ -36,10 +32,9 @@ pub struct EventLog {
     refused: bool,
     /// Time of the last message from another machine using this host's name.
     duplicate_name_at: Option<Time>,
-    /// Variant of the reason why this host is waiting instead of serving.
-    hold_variant: Option<Discriminant<HoldReason>>,
-    /// When the host started waiting, and the event text to report if the wait persists.
-    unreported_hold: Option<(Time, String)>,
+    is_held_down: bool,
+    /// Hosts reported as down.
+    down: BTreeSet<String>,
     /// Hosts reported as alive.
     alive: BTreeSet<String>,
     /// Services reported as unhealthy, as (host, service) pairs. A host of `None` is the local
@@ -106,9 +101,10 @@ impl EventLog {
             Event::Started { .. } | Event::Resumed { .. } => self.describe_start(event),
             _ => describe(event),
         };
-        if let Event::Holding { why } = event {
-            self.record_hold(now, why, &text);
-        }
+        let ends_outage = match event {
+            Event::HostAlive { host, .. } => self.down.remove(host),
+            _ => false,
+        };
 
         match self.track_and_classify(now, event) {
             Some(kind) => self.events.emit(NewEvent {
@@ -117,6 +113,8 @@ impl EventLog {
                 host: host(event).cloned(),
                 service: service(event).cloned(),
                 servers: Vec::new(),
+                code: ends_outage.then(|| HOST_DOWN.id.into()),
+                subject: None,
                 text,
             }),
             None => log_only(event, level, &text),
@@ -150,19 +148,18 @@ impl EventLog {
         }
     }
 
-    /// Reports a persistent wait. Should be called about once per second.
-    pub fn flush_pending(&mut self, now: Time, state: HostState) {
-        // A standby acquires no slices, so no event tells that its wait is over.
-        if state.is_serving() {
-            self.clear_hold();
+    /// Logs the start and the end of this host's hold-down.
+    pub fn report_hold_down(&mut self, is_held_down: bool) {
+        if is_held_down && !self.is_held_down {
+            tracing::info!(
+                "this host is held down after repeated pauses or network faults: it gets new \
+                 clients only if no other host can serve them, and returns automatically after 10 \
+                 s to 5 min without a fault"
+            );
+        } else if !is_held_down && self.is_held_down {
+            tracing::info!("this host is no longer held down");
         }
-
-        if let Some((_, why)) = self
-            .unreported_hold
-            .take_if(|(since, _)| now.since(*since) >= HOLD_REPORT_DELAY)
-        {
-            self.events.emit(NewEvent::warning(Kind::NotServing, why));
-        }
+        self.is_held_down = is_held_down;
     }
 
     /// Reports a handover once it has finished or has come to a halt.
@@ -194,7 +191,6 @@ impl EventLog {
             // Report only the first start. Later incarnations are caused by events that have
             // already been reported.
             Event::Started { .. } => {
-                self.clear_hold();
                 // The clients of the previous incarnation were lost along with it.
                 self.last_move_at = None;
                 self.shares = Shares::default();
@@ -219,6 +215,7 @@ impl EventLog {
             }
             Event::HostDown { host, .. } | Event::HostIsolated { host } => {
                 self.forget(host);
+                self.down.insert(host.clone());
                 Kind::HostDown
             }
             Event::Left { host } => {
@@ -227,11 +224,8 @@ impl EventLog {
                 }
                 Kind::HostLeft
             }
-            Event::SlicesMoved { acquired, .. } => {
+            Event::SlicesMoved { .. } => {
                 self.last_move_at = Some(now);
-                if *acquired > 0 {
-                    self.clear_hold();
-                }
                 return None;
             }
             Event::Health { health_failure, .. } => {
@@ -271,26 +265,6 @@ impl EventLog {
         Some(kind)
     }
 
-    /// Records why the host is waiting. The same reason is not reported again if only the hosts
-    /// involved change.
-    fn record_hold(&mut self, now: Time, why: &HoldReason, text: &str) {
-        let variant = Some(discriminant(why));
-        if self.hold_variant == variant {
-            return;
-        }
-
-        self.hold_variant = variant;
-        self.unreported_hold = match why {
-            HoldReason::Listening { .. } => None,
-            _ => Some((now, text.to_owned())),
-        };
-    }
-
-    fn clear_hold(&mut self) {
-        self.hold_variant = None;
-        self.unreported_hold = None;
-    }
-
     /// Clears the liveness and health state of a host that is down or has left.
     fn forget(&mut self, host: &str) {
         self.alive.remove(host);
@@ -305,12 +279,12 @@ fn log_only(event: &Event, level: Level, text: &str) {
             tracing::debug!("{text}");
         }
         // The core compares IDs, which may differ for a moment although the configurations are the
-        // same. `report_config` and `flush_pending` report the real differences.
+        // same. `report_config` and the problem tracker report the real differences.
         Event::ConfigChanged
         | Event::Holding {
             why: HoldReason::Config { .. },
         } => tracing::debug!("{text}"),
-        // Brief waits occur on every start. If one persists, `flush_pending` reports it with
+        // Brief waits occur on every start. If one persists, the problem tracker reports it with
         // advice.
         Event::Holding {
             why: HoldReason::Isolated,
@@ -454,39 +428,9 @@ mod tests {
         }
         let kinds: Vec<Kind> = reported(&log).into_iter().map(|(kind, ..)| kind).collect();
         assert_eq!(kinds, [Kind::HostAlive, Kind::HostDown, Kind::HostAlive]);
-    }
 
-    #[test]
-    fn wait_of_a_host_that_has_become_a_standby_is_not_reported() {
-        let mut log = EventLog::new(Events::new("c", "me"));
-        let why = HoldReason::Isolated;
-        log.record(Time(0), &Event::Holding { why });
-
-        log.flush_pending(Time(0) + HOLD_REPORT_DELAY, HostState::Serving);
-        assert_eq!(reported(&log), []);
-    }
-
-    #[test]
-    fn reports_only_persistent_holds() {
-        let mut log = EventLog::new(Events::new("c", "me"));
-        let at = |ms: u64| Time(ms * 1_000_000);
-        let isolated = Event::Holding {
-            why: HoldReason::Isolated,
-        };
-        log.record(at(0), &isolated);
-        log.record(
-            at(900),
-            &Event::Holding {
-                why: HoldReason::Listening {
-                    missing: vec!["b".into()],
-                },
-            },
-        );
-        log.flush_pending(at(9000), HostState::Joining);
-        assert_eq!(reported(&log), []);
-        log.record(at(10_000), &isolated);
-        (11..20).for_each(|s| log.flush_pending(at(s * 1000), HostState::Joining));
-        let kinds: Vec<Kind> = reported(&log).into_iter().map(|(kind, ..)| kind).collect();
-        assert_eq!(kinds, [Kind::NotServing]);
+        let events = log.events.after(0);
+        let codes = Vec::from_iter(events.iter().map(|event| event.code.as_deref()));
+        assert_eq!(codes, [None, Some("host-down"), Some("host-down")]);
     }
 }

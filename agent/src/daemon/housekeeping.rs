@@ -2,7 +2,7 @@
 //! them provides input to the agent.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use onemac_config::ClusterConfig;
 use onemac_core::node::{Event, Node};
@@ -14,7 +14,6 @@ use super::announcements::Announcements;
 use super::context::Context;
 use super::event_counts::EventCounts;
 use super::event_log::EventLog;
-use super::fault_log::FaultLog;
 use super::local_checks::LocalChecks;
 use super::roles::RoleReporter;
 use super::shares::Shares;
@@ -25,11 +24,17 @@ use crate::config::setup;
 use crate::exporters::Exporters;
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::kernel::{Announce, Kernel};
+use crate::observe::conditions::LocalFault;
 use crate::observe::log::Losses;
+use crate::observe::problems::{ProblemTracker, Problems};
+use crate::observe::warnings::Warnings;
 use crate::storage::crash_marker;
 use crate::util::error::Result;
+use crate::util::panics::{self, Panic};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// How long the status shows that a thread has restarted.
+const RESTART_WARNING_DURATION: Duration = Duration::from_secs(5 * 60);
 
 pub struct Housekeeping {
     pub systemd: Systemd,
@@ -37,7 +42,7 @@ pub struct Housekeeping {
     pub exporters: Exporters,
     pub roles: RoleReporter,
     pub wait_log: WaitLog,
-    pub fault_log: FaultLog,
+    pub problems: ProblemTracker,
     pub traffic: TrafficHistory,
     event_log: EventLog,
     local_checks: LocalChecks,
@@ -67,6 +72,9 @@ impl Housekeeping {
             .with_crash(crash_marker::set(&context.run_dir));
         event_log.service_count = setup::services(&context.config).len();
 
+        let mut inherited_events = events.after(0);
+        inherited_events.retain(|event| event.id <= events.initial_id());
+
         Ok(Housekeeping {
             roles: RoleReporter::new(
                 context,
@@ -77,7 +85,7 @@ impl Housekeeping {
             counts: EventCounts::new(),
             exporters,
             wait_log: WaitLog::default(),
-            fault_log: FaultLog::default(),
+            problems: ProblemTracker::new(now, &context.host.name, &inherited_events),
             traffic: TrafficHistory::new(now),
             event_log,
             local_checks: LocalChecks::new(now),
@@ -114,6 +122,13 @@ impl Housekeeping {
             .report_shares(now, || agent.is_settled(), || Shares::current(agent));
     }
 
+    /// Reports the problems that have begun or ended. Call this about once per second.
+    pub fn report_problems(&mut self, now: Time, context: &Context, problems: Problems) {
+        for event in self.problems.update(now, SystemTime::now(), problems) {
+            context.warnings.events().emit(event);
+        }
+    }
+
     /// Runs the once-per-second tasks if they are due, and returns whether they ran.
     pub fn tick(
         &mut self,
@@ -129,7 +144,9 @@ impl Housekeeping {
 
         self.losses = context.log.warn_of_losses(self.losses, &context.warnings);
         context.warnings.expire(now);
-        self.event_log.flush_pending(now, node.state());
+        warn_of_panics(&context.warnings);
+        self.event_log
+            .report_hold_down(node.grade_of(&context.host.name).is_held_down);
         self.local_checks.tick(now, context, kernel);
 
         let is_serving = node.state() == HostState::Serving;
@@ -138,6 +155,23 @@ impl Housekeeping {
 
         self.exporters.check(&context.warnings);
         true
+    }
+}
+
+fn warn_of_panics(warnings: &Warnings) {
+    for Panic {
+        thread,
+        is_recovered,
+    } in panics::take_unreported()
+    {
+        if is_recovered {
+            warnings.raise_for(
+                RESTART_WARNING_DURATION,
+                LocalFault::ThreadRestarted { thread },
+            );
+        } else {
+            warnings.raise(LocalFault::TaskFailed { thread });
+        }
     }
 }
 

@@ -11,7 +11,6 @@ mod drain_file;
 mod driver;
 mod event_counts;
 pub mod event_log;
-mod fault_log;
 mod housekeeping;
 mod leaving;
 mod link_watch;

@@ -7,7 +7,6 @@ use onemac_core::node::Status;
 
 use super::context::Context;
 use crate::config::secret::{SecretId, Secrets};
-use crate::control::messages::Problem;
 use crate::gossip::auth::PeerSecrets;
 use crate::observe::conditions::{Condition, RotationStage};
 use crate::util::error::Result;
@@ -79,7 +78,7 @@ pub fn problem(
     context: &Context,
     status: &Status,
     peer_secrets: &HashMap<String, PeerSecrets>,
-) -> Option<Problem> {
+) -> Option<Condition> {
     let me = &context.host.name;
     let live = live_peers(status, me, peer_secrets);
     let down = status
@@ -91,12 +90,11 @@ pub fn problem(
 
     let accepted = context.secrets.ids();
     let stage = stage(&accepted, &live, down)?;
-    let condition = Condition::SecretRotation {
+    Some(Condition::SecretRotation {
         accepted,
         file: context.secret_path().display().to_string(),
         stage,
-    };
-    Some(condition.into())
+    })
 }
 
 fn live_peers<'a>(

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use crate::config::instance::open_netfilter;
 use crate::observe::status::PacketRates;
 use crate::util::error::Result;
+use crate::util::panics::restart_on_panic;
 use crate::util::runtime::thread;
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -22,7 +23,7 @@ pub fn start() -> Result<mpsc::Receiver<Option<PacketRates>>> {
     let (sender, rates) = mpsc::channel(1);
     // Reading the counters means listing all rules, which must delay neither a renewal nor a
     // failover.
-    thread("traffic", move || measure(&sender))?;
+    thread("traffic", move || restart_on_panic(|| measure(&sender)))?;
     Ok(rates)
 }
 

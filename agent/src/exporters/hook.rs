@@ -31,24 +31,28 @@ pub enum Delivery {
 }
 
 /// Delivers every event with an ID greater than `after` to the command. Never returns.
-pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, report: impl Fn(Delivery)) {
+///
+/// `after` is advanced before each attempt, so an event that causes a panic is not tried again.
+pub async fn deliver(mut hook: Hook, run_dir: &Path, after: &mut u64, report: impl Fn(Delivery)) {
     loop {
         let url_path = format!("/events?after={after}&wait=true");
         let Ok(events) = client::get::<Vec<Event>>(run_dir, &url_path).await else {
             tokio::time::sleep(RECONNECT_DELAY).await;
             continue;
         };
-        let Some(last) = events.last() else { continue };
+        if events.is_empty() {
+            continue;
+        }
 
         // Skip events that the agent has already discarded or that exceed the backlog limit.
         let first_id = events[events.len().saturating_sub(MAX_BACKLOG)].id;
-        let skipped = first_id.saturating_sub(after + 1);
+        let skipped = first_id.saturating_sub(*after + 1);
         if skipped > 0 {
             report(Delivery::Skipped(skipped));
         }
 
-        after = last.id;
         for event in events.iter().filter(|event| event.id >= first_id) {
+            *after = event.id;
             let Ok(mut json) = serde_json::to_vec(event) else {
                 continue;
             };

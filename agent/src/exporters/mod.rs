@@ -10,7 +10,7 @@ mod http;
 mod page;
 mod source;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 
 use onemac_checks::{Hook, drop_realtime_priority};
@@ -23,6 +23,7 @@ use self::source::AgentCache;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::host::METRICS_UNAVAILABLE;
 use crate::observe::warnings::Warnings;
+use crate::util::panics::restart_on_panic;
 use crate::util::runtime::runtime;
 
 /// Capacity of the message queue to the event loop, which drains it every second.
@@ -62,7 +63,7 @@ enum ExporterMessage {
 impl Exporters {
     /// Starts serving with this configuration. The command receives the events with an ID greater
     /// than `after`.
-    pub fn start(&mut self, config: &ClusterConfig, run_dir: PathBuf, after: u64) {
+    pub fn start(&mut self, config: &ClusterConfig, run_dir: PathBuf, mut after: u64) {
         if let Some(running) = &self.running
             && running.is_up_to_date(config)
         {
@@ -75,16 +76,20 @@ impl Exporters {
         }
 
         let (sender, messages) = mpsc::channel(QUEUE);
-        let (end, ended) = oneshot::channel();
-        let serving = serve(config.clone(), run_dir, after, sender.clone());
-        let error_sender = sender.clone();
-        let started = thread::Builder::new()
-            .name("exporters".into())
-            .spawn(move || {
-                if let Err(why) = run_until(ended, serving) {
-                    let _ = error_sender.try_send(ExporterMessage::Listening(Err(why)));
-                }
+        let (end, mut ended) = oneshot::channel();
+        let thread_config = config.clone();
+        let thread_sender = sender.clone();
+        let run = move || {
+            let result = restart_on_panic(|| {
+                let serving = serve(&thread_config, &run_dir, &mut after, &thread_sender);
+                run_until(&mut ended, serving)
             });
+            if result.is_err() {
+                let _ = thread_sender.try_send(ExporterMessage::Listening(result));
+            }
+        };
+
+        let started = thread::Builder::new().name("exporters".into()).spawn(run);
         if let Err(why) = started {
             let _ = sender.try_send(ExporterMessage::Listening(Err(why.to_string())));
         }
@@ -123,7 +128,7 @@ impl Exporters {
 /// Runs `serving` on the current thread, at normal priority, until the sender of `ended` is
 /// dropped.
 fn run_until(
-    ended: oneshot::Receiver<()>,
+    ended: &mut oneshot::Receiver<()>,
     serving: impl Future<Output = ()>,
 ) -> Result<(), String> {
     drop_realtime_priority().map_err(|error| error.to_string())?;
@@ -131,8 +136,9 @@ fn run_until(
 
     runtime.block_on(async {
         tokio::select! {
-            () = serving => {}
+            biased;
             _ = ended => {}
+            () = serving => {}
         }
     });
     Ok(())
@@ -140,17 +146,17 @@ fn run_until(
 
 /// Serves the configured exporters forever.
 async fn serve(
-    config: ClusterConfig,
-    run_dir: PathBuf,
-    after: u64,
-    sender: mpsc::Sender<ExporterMessage>,
+    config: &ClusterConfig,
+    run_dir: &Path,
+    after: &mut u64,
+    sender: &mpsc::Sender<ExporterMessage>,
 ) {
     // Use `try_send` so that this thread never waits for the event loop.
     let listen = async {
         let Some(metrics) = &config.metrics else {
             return;
         };
-        let cache = AgentCache::new(run_dir.clone());
+        let cache = AgentCache::new(run_dir.into());
         http::serve(metrics.listen, &config.vips, cache, |result| {
             let _ = sender.try_send(ExporterMessage::Listening(result));
         })
@@ -162,7 +168,7 @@ async fn serve(
             return;
         }
         let hook = Hook::new(config.on_event.clone());
-        hook::deliver(hook, &run_dir, after, |delivery| {
+        hook::deliver(hook, run_dir, after, |delivery| {
             let _ = sender.try_send(ExporterMessage::Event(delivery));
         })
         .await;

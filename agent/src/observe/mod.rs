@@ -9,6 +9,7 @@ pub mod log;
 pub mod metrics;
 pub mod overview;
 pub mod plugin;
+pub mod problems;
 pub mod redact;
 pub mod status;
 pub mod summary;

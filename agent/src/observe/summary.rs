@@ -109,11 +109,11 @@ struct Group<'a> {
     services: BTreeMap<&'a str, BTreeSet<&'a str>>,
     /// The original error messages.
     errors: BTreeSet<String>,
-    warnings: Vec<&'a str>,
+    warnings: Vec<&'a Warning>,
 }
 
 impl<'a> Group<'a> {
-    fn add(&mut self, about: &'a Subject, what: &'a str) {
+    fn add(&mut self, about: &'a Subject, warning: &'a Warning) {
         let service = about.service.as_deref().unwrap_or_default();
         let places = self.services.entry(service).or_default();
         places.extend(about.on.as_deref());
@@ -121,7 +121,7 @@ impl<'a> Group<'a> {
         if let Some(reason) = &about.why {
             self.errors.insert(reason.unhealthy.to_string());
         }
-        self.warnings.push(what);
+        self.warnings.push(warning);
     }
 
     /// Returns one sentence for each set of services that are affected in the same places.
@@ -140,6 +140,7 @@ impl<'a> Group<'a> {
         by_places
             .into_iter()
             .map(|(places, services)| Sentence {
+                since: earliest_start(&self.warnings, &services),
                 services,
                 places,
                 state: cause.state.clone(),
@@ -155,6 +156,33 @@ struct Sentence<'a> {
     places: BTreeSet<&'a str>,
     state: String,
     why: Option<String>,
+    since: Option<&'a str>,
+}
+
+/// Returns when the first of the warnings about these services began.
+fn earliest_start<'a>(warnings: &[&'a Warning], services: &[&str]) -> Option<&'a str> {
+    let relevant = warnings.iter().filter(|warning| {
+        let service = warning
+            .about
+            .as_ref()
+            .and_then(|about| about.service.as_deref());
+        services.contains(&service.unwrap_or_default())
+    });
+    relevant
+        .filter_map(|warning| warning.since.as_deref())
+        .min()
+}
+
+fn dated(warning: &Warning) -> String {
+    with_start(&warning.what, warning.since.as_deref())
+}
+
+/// Appends the time in the format of `onemac events`.
+fn with_start(what: &str, since: Option<&str>) -> String {
+    match since {
+        Some(time) => format!("{what} (since {})", time.replace('T', " ")),
+        None => what.into(),
+    }
 }
 
 fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
@@ -162,12 +190,12 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
     let mut groups: BTreeMap<Cause, Group<'_>> = BTreeMap::new();
     for warning in warnings {
         match &warning.about {
-            None => lines.push(warning.what.clone()),
+            None => lines.push(dated(warning)),
             // A merged sentence would omit the hosts and their losses.
-            Some(_) if warning.code == SERVICE_OVERLOADED.id => lines.push(warning.what.clone()),
+            Some(_) if warning.code == SERVICE_OVERLOADED.id => lines.push(dated(warning)),
             Some(about) => {
                 let group = groups.entry(cause(about)).or_default();
-                group.add(about, &warning.what);
+                group.add(about, warning);
             }
         }
     }
@@ -175,7 +203,7 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
     let mut merged = Vec::new();
     for (cause, group) in groups {
         match group.warnings[..] {
-            [only] if group.errors.is_empty() => lines.push(only.to_owned()),
+            [only] if group.errors.is_empty() => lines.push(dated(only)),
             _ => merged.extend(group.into_sentences(cause)),
         }
     }
@@ -204,6 +232,7 @@ fn keep_most_widespread(sentences: &mut Vec<Sentence<'_>>) {
         places: BTreeSet::new(),
         state: rest[0].state.clone(),
         why: Some("various other errors, see `onemac status --json`".to_owned()),
+        since: rest.iter().filter_map(|sentence| sentence.since).min(),
     });
 }
 
@@ -238,7 +267,7 @@ impl Sentence<'_> {
         if let Some(why) = self.why {
             text += &format!(": {why}");
         }
-        text
+        with_start(&text, self.since)
     }
 }
 
@@ -280,6 +309,23 @@ mod tests {
             failover: Failover::Moved,
         })
         .into()
+    }
+
+    #[test]
+    fn merged_warnings_show_the_earliest_start() {
+        let mut status = example();
+        for (host, since) in [("a", "2027-01-31T04:00:00Z"), ("b", "2027-01-31T03:00:00Z")] {
+            status.warnings.push(Warning {
+                since: Some(since.into()),
+                ..unhealthy("web", host, "refused")
+            });
+        }
+
+        let what = &group_warnings(&status)[0].what[0];
+        assert!(
+            what.ends_with("refused (since 2027-01-31 03:00:00Z)"),
+            "{what}"
+        );
     }
 
     fn down(host: &str) -> Warning {

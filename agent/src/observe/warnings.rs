@@ -11,8 +11,9 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use parking_lot::Mutex;
 
-use crate::observe::conditions::{ClientFault, Condition, LocalFault, Text, WarningSlot};
-use crate::observe::events::{Events, Kind, Level, NewEvent};
+use crate::observe::conditions::{ClientFault, Condition, LocalFault, WarningSlot};
+use crate::observe::events::Events;
+use crate::observe::problems::{ProblemId, end_event, start_event};
 use crate::observe::status::Warning;
 use crate::util::clock;
 
@@ -51,12 +52,12 @@ impl Warnings {
             return;
         }
 
-        let Text { what, advice } = condition.text();
-        let line = format!("{what} [{}]; {advice}", condition.code().id);
+        let id = ProblemId::of(&condition, self.events.reporter());
+        let event = start_event(&id, &condition);
         if before.is_none() && emits_events(&condition) {
-            self.events.emit(NewEvent::warning(Kind::Warning, line));
+            self.events.emit(event);
         } else {
-            tracing::warn!("{line}");
+            tracing::warn!("{}", event.text);
         }
     }
 
@@ -91,8 +92,8 @@ impl Warnings {
 
         let line = format!("resolved: {}", condition.text().what);
         if emits_events(&condition) {
-            self.events
-                .emit(NewEvent::new(Kind::WarningResolved, Level::Info, line));
+            let id = ProblemId::of(&condition, self.events.reporter());
+            self.events.emit(end_event(&id, line));
         } else {
             tracing::info!("{line}");
         }
@@ -114,14 +115,14 @@ impl Warnings {
         self.active.lock().get(&slot.into()).cloned()
     }
 
-    /// Returns the active warnings as the status shows them, sorted by kind.
+    /// Returns the active conditions, sorted by kind.
+    pub fn conditions(&self) -> Vec<Condition> {
+        self.active.lock().values().cloned().collect()
+    }
+
+    /// Returns the active warnings with their messages.
     pub fn list(&self) -> Vec<Warning> {
-        self.active
-            .lock()
-            .values()
-            .cloned()
-            .map(Warning::from)
-            .collect()
+        self.conditions().into_iter().map(Warning::from).collect()
     }
 
     /// Returns the active faults that affect this host's clients.
@@ -157,6 +158,7 @@ fn emits_events(condition: &Condition) -> bool {
 mod tests {
     use super::*;
     use crate::observe::conditions::codes::host::{CONNTRACK_FULL, STATE_NOT_SAVED};
+    use crate::observe::events::Kind;
 
     #[test]
     fn warning_is_listed_until_cleared() {

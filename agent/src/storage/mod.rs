@@ -3,6 +3,7 @@
 pub mod active_config;
 pub mod applied;
 pub mod checkpoint;
+pub mod crash_backoff;
 pub mod crash_marker;
 pub mod generation_file;
 pub mod kernel_objects;

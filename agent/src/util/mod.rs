@@ -13,6 +13,7 @@ pub mod durable;
 pub mod files;
 pub mod memory;
 pub mod names;
+pub mod panics;
 pub mod priority;
 pub mod random;
 pub mod runtime;

@@ -1,8 +1,11 @@
 //! Creates the async runtime and threads for the agent and the CLI commands.
+//!
+//! A panic in one of these threads ends the agent, unless it happens inside [`panics::recover`].
 
 use std::thread::Thread;
 
 use crate::util::error::Result;
+use crate::util::panics;
 
 /// Creates a single-threaded runtime. One thread is enough for the agent's messaging, and the rules
 /// are managed on a separate thread.
@@ -26,7 +29,9 @@ pub fn thread(name: &'static str, run: impl FnOnce() + Send + 'static) -> Result
 /// Spawns a detached thread that inherits the caller's priority. Use it only for work that serving
 /// or failover waits for, and that does not grow with the number of clients.
 pub fn realtime_thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<Thread> {
-    let spawned = std::thread::Builder::new().name(name.into()).spawn(run);
+    let spawned = std::thread::Builder::new()
+        .name(name.into())
+        .spawn(|| panics::essential(run));
     let handle = spawned.map_err(cannot!("start the thread `{name}`"))?;
     Ok(handle.thread().clone())
 }

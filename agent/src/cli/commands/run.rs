@@ -15,9 +15,10 @@ use crate::daemon::{self, close_inherited};
 use crate::observe::events;
 use crate::observe::journal::{self, Journal, JournalLayer};
 use crate::observe::log::Log;
+use crate::storage::crash_backoff;
 use crate::util::error::Result;
-use crate::util::priority;
 use crate::util::runtime::runtime;
+use crate::util::{clock, panics, priority};
 
 /// Maximum time to wait for the log to be flushed on exit.
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +47,33 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
         );
     }
 
+    wait_after_crashes(run_dir);
+    let _crash_guard = CrashGuard(run_dir);
     runtime()?.block_on(daemon::run(config, host, record, run_dir, log))
+}
+
+fn wait_after_crashes(run_dir: &Path) {
+    let delay = crash_backoff::remaining_delay(run_dir, clock::now());
+    if delay.is_zero() {
+        return;
+    }
+
+    tracing::warn!(
+        "the agent has crashed repeatedly, so it waits {} s before it starts",
+        delay.as_secs_f64().ceil()
+    );
+    std::thread::sleep(delay);
+}
+
+/// Guard that records in the run directory if a panic ends the agent.
+struct CrashGuard<'a>(&'a Path);
+
+impl Drop for CrashGuard<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() || panics::dead_thread().is_some() {
+            crash_backoff::record(self.0, clock::now());
+        }
+    }
 }
 
 fn open_log(to_journal: bool) -> io::Result<Log> {
@@ -120,6 +147,8 @@ fn start_log(log: &Log, to_journal: bool) {
 /// would block the exit until that output is read.
 fn log_panics() {
     panic::set_hook(Box::new(|panic| {
+        panics::record();
+
         let trace = Backtrace::capture();
         match trace.status() {
             BacktraceStatus::Captured => tracing::error!("{panic}\n{trace}"),

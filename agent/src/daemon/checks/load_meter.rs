@@ -36,9 +36,9 @@ pub fn start(config: &ClusterConfig) -> error::Result<Option<mpsc::Receiver<Read
     }
 
     let (sender, readings) = mpsc::channel(1);
-    thread("load", move || {
+    let measure = move || {
         let mut meter = Meter {
-            services,
+            services: services.clone(),
             ..Meter::default()
         };
 
@@ -46,7 +46,8 @@ pub fn start(config: &ClusterConfig) -> error::Result<Option<mpsc::Receiver<Read
             let _ = sender.try_send(meter.read());
             sleep(READING_INTERVAL);
         }
-    })?;
+    };
+    thread("load", || crate::util::panics::restart_on_panic(measure))?;
     Ok(Some(readings))
 }
 

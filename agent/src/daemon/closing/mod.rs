@@ -261,7 +261,14 @@ fn sweep_all(
     let mut socket = None;
     while let Ok(sweep) = inbox.recv() {
         let opened = socket.take().map_or_else(Rules::open, Ok);
-        let outcome = opened.and_then(|rules| sweep.run(socket.insert(rules)));
+        let run = || opened.and_then(|rules| sweep.run(socket.insert(rules)));
+        let outcome = crate::util::panics::recover(run).unwrap_or_else(|| {
+            // The slices of a cancelled sweep stay on the schedule.
+            sweep.is_cancelled.store(true, Ordering::Relaxed);
+            socket = None;
+            Ok(GivenUpByService::default())
+        });
+
         if let Err(error) = &outcome {
             tracing::warn!("cannot close the connections of clients that have moved: {error}");
             socket = None;

@@ -260,10 +260,13 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
     while let Ok(scan) = inbox.recv() {
         let started_at = clock::now();
         let cpu_time_before = clock::thread_cpu_time();
-        let findings = scan
-            .run(&mut socket)
-            .inspect_err(|error| tracing::debug!("{error}"))
-            .ok();
+        let findings = match crate::util::panics::recover(|| scan.run(&mut socket)) {
+            Some(outcome) => outcome.inspect_err(|error| tracing::debug!("{error}")).ok(),
+            None => {
+                socket = None;
+                None
+            }
+        };
 
         let result = ScanResult {
             started_at,

@@ -52,6 +52,7 @@ use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, PathState};
 use crate::util::clock;
 use crate::util::error::Result;
+use crate::util::panics;
 
 /// Maximum number of datagrams handled per loop iteration.
 const MAX_DATAGRAM_BATCH: usize = 256;
@@ -120,6 +121,7 @@ impl Driver {
         self.stop_roles().await;
         self.files.recorder.finish(RECORDER_FLUSH_TIMEOUT);
         result?;
+        ensure_threads_are_alive()?;
 
         let has_lease = self
             .agent
@@ -148,6 +150,7 @@ impl Driver {
         self.process_outputs();
 
         while !self.should_exit() {
+            ensure_threads_are_alive()?;
             self.transports.update_interface(clock::now(), &self.path);
 
             match self.next_event(&mut inputs, &mut datagrams).await {
@@ -357,6 +360,16 @@ impl Driver {
             .iter()
             .map(|(from, message)| (Via::Datagram(from), &message[..]));
         self.agent.receive(now, batch);
+    }
+}
+
+fn ensure_threads_are_alive() -> Result<()> {
+    match panics::dead_thread() {
+        None => Ok(()),
+        Some(thread) => Err(failed!(
+            "the thread `{thread}` has crashed, and the agent cannot run without it; this is a \
+             bug, so please report it with the output of `onemac report`"
+        )),
     }
 }
 

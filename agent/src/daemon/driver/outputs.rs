@@ -226,11 +226,9 @@ impl Driver {
             self.housekeeping.wait_log.update(now, wait);
         }
 
-        let problems = self.snapshot().problems_to_log();
-        let is_held_down = self.agent.grade_of(&self.context.host.name).is_held_down;
+        let problems = self.snapshot().problems(&self.agent.status(now));
         self.housekeeping
-            .fault_log
-            .update(now, is_held_down, &problems);
+            .report_problems(now, &self.context, problems);
     }
 
     fn stop_wait(&self, now: Time) -> Option<StopWait> {

@@ -7,18 +7,19 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::Duration;
 
 use onemac_checks::run_role_hook;
 use onemac_config::{Keyword, Role, RoleHook, Service};
 use onemac_decisions::roles::Transition;
+use onemac_import::scripts::without_env;
 
 use super::hook_routes::{self, HookRoutes, LostRoute, active_hooks};
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::util::error::Result;
-use crate::util::files;
 use crate::util::runtime::{runtime, thread};
+use crate::util::{files, panics};
 
 const FILE: &str = "roles.json";
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,9 +109,18 @@ impl HookThread {
     }
 
     pub fn poll(&mut self) -> Option<Finished> {
-        let finished = self.finished.try_recv().ok()?;
-        self.pending.pop_front();
-        Some(finished)
+        match self.finished.try_recv() {
+            Ok(finished) => {
+                self.pending.pop_front();
+                Some(finished)
+            }
+            Err(TryRecvError::Empty) => None,
+            // The thread has crashed, and the exiting agent must not wait for it.
+            Err(TryRecvError::Disconnected) => {
+                self.pending.clear();
+                None
+            }
+        }
     }
 
     pub fn poll_lost_route(&self) -> Option<LostRoute> {
@@ -160,6 +170,7 @@ impl Worker {
     ) {
         let Transition { service, role, .. } = &transition;
         self.completed.set(service, None);
+        panics::inject_if_requested();
         self.addresses.wait_until_settled(service);
 
         let failure = if let Some(watched) = &watched {
@@ -231,8 +242,9 @@ fn run_hooks(transition: &Transition) -> Option<(String, String)> {
     first_failure
 }
 
+/// Names a hook without its arguments and variables, which may hold secrets.
 fn program(hook: &RoleHook) -> String {
-    let program = hook.command.iter().find(|word| *word != "/usr/bin/env");
+    let program = without_env(&hook.command).first();
     program.cloned().unwrap_or_default()
 }
 

@@ -5,6 +5,7 @@ mod standing;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use onemac_config::Mode;
 use onemac_core::node::{HostStatus, ServiceStatus, Status as CoreStatus};
@@ -21,11 +22,11 @@ use super::conntrack_scan::{ConntrackScanner, LiveConnections};
 use super::context::Context;
 use super::housekeeping::Housekeeping;
 use super::leaving::quorum_loss_warning;
-use super::probes::{Probes, resolution};
+use super::probes::Probes;
+use super::protocol;
 use super::real_servers::RealServers;
 use super::shares::Shares;
 use super::transports::Transports;
-use super::{protocol, secrets};
 use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::control::messages::{
@@ -38,6 +39,7 @@ use crate::kernel::monitors::conntrack;
 use crate::kernel::{PathState, xdp};
 use crate::observe::conditions::{Condition, Severity, Text, Unhealthy, event};
 use crate::observe::overview;
+use crate::observe::problems::Problems;
 use crate::observe::status::ServiceAddress;
 
 pub struct Snapshot<'a> {
@@ -97,22 +99,27 @@ impl Snapshot<'_> {
             ..
         } = *self;
         let core = agent.status(now);
-        let lease_ms = agent
-            .lease_until
-            .map_or(0, |until| until.since(now).as_millis() as u64);
         let secrets_in_use = self.transports.socket.peer_secrets();
 
-        let mut problems = self.problems(&core, lease_ms);
-        let (recently_left, overdue): (Vec<_>, Vec<_>) =
-            departed_hosts(&core).partition(|condition| condition.severity() == Severity::Notice);
-        problems.extend(overdue.into_iter().map(Into::into));
-        problems.extend(secrets::problem(context, &core, &secrets_in_use));
-        problems.extend(self.probe_problems(&core));
-
-        let mut warnings = context.warnings.list();
+        let Problems { raised, detected } = self.problems(&core);
+        let problems: Vec<Problem> = detected
+            .into_iter()
+            .map(|condition| Problem {
+                since: Some(self.since(&condition)),
+                ..condition.into()
+            })
+            .collect();
+        let mut warnings: Vec<Warning> = raised
+            .into_iter()
+            .map(|condition| Warning {
+                since: Some(self.since(&condition)),
+                ..condition.into()
+            })
+            .collect();
         warnings.extend(problems.iter().cloned().map(Into::into));
+
         let protocol = protocol::protocol(&context.host.name, agent, &core);
-        let notes = self.notes(&core, recently_left, &protocol);
+        let notes = self.notes(&core, &protocol);
 
         let hosts = core
             .hosts
@@ -130,7 +137,7 @@ impl Snapshot<'_> {
             host: context.host.name.clone(),
             state: core.state.into(),
             view: self.view(&core),
-            lease_ms,
+            lease_ms: self.lease_ms(),
             expiry_ms: setup::timing(&context.config).expiry().as_millis() as u64,
             problems,
             warnings,
@@ -160,6 +167,17 @@ impl Snapshot<'_> {
         }
     }
 
+    fn lease_ms(&self) -> u64 {
+        let until = self.agent.lease_until;
+        until.map_or(0, |until| until.since(self.now).as_millis() as u64)
+    }
+
+    /// Returns the time at which a problem began.
+    fn since(&self, condition: &Condition) -> String {
+        let since = self.housekeeping.problems.since(condition);
+        humantime::format_rfc3339_seconds(since.unwrap_or_else(SystemTime::now)).to_string()
+    }
+
     fn view(&self, core: &CoreStatus) -> View {
         let disagreed_ms = if core.agreed {
             0
@@ -175,15 +193,13 @@ impl Snapshot<'_> {
     }
 
     /// Returns what is worth knowing but is not a fault.
-    fn notes(
-        &self,
-        core: &CoreStatus,
-        recently_left: Vec<Condition>,
-        protocol: &Protocol,
-    ) -> Vec<Warning> {
+    fn notes(&self, core: &CoreStatus, protocol: &Protocol) -> Vec<Warning> {
+        let recently_left =
+            departed_hosts(core).filter(|condition| condition.severity() == Severity::Notice);
+
         let mut notes = Vec::new();
         notes.extend(quorum_loss_warning(&self.agent.configs, core).map(Warning::from));
-        notes.extend(recently_left.into_iter().map(Warning::from));
+        notes.extend(recently_left.map(Warning::from));
         notes.extend(protocol::upgrade_note(protocol));
 
         for note in self.context.config.notes() {
@@ -211,23 +227,6 @@ impl Snapshot<'_> {
             config: short_id(id),
             waits_for: Vec::from_iter(waits_for),
         })
-    }
-
-    /// Returns the problems that the probes of all hosts reveal.
-    pub fn probe_problems(&self, core: &CoreStatus) -> Vec<Problem> {
-        let resolution = resolution::problems(
-            &self.context.host.name,
-            core,
-            self.agent,
-            &self.context.config,
-        );
-
-        self.probes
-            .problems(core, self.agent)
-            .into_iter()
-            .chain(resolution)
-            .map(Into::into)
-            .collect()
     }
 
     fn state_of(&self, host: &HostStatus) -> State {

@@ -19,6 +19,7 @@ use super::arp_ndp::{announcement, parse_request, reply, with_router_flag};
 use super::filter::{REQUEST, SOLICITATION, arp_or_icmpv6};
 use super::socket::PacketSocket;
 use crate::util::error::Result;
+use crate::util::panics::restart_on_panic;
 use crate::util::{clock, runtime};
 
 /// Number of bytes read from each request.
@@ -56,7 +57,9 @@ impl Responder {
         let answers = Arc::default();
         for socket in sockets.clone() {
             let answers = Arc::downgrade(&answers);
-            runtime::thread("responder", move || serve(&socket, &answers))?;
+            runtime::thread("responder", move || {
+                restart_on_panic(|| serve(&socket, &answers))
+            })?;
         }
         Ok(Responder { answers, sockets })
     }

@@ -95,7 +95,7 @@ impl LeaseHandle {
                 commits: 0,
                 clock_offset: clock_offset(),
             };
-            lease.serve(&inbox);
+            crate::util::panics::essential(|| lease.serve(&inbox));
         });
         spawned.map_err(Error::Open)?;
 

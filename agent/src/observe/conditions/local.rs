@@ -49,6 +49,12 @@ pub enum LocalFault {
         error: String,
         environment: Environment,
     },
+    ThreadRestarted {
+        thread: String,
+    },
+    TaskFailed {
+        thread: String,
+    },
     LogBlocked,
     LogLinesDropped {
         count: u64,
@@ -104,6 +110,8 @@ impl LocalFault {
             | Self::OverridesNotSaved { .. } => &host::STATE_NOT_SAVED,
             Self::RecordingStopped { .. } => &host::RECORDING_STOPPED,
             Self::MemoryNotLocked { .. } => &host::MEMORY_NOT_LOCKED,
+            Self::ThreadRestarted { .. } => &host::THREAD_RESTARTED,
+            Self::TaskFailed { .. } => &host::TASK_FAILED,
             Self::LogBlocked | Self::LogLinesDropped { .. } => &host::LOG_LINES_DROPPED,
             Self::EventHookFailed { .. } => &host::EVENT_HOOK_FAILED,
             Self::RoleHookFailed { .. } => &service::ROLE_HOOK_FAILED,
@@ -148,12 +156,13 @@ impl LocalFault {
             ),
             Self::CheckpointNotSaved { file, error } => Text::new(
                 format!(
-                    "cannot write the checkpoint {}: {error}; after a restart, the agent will \
-                     have to rejoin the cluster as a new incarnation",
+                    "cannot write the checkpoint {}: {error}; if the agent stops or crashes, it \
+                     may be unable to start again",
                     file.display()
                 ),
                 format!(
-                    "free space in {}, which should be on a tmpfs such as /run (see --run-dir)",
+                    "free space in {} before you restart the agent; it should be on a tmpfs such \
+                     as /run (see --run-dir)",
                     directory(file)
                 ),
             ),
@@ -199,6 +208,15 @@ impl LocalFault {
                      stall and lose its lease"
                 ),
                 environment.memory_lock_advice(),
+            ),
+            Self::ThreadRestarted { thread } => Text::new(
+                format!("the agent's thread `{thread}` crashed, and restarts automatically"),
+                "this is a bug, so please report it with the output of `onemac report`",
+            ),
+            Self::TaskFailed { thread } => Text::new(
+                format!("a task in the agent's thread `{thread}` crashed, and may have stopped"),
+                "run `onemac restart`; this is a bug, so please report it with the output of \
+                 `onemac report`",
             ),
             Self::LogBlocked => Text::new(
                 "the agent is dropping log lines because the log destination is blocked or closed",

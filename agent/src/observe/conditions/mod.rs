@@ -314,6 +314,7 @@ impl Condition {
             | Self::Server(_)
             | Self::ConfigAdvice(_) => Severity::Notice,
 
+            Self::Peer { fault, .. } => fault.severity(),
             _ => Severity::Warning,
         }
     }

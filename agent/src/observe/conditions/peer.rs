@@ -7,7 +7,7 @@ use onemac_core::probe_results::Fault;
 use onemac_core::report::EncodedFault;
 
 use super::text::Text;
-use super::{ClientFault, Condition};
+use super::{ClientFault, Code, Condition, Severity};
 
 /// A fault as reported by a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,6 +77,25 @@ impl ReportedFault {
             .into_values()
             .map(|(fault, hosts)| Condition::Peer { hosts, fault })
             .collect()
+    }
+
+    /// Returns the code that the fault has on the host that reports it.
+    pub fn code(&self) -> Option<&'static Code> {
+        match self {
+            Self::Known(fault) => Some(fault.code()),
+            Self::Unknown | Self::Text(_) => None,
+        }
+    }
+
+    /// Returns the severity that the fault has on the host that reports it, as far as is known.
+    pub(super) fn severity(&self) -> Severity {
+        match self {
+            // On its own host, a failed hook is a `LocalFault`.
+            Self::Known(ClientFault::RoleHookFailed { .. }) | Self::Unknown | Self::Text(_) => {
+                Severity::Warning
+            }
+            Self::Known(fault) => Condition::Client(fault.clone()).severity(),
+        }
     }
 
     fn describe(&self) -> Text {

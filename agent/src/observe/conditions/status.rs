@@ -37,6 +37,11 @@ impl Condition {
 impl From<Condition> for Problem {
     fn from(condition: Condition) -> Self {
         let Text { what, advice } = condition.text();
+        let cause = match &condition {
+            Condition::Peer { fault, .. } => fault.code(),
+            _ => None,
+        };
+
         Problem {
             code: condition.code().id.into(),
             what,
@@ -44,6 +49,8 @@ impl From<Condition> for Problem {
             kind: condition.slot().kind().into(),
             urgent: condition.severity() == Severity::Critical,
             about: condition.subject(),
+            cause: cause.map(|code| code.id.into()),
+            since: None,
         }
     }
 }

@@ -143,6 +143,38 @@ fn local_warnings_keep_the_kinds_of_release_0_2() {
 }
 
 #[test]
+fn peers_show_a_fault_with_the_severity_and_code_of_its_host() {
+    let relayed = ClientFault::Misdirected {
+        sender: [1; 6],
+        cluster_mac: [2; 6],
+        is_relayed: true,
+    };
+    let failed_hook = LocalFault::RoleHookFailed {
+        service: "db".into(),
+        role: onemac_config::Role::Active,
+        program: "/bin/false".into(),
+        error: String::new(),
+    };
+    let conditions: [Condition; 3] = [
+        ClientFault::InboundLoss.into(),
+        relayed.into(),
+        failed_hook.into(),
+    ];
+
+    for own in conditions {
+        let warnings = crate::observe::warnings::Warnings::default();
+        warnings.raise(own.clone());
+        let on_peer = Condition::Peer {
+            hosts: vec!["b".into()],
+            fault: ReportedFault::Known(warnings.client_affecting().remove(0)),
+        };
+
+        assert_eq!(on_peer.severity(), own.severity(), "{own:?}");
+        assert_eq!(fields(on_peer)["cause"], own.code().id);
+    }
+}
+
+#[test]
 fn firewall_warning_lists_the_blocked_services() {
     let first = FirewallFault::PublishedPortsUntracked {
         ports: vec!["80/tcp".into()],

@@ -21,7 +21,7 @@ impl WarningSlot {
     }
 
     /// Returns the legacy `kind` used in the status and metrics, which predates codes.
-    pub(super) fn kind(self) -> &'static str {
+    pub fn kind(self) -> &'static str {
         self.0
     }
 }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{Event, Kind, Level, MAX_EVENTS, append_bounded};
 use crate::util::error::Result;
 use crate::util::files;
+use crate::util::panics::restart_on_panic;
 use crate::util::runtime::thread;
 
 /// The last kind that release 0.6.0 knows. It discards a file that has any later one.
@@ -40,10 +41,12 @@ enum Request {
 }
 
 impl Writer {
-    pub fn start(run_dir: &Path, saved: VecDeque<Arc<Event>>) -> Result<Self> {
+    pub fn start(run_dir: &Path, mut saved: VecDeque<Arc<Event>>) -> Result<Self> {
         let (sender, requests) = mpsc::sync_channel(MAX_EVENTS);
         let file = path(run_dir);
-        thread("events", move || serve(&file, saved, &requests))?;
+        thread("events", move || {
+            restart_on_panic(|| serve(&file, &mut saved, &requests))
+        })?;
         Ok(Writer(sender))
     }
 
@@ -61,7 +64,7 @@ impl Writer {
     }
 }
 
-fn serve(file: &Path, mut events: VecDeque<Arc<Event>>, requests: &Receiver<Request>) {
+fn serve(file: &Path, events: &mut VecDeque<Arc<Event>>, requests: &Receiver<Request>) {
     let mut has_failed = false;
 
     while let Ok(first) = requests.recv() {
@@ -70,7 +73,7 @@ fn serve(file: &Path, mut events: VecDeque<Arc<Event>>, requests: &Receiver<Requ
         for request in std::iter::once(first).chain(requests.try_iter()) {
             match request {
                 Request::Append(event) => {
-                    append_bounded(&mut events, event);
+                    append_bounded(events, event);
                     needs_write = true;
                 }
                 Request::Flush(reply_to) => waiting.push(reply_to),
@@ -78,7 +81,7 @@ fn serve(file: &Path, mut events: VecDeque<Arc<Event>>, requests: &Receiver<Requ
         }
 
         if needs_write {
-            let result = write(file, &events);
+            let result = write(file, events);
             if !has_failed && let Err(error) = &result {
                 tracing::warn!(
                     "cannot write {}: {error}; after a restart, new events will be only in the log",

@@ -6,7 +6,7 @@
 
 mod file;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use self::file::Writer;
 pub use self::file::load as load_saved;
+use crate::observe::conditions::codes::{Code, cluster, network, service};
 use crate::observe::log::truncate_to_bytes;
 use crate::observe::redact::mask_expected_values;
 use crate::util::clock;
@@ -29,6 +30,8 @@ pub const JOURNAL: &str = "journal";
 
 /// Number of events to retain. This covers several weeks in a quiet cluster.
 const MAX_EVENTS: usize = 500;
+/// In a full list, the warnings of one code give way to other events beyond this number.
+const MAX_WARNINGS_PER_CODE: usize = 100;
 /// Maximum length of an event's text, in bytes. This keeps an event within one page, so it fits in
 /// any pipe buffer.
 const MAX_TEXT_LEN: usize = 1000;
@@ -116,9 +119,9 @@ pub enum Kind {
     #[serde(rename = "definition")]
     #[value(name = "definition")]
     Config,
-    /// A warning about this host was raised.
+    /// A problem has begun.
     Warning,
-    /// A warning about this host was resolved.
+    /// A problem has ended.
     #[serde(rename = "warning_over")]
     #[value(name = "warning_over")]
     WarningResolved,
@@ -127,6 +130,19 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Returns the code of the problem whose start or end every event of this kind reports.
+    fn code(self) -> Option<&'static Code> {
+        match self {
+            Self::HostDown => Some(&cluster::HOST_DOWN),
+            Self::ServiceUnhealthy | Self::ServiceHealthy => Some(&service::SERVICE_UNHEALTHY),
+            Self::ServerUnhealthy | Self::ServerHealthy => Some(&service::REAL_SERVER_UNHEALTHY),
+            Self::DeliveryFailed | Self::DeliveryRestored => {
+                Some(&network::VIP_TRAFFIC_NOT_RECEIVED)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the name used in JSON.
     fn name(self) -> String {
         self.to_possible_value()
@@ -163,10 +179,27 @@ pub struct Event {
     /// service's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<String>,
+    /// Code of the problem that begins or ends with this event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
+    /// Tells apart the problems that have the same code, host and service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
     pub text: String,
 }
 
 impl Event {
+    pub fn parsed_time(&self) -> Option<SystemTime> {
+        humantime::parse_rfc3339(&self.time).ok()
+    }
+
+    fn warning_code(&self) -> Option<&str> {
+        match self.kind {
+            Kind::Warning | Kind::WarningResolved => self.code.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Returns whether the event happened before `time`.
     pub fn is_before(&self, time: SystemTime) -> bool {
         !self.age(time).is_zero()
@@ -174,8 +207,8 @@ impl Event {
 
     /// Returns the time since the event, or zero if the clock has gone backwards.
     fn age(&self, now: SystemTime) -> Duration {
-        let time = humantime::parse_rfc3339(&self.time).ok();
-        time.and_then(|time| now.duration_since(time).ok())
+        self.parsed_time()
+            .and_then(|time| now.duration_since(time).ok())
             .unwrap_or_default()
     }
 }
@@ -189,6 +222,9 @@ pub struct NewEvent {
     pub host: Option<String>,
     pub service: Option<String>,
     pub servers: Vec<String>,
+    /// The problem's code, unless it follows from the kind.
+    pub code: Option<String>,
+    pub subject: Option<String>,
     pub text: String,
 }
 
@@ -201,6 +237,8 @@ impl NewEvent {
             host: None,
             service: None,
             servers: Vec::new(),
+            code: None,
+            subject: None,
             text: text.into(),
         }
     }
@@ -258,8 +296,8 @@ impl History {
     /// Returns whether an event repeats the latest one about the same host and service. Those up
     /// to `initial_id` are from earlier agents, and do not count.
     fn is_duplicate(&self, event: &Event, initial_id: u64, now: SystemTime) -> bool {
-        // Each of these counts other connections, even if the number is the same.
-        if event.kind == Kind::ConnectionsClosed {
+        // Each of these is about other connections or other values, even if the text is the same.
+        if matches!(event.kind, Kind::ConnectionsClosed | Kind::Config) {
             return false;
         }
 
@@ -270,6 +308,7 @@ impl History {
         previous.is_some_and(|previous| {
             previous.id > initial_id
                 && previous.kind == event.kind
+                && previous.subject == event.subject
                 && previous.text == event.text
                 && previous.age(now) < DEDUP_WINDOW
         })
@@ -278,9 +317,23 @@ impl History {
 
 fn append_bounded(events: &mut VecDeque<Arc<Event>>, event: Arc<Event>) {
     while events.len() >= MAX_EVENTS {
-        events.pop_front();
+        let index = oldest_excess_warning(events).unwrap_or(0);
+        events.remove(index);
     }
     events.push_back(event);
+}
+
+/// Finds the oldest event of a warning that is so frequent that it would push out the history.
+fn oldest_excess_warning(events: &VecDeque<Arc<Event>>) -> Option<usize> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for code in events.iter().filter_map(|event| event.warning_code()) {
+        *counts.entry(code).or_default() += 1;
+    }
+
+    let is_frequent = |code| counts[code] > MAX_WARNINGS_PER_CODE;
+    events
+        .iter()
+        .position(|event| event.warning_code().is_some_and(is_frequent))
 }
 
 impl Events {
@@ -327,6 +380,11 @@ impl Events {
     /// Returns the ID immediately preceding this agent's first event.
     pub fn initial_id(&self) -> u64 {
         self.0.initial_id
+    }
+
+    /// Returns the name of this host.
+    pub fn reporter(&self) -> &str {
+        &self.0.reporter
     }
 
     /// Returns the ID of the latest event.
@@ -377,6 +435,8 @@ impl Events {
             host: new.host.unwrap_or_else(|| self.0.reporter.clone()),
             service: new.service,
             servers: new.servers,
+            code: new.code.or_else(|| Some(new.kind.code()?.id.into())),
+            subject: new.subject,
             text: new.text,
         };
         if history.is_duplicate(&event, self.0.initial_id, now) {
@@ -423,6 +483,7 @@ fn log_fields(event: &Event, text: &str) {
                 onemac_cluster = cluster,
                 onemac_host = host,
                 onemac_service = service,
+                onemac_code = event.code.as_deref(),
                 "{text}"
             )
         };
@@ -495,6 +556,31 @@ mod tests {
             events.record(NewEvent::warning(Kind::ConnectionsClosed, "closed 4"));
         }
         assert_eq!(events.after(0).len(), 2);
+    }
+
+    #[test]
+    fn every_change_of_one_config_key_is_kept() {
+        let events = Events::new("c", "a");
+        for _ in 0..4 {
+            events.record(NewEvent::new(Kind::Config, Level::Info, "changed: vips"));
+        }
+        assert_eq!(events.after(0).len(), 4);
+    }
+
+    #[test]
+    fn frequent_warning_does_not_push_out_the_history() {
+        let events = Events::new("c", "a");
+        events.record(NewEvent::warning(Kind::HostDown, "b is down"));
+        for number in 0..MAX_EVENTS * 2 {
+            events.record(NewEvent {
+                code: Some("packet-loss".into()),
+                ..news(&number.to_string())
+            });
+        }
+
+        let kept = events.after(0);
+        assert_eq!(kept.len(), MAX_EVENTS);
+        assert_eq!(kept[0].code.as_deref(), Some("host-down"));
     }
 
     #[test]

@@ -42,6 +42,7 @@ const HARMLESS_TO_CLIENTS: &[&Code] = &[
     &host::RECORDING_STOPPED,
     &host::RUN_DIRECTORY_SLOW,
     &host::STATE_NOT_SAVED,
+    &host::THREAD_RESTARTED,
 ];
 
 /// Warnings that say no more than the role of the host does.
@@ -381,7 +382,14 @@ fn names(status: &Status, services: &[&Service]) -> String {
 
 /// Returns the title of a warning's code as part of a sentence.
 fn title(warning: &Warning) -> String {
-    let title = Code::find(&warning.code).map_or("see the warning below", |code| code.title);
+    match &warning.cause {
+        Some(cause) => format!("{} (reported by another host)", title_of_code(cause)),
+        None => title_of_code(&warning.code),
+    }
+}
+
+fn title_of_code(code: &str) -> String {
+    let title = Code::find(code).map_or("see the warning below", |code| code.title);
     match title.split_at_checked(1) {
         Some((first, rest)) if !rest.starts_with(char::is_uppercase) => first.to_lowercase() + rest,
         _ => title.into(),

@@ -75,6 +75,12 @@ pub struct Problem {
     pub urgent: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub about: Option<Subject>,
+    /// For `peer-warning`, the code of the problem on the other host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// When this host first saw the problem, in RFC 3339 format and UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<String>,
 }
 
 /// An entry of `warnings` or `notes` in the status. It has the same fields as [`Problem`], but the
@@ -92,6 +98,10 @@ pub struct Warning {
     pub urgent: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub about: Option<Subject>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<String>,
     /// Services whose traffic is dropped by a firewall on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blocked_services: Vec<String>,
@@ -109,6 +119,8 @@ impl Warning {
             kind: String::new(),
             urgent: false,
             about: None,
+            cause: None,
+            since: None,
         }
         .into()
     }
@@ -123,6 +135,8 @@ impl From<Problem> for Warning {
             kind,
             urgent,
             about,
+            cause,
+            since,
         } = problem;
 
         Warning {
@@ -132,6 +146,8 @@ impl From<Problem> for Warning {
             kind,
             urgent,
             about,
+            cause,
+            since,
             blocked_services: Vec::new(),
         }
     }

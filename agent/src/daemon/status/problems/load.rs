@@ -13,7 +13,7 @@ impl Detector<'_> {
             .collect()
     }
 
-    pub(super) fn load_faults_of(&self, service: &Service) -> Vec<Condition> {
+    fn load_faults_of(&self, service: &Service) -> Vec<Condition> {
         let faults = [self.overload(service), self.missing_signal(service)];
         faults.into_iter().flatten().map(Condition::Load).collect()
     }

@@ -17,12 +17,16 @@ pub(super) use self::absence::departed_hosts;
 pub(super) use self::services::excluded;
 use super::Snapshot;
 use crate::config::setup;
-use crate::control::messages::Problem;
-use crate::daemon::fault_log::ProblemsByKey;
-use crate::observe::conditions::Condition;
+use crate::daemon::probes::resolution;
+use crate::daemon::secrets;
+use crate::observe::conditions::{Condition, Severity};
+use crate::observe::problems::Problems;
 
 impl Snapshot<'_> {
-    pub(super) fn problems(&self, core: &CoreStatus, lease_ms: u64) -> Vec<Problem> {
+    /// Returns the list of problems from which the status, the log and the events are made.
+    pub fn problems(&self, core: &CoreStatus) -> Problems {
+        let Snapshot { context, agent, .. } = *self;
+        let secrets_in_use = self.transports.socket.peer_secrets();
         let detector = Detector {
             snapshot: self,
             core,
@@ -37,44 +41,24 @@ impl Snapshot<'_> {
             detector.impaired_peers(),
             detector.link_faults(),
             detector.absent_peers(),
-            detector.lease_and_agreement(lease_ms),
+            detector.lease_and_agreement(self.lease_ms()),
             detector.unhealthy_services(),
             detector.unhealthy_real_servers(),
             detector.load_faults(),
             detector.pending_config(),
             detector.rejected_messages(),
+            departed_hosts(core).collect(),
+            Vec::from_iter(secrets::problem(context, core, &secrets_in_use)),
+            self.probes.problems(core, agent),
+            resolution::problems(&context.host.name, core, agent, &context.config),
         ];
 
-        conditions
-            .into_iter()
-            .flatten()
-            .map(Problem::from)
-            .collect()
-    }
-
-    /// Returns the problems that matter to clients, but that no event reports.
-    pub fn problems_to_log(&self) -> ProblemsByKey {
-        let core = &self.agent.status(self.now);
-        let detector = Detector {
-            snapshot: self,
-            core,
-        };
-
-        let mut problems = ProblemsByKey::new();
-        for problem in self.probe_problems(core) {
-            if problem.urgent {
-                problems.insert(problem.what.clone(), problem);
-            }
+        let mut detected: Vec<Condition> = conditions.into_iter().flatten().collect();
+        detected.retain(|condition| condition.severity() != Severity::Notice);
+        Problems {
+            raised: context.warnings.conditions(),
+            detected,
         }
-
-        // The hosts that these texts name may change every second.
-        for service in &self.context.config.services {
-            for fault in detector.load_faults_of(service) {
-                let key = format!("{} {}", fault.code().id, service.name);
-                problems.insert(key, fault.into());
-            }
-        }
-        problems
     }
 }
 

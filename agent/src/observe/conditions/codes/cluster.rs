@@ -104,6 +104,7 @@ codes! {
     PEER_WARNING "peer-warning" []
         "Another host reports a problem"
         "Another host has a local problem that affects its clients, and has sent its warning to \
-         the rest of the cluster."
+         the rest of the cluster. It has the same severity here as on that host, whose events \
+         show its start and its end."
         "Run `onemac status` or `onemac doctor` on the host that the warning names.";
 }

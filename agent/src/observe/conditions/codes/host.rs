@@ -116,9 +116,24 @@ codes! {
     STATE_NOT_SAVED "state-not-saved" ["checkpoint", "decisions"]
         "State cannot be saved in the run directory"
         "The agent could not write its checkpoint or the operator's drain and weight settings. \
-         After a restart it may have to rejoin the cluster, or may lose those settings."
+         It keeps serving, but no agent can start while the run directory is full or read-only, so \
+         a crash or a restart would take this host out of service."
         "Free space in the run directory and make sure that it is writable, then repeat any drain \
-         or weight command.";
+         or weight command. Do not restart the agent until then.";
+
+    THREAD_RESTARTED "thread-restarted" ["thread"]
+        "A thread of the agent has crashed and restarted"
+        "A bug has interrupted background work, such as listing or closing connections, serving \
+         metrics or running `on_event`. The thread restarts after five seconds, and the host \
+         keeps serving. The warning ends five minutes after the last crash."
+        "Report the bug with the output of `onemac report`. The log has the panic message.";
+
+    TASK_FAILED "task-failed" ["task"]
+        "A task of the agent has crashed"
+        "A bug has ended a task that does not restart by itself. The host keeps serving, but it \
+         may miss faults until the agent is restarted."
+        "Run `onemac restart`, and report the bug with the output of `onemac report`. The log has \
+         the panic message.";
 
     RECORDING_STOPPED "recording-stopped" ["recording"]
         "The recording has stopped"
