@@ -6,6 +6,7 @@ pub mod hostile;
 pub(crate) mod hypervisor;
 pub(crate) mod loss;
 pub mod pair;
+mod panics;
 pub(crate) mod paused_thread;
 pub(crate) mod slow_link;
 pub mod under_load;

@@ -8,7 +8,8 @@ use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames::{self, mac};
 use onemac_test_env::{
-    Capture, Frame, Host, Lab, Netns, Plan, addr, delivery_failures, has_warning, owned_slices,
+    Capture, Frame, Host, Incident, Lab, Netns, Plan, Verdict, addr, delivery_failures,
+    has_warning, owned_slices,
 };
 use serde_json::Value;
 
@@ -284,17 +285,20 @@ fn host_that_loses_only_ipv6_hands_over_in_two_host_cluster() -> Result<()> {
         host.port(),
         addr::CLUSTER_MAC
     );
-    let end = "nft delete table netdev filter".into();
-    inject_delivery_faults(
-        &lab,
-        &[Cause {
-            host,
-            on: lab.switch().netns(),
-            begin,
-            end,
-            why: LOST,
-        }],
-    )
+    let shell = |command| lab.switch().netns().run("sh", &["-c", command]).map(drop);
+
+    let incident =
+        Incident::new(&lab, "vip-traffic-not-received", Verdict::Warning).with_failover();
+    let repair = || {
+        incident.ensure_reported()?;
+        shell("nft delete table netdev filter")
+    };
+    lab.delivery_failures(
+        &[(host, &LOST.replace("HOST", "h2"))],
+        || shell(&begin),
+        repair,
+    )?;
+    incident.ensure_resolved()
 }
 
 /// When probes are lost in one or both directions between two hosts, client frames show which host

@@ -3,6 +3,7 @@
 mod anti_entropy;
 mod delivery_failure;
 mod failover;
+mod incidents;
 mod interference;
 mod lease;
 mod link_faults;

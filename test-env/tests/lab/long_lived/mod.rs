@@ -1,6 +1,7 @@
 //! Tests when connections that stay open for days are closed, and when they must survive.
 
 mod drains;
+mod panics;
 mod real_servers;
 mod stops;
 

@@ -2,6 +2,7 @@
 
 mod active_checks;
 mod background;
+mod hook_failures;
 mod hooks;
 mod links;
 mod published_ports;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
-use onemac_test_env::{Capture, Frame, Lab, Plan, addr, neighbour_v4};
+use onemac_test_env::{Capture, Frame, Incident, Lab, Plan, Verdict, addr, neighbour_v4};
 
 use super::{LEASE, PATIENCE, clients, owned, wait_served_by};
 
@@ -31,7 +31,14 @@ fn failover_succeeds_when_the_router_stops_answering_ping() -> Result<()> {
     sleep(LEASE);
     drop_at_switch(&lab, "oifname router icmp type echo-request")?;
     drop_at_switch(&lab, "oifname router icmpv6 type echo-request")?;
-    ensure_h2_takes_over(&lab, || lab.host(1).power_off())
+
+    Incident::new(&lab, "host-down", Verdict::Warning)
+        .seen_by(&[2])
+        .with_failover()
+        .run(
+            || ensure_h2_takes_over(&lab, || lab.host(1).power_off()),
+            || lab.host(1).power_on(),
+        )
 }
 
 /// The hosts have no default route, so the lab's router is just a neighbour. The clients are on the
@@ -64,8 +71,14 @@ fn failover_succeeds_when_the_only_known_neighbour_is_unplugged() -> Result<()> 
 fn host_that_stops_receiving_right_after_startup_yields() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     ensure_h2_takes_over(&lab, || drop_at_switch(&lab, "oifname h1"))?;
+    let incident = Incident::new(&lab, "host-cannot-receive", Verdict::Warning)
+        .seen_by(&[2])
+        .with_failover();
+    incident.ensure_reported()?;
+
     repair_switch(&lab)?;
-    wait_served_by(&lab, &[1, 2], &clients(&lab))
+    wait_served_by(&lab, &[1, 2], &clients(&lab))?;
+    incident.ensure_resolved()
 }
 
 /// Half of h1's IPv4 probes get through, which must not convince it that only IPv6 has failed and

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use onemac_test_env::faults::pair::drop_at_switch;
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Lab, addr, ensure_on_time, owned_slices, ping_all};
+use onemac_test_env::{Incident, Lab, Verdict, addr, ensure_on_time, owned_slices, ping_all};
 
 use super::{LEASE, PATIENCE, SCALED_TIMING, clients, owned, plan, wait_served_by, with_logs};
 
@@ -40,6 +40,10 @@ fn host_without_ipv6_route_takes_over_from_a_failed_server() -> Result<()> {
     wait_served_by(&lab, &[1, 2], &clients(&lab))?;
     lab.host(1).netns().ip("route del ::/0")?;
     wait_served_by(&lab, &[2], &clients(&lab))?;
+    Incident::new(&lab, "return-path-lost", Verdict::Critical)
+        .with_failover()
+        .ensure_reported()?;
+
     lab.host(2).kill_nameserver();
     wait_served_by(&lab, &[1], &clients(&lab))
 }
