@@ -109,8 +109,8 @@ def runs_job(host: BootedMachine) -> bool:
 def cron(lab: Lab, section: str) -> None:
     hosts = web1, web2 = start_pair(lab)
     expect("both hosts have the VIP", all(VIP in host.run("ip address") for host in hosts))
-    (services,) = fenced(section, "yaml")
-    web1.write(CONFIG, web1.run(f"cat {CONFIG}").replace("\nservices:\n", f"\n{services}"))
+    (entry,) = fenced(section, "yaml")
+    web1.write(CONFIG, web1.run(f"cat {CONFIG}") + f"  {entry}")
     web1.run("onemac apply")
     path, entry = named_file(section)
     for host in hosts:
@@ -170,8 +170,9 @@ def nat(lab: Lab, section: str) -> None:
         "nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; }; add rule nat out masquerade'"
     )
     expect("behind NAT, one host has all clients", len(set(servers_by_client(lab).values())) == 1)
+    (key,) = fenced(section, "yaml")
     for host in hosts:
-        write_services(host, section)
+        host.write(CONFIG, host.run(f"sed '/follows: web/d' {CONFIG}") + f"    {key}")
     for host in hosts:
         host.run(*fenced(section, "sh"))
     lab.wait_until_served_by(BOTH)
