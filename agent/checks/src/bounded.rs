@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::deadline::Deadline;
-use crate::failure::{REFUSED, io_text};
+use crate::failure::{Cause, Step};
 
 /// Maximum amount of data read from a server in one attempt, in KiB. This is enough for a handshake
 /// with a long certificate chain, the headers and a 64 KiB body, which is also the maximum size of
@@ -24,17 +24,16 @@ pub(crate) struct BoundedStream {
 }
 
 impl BoundedStream {
-    pub(crate) async fn connect(ends: Endpoints, deadline: Deadline) -> Result<Self, String> {
-        let socket = open_socket(ends).map_err(|error| io_text(&error))?;
-        let connected = deadline
-            .step("no connection", socket.connect(ends.to))
-            .await?;
-        let stream = connected.map_err(|error| io_text(&error))?;
+    pub(crate) async fn connect(ends: Endpoints, deadline: Deadline) -> Result<Self, Cause> {
+        let socket = open_socket(ends)?;
+        let stream = deadline
+            .step(Step::Connection, socket.connect(ends.to))
+            .await??;
 
         // A socket may connect to itself if the target port is in the ephemeral range and has no
         // listener.
         if stream.local_addr().ok() == stream.peer_addr().ok() {
-            return Err(REFUSED.to_owned());
+            return Err(Cause::Refused);
         }
         Ok(BoundedStream { stream, read: 0 })
     }
@@ -95,9 +94,10 @@ impl AsyncRead for BoundedStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.read > MAX_READ_KIB * 1024 {
-            return Poll::Ready(Err(io::Error::other(format!(
-                "the server sent more than {MAX_READ_KIB} KiB"
-            ))));
+            let cause = Cause::TooMuchData {
+                limit_kib: MAX_READ_KIB,
+            };
+            return Poll::Ready(Err(io::Error::other(cause)));
         }
 
         let before = buf.filled().len();

@@ -11,7 +11,7 @@ use onemac_core::attempt::Ending;
 use crate::bounded::{BoundedStream, Endpoints};
 use crate::deadline::Deadline;
 use crate::exec::{self, CommandInput, Running};
-use crate::failure::{CLOSED, Failure, REFUSED, RESET};
+use crate::failure::{Cause, Failure};
 use crate::feedback::percentage;
 use crate::{dns, http, smtp, tls, udp};
 
@@ -144,7 +144,7 @@ impl Checker {
     async fn check_endpoints(&mut self, deadline: Deadline) -> Result<Option<u8>, Failure> {
         let endpoints = self.target.endpoints(&self.kind);
         if endpoints.is_empty() {
-            return Err("there is no address to check".to_owned().into());
+            return Err(Cause::Setup("there is no address to check".to_owned()).into());
         }
 
         let checker = &*self;
@@ -152,7 +152,7 @@ impl Checker {
             let result = checker.check_endpoint(address, protocol, deadline).await;
             let ending = classify(&result, deadline);
             (
-                result.map_err(|why| Failure::at(address, protocol, why)),
+                result.map_err(|cause| Failure::at(address, protocol, cause)),
                 ending,
             )
         });
@@ -183,7 +183,7 @@ impl Checker {
         to: SocketAddr,
         protocol: Protocol,
         deadline: Deadline,
-    ) -> Result<Success, String> {
+    ) -> Result<Success, Cause> {
         let base = &self.target.base;
         let ends = if self.target.remote {
             Endpoints::remote(to)
@@ -278,18 +278,16 @@ struct Success {
     has_lost_query: bool,
 }
 
-/// Classifies the result that one endpoint has just returned. A dropped connection has no ending of
-/// its own, because both broken and overloaded servers drop connections.
-fn classify(result: &Result<Success, String>, deadline: Deadline) -> Option<Ending> {
-    Some(match result {
-        Ok(success) if success.has_lost_query => Ending::Retransmitted,
-        Ok(_) => Ending::Passed,
-        Err(why) if why == REFUSED => Ending::Refused,
-        Err(why) if http::is_rejection(why) => Ending::Rejected,
-        Err(_) if deadline.has_reached(1.0) => Ending::TimedOut,
-        Err(why) if why == RESET || why == CLOSED => return None,
-        Err(_) => Ending::Failed,
-    })
+/// Classifies the result that one endpoint has just returned. See [`Cause::ending`].
+fn classify(result: &Result<Success, Cause>, deadline: Deadline) -> Option<Ending> {
+    match result {
+        Ok(success) if success.has_lost_query => Some(Ending::Retransmitted),
+        Ok(_) => Some(Ending::Passed),
+        Err(cause) => match cause.ending() {
+            None | Some(Ending::Failed) if deadline.has_reached(1.0) => Some(Ending::TimedOut),
+            ending => ending,
+        },
+    }
 }
 
 /// Returns how an attempt ended in which at least one endpoint failed.
@@ -315,20 +313,34 @@ fn combine_failures(endings: &[Option<Ending>]) -> Ending {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::DnsError;
+    use crate::tls::TlsError;
 
     /// dnsdist drops the odd TCP connection while its UDP socket overflows.
     #[test]
     fn dropped_connection_counts_as_a_timeout_only_beside_one() {
         let deadline = Deadline::start(Duration::from_secs(3600));
         for (error, other_endpoint, expected) in [
-            (RESET, Ending::TimedOut, Ending::TimedOut),
-            (CLOSED, Ending::TimedOut, Ending::TimedOut),
-            (RESET, Ending::Passed, Ending::Failed),
-            (RESET, Ending::Refused, Ending::Failed),
-            (REFUSED, Ending::TimedOut, Ending::Failed),
-            ("returned SERVFAIL", Ending::TimedOut, Ending::Failed),
+            (Cause::Reset, Ending::TimedOut, Ending::TimedOut),
+            (
+                Cause::Tls(TlsError::Transport(Box::new(Cause::Reset))),
+                Ending::TimedOut,
+                Ending::TimedOut,
+            ),
+            (Cause::Closed, Ending::TimedOut, Ending::TimedOut),
+            (Cause::Reset, Ending::Passed, Ending::Failed),
+            (Cause::Reset, Ending::Refused, Ending::Failed),
+            (Cause::Refused, Ending::TimedOut, Ending::Failed),
+            (
+                Cause::Dns(DnsError::NotAuthoritative),
+                Ending::TimedOut,
+                Ending::Failed,
+            ),
         ] {
-            let endings = [classify(&Err(error.into()), deadline), Some(other_endpoint)];
+            let endings = [
+                classify(&Err(error.clone()), deadline),
+                Some(other_endpoint),
+            ];
             assert_eq!(
                 combine_failures(&endings),
                 expected,

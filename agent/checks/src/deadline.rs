@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
+use crate::failure::{Cause, Step};
+
 /// A deadline shared by all steps of an attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
@@ -19,16 +21,18 @@ impl Deadline {
         }
     }
 
-    /// Awaits a step. On timeout, returns an error message that starts with `what`, such as "no
-    /// response".
+    /// Awaits a step, unless the time runs out first.
     pub(crate) async fn step<T>(
         &self,
-        what: &str,
-        step: impl Future<Output = T>,
-    ) -> Result<T, String> {
-        timeout_at(self.deadline, step)
+        step: Step,
+        future: impl Future<Output = T>,
+    ) -> Result<T, Cause> {
+        timeout_at(self.deadline, future)
             .await
-            .map_err(|_| format!("{what} within {}", self.limit()))
+            .map_err(|_| Cause::TimedOut {
+                step,
+                limit: self.limit,
+            })
     }
 
     /// Returns the instant at which the given fraction of the time limit has elapsed, where 1 is
@@ -40,14 +44,5 @@ impl Deadline {
     /// Returns whether this fraction of the time limit has elapsed.
     pub(crate) fn has_reached(&self, part: f64) -> bool {
         Instant::now() >= self.at_fraction(part)
-    }
-
-    fn limit(&self) -> String {
-        let ms = self.limit.as_millis();
-        if ms.is_multiple_of(1000) {
-            format!("{} s", ms / 1000)
-        } else {
-            format!("{ms} ms")
-        }
     }
 }

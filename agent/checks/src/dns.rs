@@ -1,8 +1,7 @@
 //! Sends a DNS query over UDP or TCP and validates the response.
 
-use std::borrow::Cow;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use hickory_proto::op::{Edns, Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::{Name, Record, RecordType};
@@ -15,7 +14,7 @@ use tokio::time::sleep_until;
 
 use crate::bounded::{BoundedStream, Endpoints};
 use crate::deadline::Deadline;
-use crate::failure::{excerpt, io_text};
+use crate::failure::{Cause, DnsError, Note, Step, excerpt};
 use crate::own_address::{keep_local, own_address};
 
 /// Maximum UDP response size that we advertise, in bytes, as recommended by DNS Flag Day 2020.
@@ -42,9 +41,9 @@ pub(crate) struct Expected<'a> {
 }
 
 impl DnsQuery {
-    pub(crate) fn new(name: &str, record: onemac_config::RecordType) -> Result<Self, String> {
+    pub(crate) fn new(name: &str, record: onemac_config::RecordType) -> Result<Self, Cause> {
         let fail = |why: &dyn std::fmt::Display| {
-            format!("cannot build a query for {name} {record}: {why}")
+            Cause::Setup(format!("cannot build a query for {name} {record}: {why}"))
         };
 
         let mut name = Name::from_ascii(name).map_err(|error| fail(&error))?;
@@ -99,18 +98,15 @@ impl DnsQuery {
     }
 
     /// Validates a response. The error describes what is wrong with it.
-    fn validate(&self, message: &Message, wanted: Expected<'_>) -> Result<(), String> {
-        let rcode = rcode_name(message.metadata.response_code);
-        let accepted: Vec<&str> = wanted.rcode.iter().map(|code| code.as_str()).collect();
-        if !accepted.contains(&&*rcode) {
-            return Err(format!(
-                "returned {rcode} instead of {}",
-                accepted.join(" or ")
-            ));
+    fn validate(&self, message: &Message, wanted: Expected<'_>) -> Result<(), Cause> {
+        let found = message.metadata.response_code;
+        if !known_rcode(found).is_some_and(|rcode| wanted.rcode.contains(&rcode)) {
+            let accepted = wanted.rcode.to_vec();
+            return Err(Cause::Dns(DnsError::Rcode { found, accepted }));
         }
 
-        if let Some(why) = explain_empty_response(message) {
-            return Err(why);
+        if let Some(error) = explain_empty_response(message) {
+            return Err(Cause::Dns(error));
         }
 
         match wanted.answer {
@@ -121,7 +117,7 @@ impl DnsQuery {
     }
 
     /// Checks that a response has a record of the queried type with this data.
-    fn validate_answer(&self, message: &Message, data: &str) -> Result<(), String> {
+    fn validate_answer(&self, message: &Message, data: &str) -> Result<(), Cause> {
         let kind = self.query.query_type;
         let records: Vec<String> = message
             .answers
@@ -130,12 +126,13 @@ impl DnsQuery {
             .map(|record| record.data.to_string())
             .collect();
 
+        let wanted = data.to_owned();
         if records.is_empty() {
-            return Err(format!("returned no {kind} record, expected {data}"));
+            return Err(Cause::Dns(DnsError::MissingRecord { kind, wanted }));
         }
         if !records.iter().any(|record| is_same(kind, record, data)) {
             let found = excerpt(records.join(", ").as_bytes());
-            return Err(format!("returned {found} instead of {data}"));
+            return Err(Cause::Dns(DnsError::WrongRecords { found, wanted }));
         }
         Ok(())
     }
@@ -152,24 +149,20 @@ pub(crate) fn with_random_label(parent: &str) -> String {
 /// Explains a NOERROR response that says nothing about the name. That is either a referral (RFC
 /// 2308, section 2.2) or an empty response from a server that is neither authoritative nor
 /// recursive. Returns `None` for a genuine "no such record" response (NODATA).
-fn explain_empty_response(message: &Message) -> Option<String> {
+fn explain_empty_response(message: &Message) -> Option<DnsError> {
     let flags = &message.metadata;
     let is_empty = flags.response_code == ResponseCode::NoError && message.answers.is_empty();
     if !is_empty || flags.authoritative || authority(message, RecordType::SOA).is_some() {
         return None;
     }
 
-    let what = match authority(message, RecordType::NS) {
-        Some(referral) => {
-            let zone = excerpt(referral.name.to_ascii().as_bytes());
-            format!("referral to {zone} instead of an answer")
-        }
-        None if flags.recursion_available || flags.truncation => return None,
-        None => "empty, non-authoritative response".to_owned(),
-    };
-    Some(format!(
-        "{what}; the server has not loaded the zone and did not resolve the name"
-    ))
+    match authority(message, RecordType::NS) {
+        Some(referral) => Some(DnsError::Referral {
+            zone: excerpt(referral.name.to_ascii().as_bytes()),
+        }),
+        None if flags.recursion_available || flags.truncation => None,
+        None => Some(DnsError::NotAuthoritative),
+    }
 }
 
 /// Returns the first record of a type in the authority section.
@@ -187,10 +180,10 @@ pub(crate) async fn query_udp(
     dns_query: &DnsQuery,
     wanted: Expected<'_>,
     deadline: Deadline,
-) -> Result<bool, String> {
+) -> Result<bool, Cause> {
     let mut unrelated = 0;
     let exchange = exchange_udp(ends, dns_query, deadline, &mut unrelated);
-    let outcome = deadline.step("no response", exchange).await;
+    let outcome = deadline.step(Step::Response, exchange).await.flatten();
 
     let response = finish(outcome, unrelated)?;
     dns_query.validate(&response, wanted)?;
@@ -205,7 +198,7 @@ async fn exchange_udp(
     dns_query: &DnsQuery,
     deadline: Deadline,
     unrelated: &mut usize,
-) -> io::Result<Option<Message>> {
+) -> Result<Option<Message>, Cause> {
     // The bind fails while the address is not on this host, which prevents another host from
     // responding.
     let default_socket = UdpSocket::bind(ends.from).await?;
@@ -244,19 +237,15 @@ async fn exchange_udp(
                 return Ok(Some(response));
             }
             if Some(from.ip()) == host_address {
-                return Err(wrong_source_error(from.ip(), ends.to.ip()));
+                return Err(Cause::Dns(DnsError::WrongSource {
+                    source: from.ip(),
+                    vip: ends.to.ip(),
+                }));
             }
         }
         *unrelated += 1;
     }
     Ok(None)
-}
-
-fn wrong_source_error(source: IpAddr, vip: IpAddr) -> io::Error {
-    io::Error::other(format!(
-        "responses come from {source}, so clients ignore them; make the server bind to {vip} \
-         explicitly"
-    ))
 }
 
 fn prepare_socket(socket: &UdpSocket, to: SocketAddr) -> io::Result<()> {
@@ -285,12 +274,12 @@ pub(crate) async fn query_tcp(
     dns_query: &DnsQuery,
     wanted: Expected<'_>,
     deadline: Deadline,
-) -> Result<(), String> {
+) -> Result<(), Cause> {
     let mut stream = BoundedStream::connect(ends, deadline).await?;
 
     let mut unrelated = 0;
     let exchange = exchange_tcp(&mut stream, dns_query, &mut unrelated);
-    let outcome = deadline.step("no response", exchange).await;
+    let outcome = deadline.step(Step::Response, exchange).await.flatten();
 
     let response = finish(outcome, unrelated)?;
     dns_query.validate(&response, wanted)
@@ -301,7 +290,7 @@ async fn exchange_tcp(
     stream: &mut BoundedStream,
     dns_query: &DnsQuery,
     unrelated: &mut usize,
-) -> io::Result<Option<Message>> {
+) -> Result<Option<Message>, Cause> {
     let length = u16::try_from(dns_query.bytes.len()).unwrap_or(u16::MAX);
     let request = [&length.to_be_bytes()[..], &dns_query.bytes].concat();
     stream.write_all(&request).await?;
@@ -321,21 +310,16 @@ async fn exchange_tcp(
 
 /// Converts the outcome of a query into a result. An error also mentions any unrelated messages
 /// that were received.
-fn finish(
-    outcome: Result<io::Result<Option<Message>>, String>,
-    unrelated: usize,
-) -> Result<Message, String> {
-    let why = match outcome {
-        Ok(Ok(Some(response))) => return Ok(response),
-        Ok(Ok(None)) => "no response".to_owned(),
-        Ok(Err(error)) => io_text(&error),
-        Err(timeout) => timeout,
+fn finish(outcome: Result<Option<Message>, Cause>, unrelated: usize) -> Result<Message, Cause> {
+    let cause = match outcome {
+        Ok(Some(response)) => return Ok(response),
+        Ok(None) => Cause::Dns(DnsError::NoResponse),
+        Err(cause) => cause,
     };
 
     Err(match unrelated {
-        0 => why,
-        1 => format!("{why}, only a message that does not match the query"),
-        _ => format!("{why}, only {unrelated} messages that do not match the query"),
+        0 => cause,
+        count => cause.with_note(Note::UnrelatedMessages(count)),
     })
 }
 
@@ -362,8 +346,8 @@ fn normalise(field: &str) -> String {
     }
 }
 
-/// Returns the name of a response code, spelled as in the config file.
-fn rcode_name(code: ResponseCode) -> Cow<'static, str> {
+/// Returns a response code if the config file has a name for it.
+pub(crate) fn known_rcode(code: ResponseCode) -> Option<Rcode> {
     let known = match code {
         ResponseCode::NoError => Rcode::NoError,
         ResponseCode::FormErr => Rcode::FormErr,
@@ -372,9 +356,9 @@ fn rcode_name(code: ResponseCode) -> Cow<'static, str> {
         ResponseCode::NotImp => Rcode::NotImp,
         ResponseCode::Refused => Rcode::Refused,
         ResponseCode::NotAuth => Rcode::NotAuth,
-        other => return format!("code {}", u16::from(other)).into(),
+        _ => return None,
     };
-    known.as_str().into()
+    Some(known)
 }
 
 #[cfg(fuzzing)]
@@ -393,14 +377,11 @@ mod tests {
             let dns_query = DnsQuery::new("example.org", *record).unwrap();
             assert_eq!(dns_query.query.query_type.to_string(), record.as_str());
         }
-        let names: Vec<_> = (0..=9)
-            .map(|code| rcode_name(ResponseCode::from(0, code)))
+        let known: Vec<_> = (0..=9)
+            .filter_map(|code| known_rcode(ResponseCode::from(0, code)))
             .collect();
         for rcode in Rcode::ALL {
-            assert!(
-                names.iter().any(|name| name == rcode.as_str()),
-                "{rcode} is not in {names:?}"
-            );
+            assert!(known.contains(rcode), "{rcode} is not in {known:?}");
         }
     }
 
@@ -451,7 +432,7 @@ mod tests {
             deadline,
         )
         .await;
-        assert_eq!(result, Err("connection refused".to_owned()));
+        assert_eq!(result, Err(Cause::Refused));
     }
 
     #[tokio::test]
@@ -462,7 +443,7 @@ mod tests {
 
     /// Queries a server that waits for the retransmission, and then answers the query with this
     /// index.
-    async fn answer_one_of_two(index: usize) -> Result<bool, String> {
+    async fn answer_one_of_two(index: usize) -> Result<bool, Cause> {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let server = async {
             let mut queries = [[0; 512]; 2];

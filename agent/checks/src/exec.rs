@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, Seek, Write};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
 
 use crate::deadline::Deadline;
-use crate::failure::{Failure, MAX_EXCERPT_LEN, excerpt, io_text};
+use crate::failure::{Cause, CommandError, Failure, MAX_EXCERPT_LEN, Note, Step, excerpt, io_text};
 use crate::hook_log::HookLog;
 use crate::launch::{Launch, USER, command_environment, command_path, set_cloexec_on_all_files};
 use crate::sandbox::{Sandbox, scripts_are_unrestricted};
@@ -164,12 +164,11 @@ pub(crate) async fn run(
     if let Some(previous) = lingering
         && previous.try_reap().is_none()
     {
-        let why = "the previous run of the command was killed but has not exited yet";
-        return Err(why.to_owned().into());
+        return Err(Cause::Command(CommandError::Lingering).into());
     }
     *lingering = None;
 
-    let (mut running, mut output) = start(command, user, input)?;
+    let (mut running, mut output) = start(command, user, input).map_err(Cause::Setup)?;
     let mut captured = CapturedOutput {
         log: input.log(),
         ..CapturedOutput::default()
@@ -188,7 +187,7 @@ pub(crate) async fn run(
     let is_role_hook = matches!(input, CommandInput::Role(..));
     let exit = read_until_exit(&running, &mut output, &mut captured);
     let exited = tokio::select! {
-        result = deadline.step("did not finish", exit) => result.flatten(),
+        result = deadline.step(Step::Exit, exit) => result.flatten(),
         never = stop_jobs::keep_unblocking(running.group), if is_role_hook => match never {},
     };
 
@@ -211,32 +210,32 @@ pub(crate) async fn run(
     }
 
     let status = running.try_reap();
-    let why = match (exited, status) {
+    let cause = match (exited, status) {
         (Ok(()), Some(status)) if status.success() => return Ok(captured.first),
-        (Ok(()), Some(status)) => status_text(status),
-        (Ok(()), None) => "the exit status of the command is unknown".to_owned(),
-        (Err(why), _) => why,
+        (Ok(()), Some(status)) => Cause::Command(CommandError::Exited(status)),
+        (Ok(()), None) => Cause::Command(CommandError::UnknownStatus),
+        (Err(cause), _) => cause,
     };
     if !running.reaped {
         *lingering = Some(running);
     }
 
-    let why = explain_failure(why, &captured, command, user, input);
+    let cause = explain_failure(cause, &captured, command, user, input);
     let exit_code = status.and_then(|status| status.code());
-    Err(Failure::of_command(why, exit_code))
+    Err(Failure::of_command(cause, exit_code))
 }
 
-/// Appends the end of a command's output to `why`, and a hint if its restrictions may be the cause.
+/// Adds the end of a command's output to a cause, and a hint if its restrictions may be the cause.
 fn explain_failure(
-    mut why: String,
+    mut cause: Cause,
     captured: &CapturedOutput,
     command: &[String],
     user: Option<&str>,
     input: CommandInput<'_>,
-) -> String {
+) -> Cause {
     let output = excerpt(&captured.last);
     if !output.is_empty() {
-        why = format!("{why}: {output}");
+        cause = cause.with_note(Note::Output(output.clone()));
     }
 
     let user = match input {
@@ -245,8 +244,8 @@ fn explain_failure(
         _ => unprivileged(user),
     };
     match Sandbox::detect(user).hint(command, &output) {
-        Some(hint) => format!("{why} ({hint})"),
-        None => why,
+        Some(hint) => cause.with_note(Note::Restriction(hint)),
+        None => cause,
     }
 }
 
@@ -337,7 +336,7 @@ async fn read_until_exit(
     running: &Running,
     output: &mut Receiver,
     captured: &mut CapturedOutput,
-) -> Result<(), String> {
+) -> Result<(), Cause> {
     let mut is_open = true;
     let mut buffer = [0; 4096];
     loop {
@@ -348,13 +347,15 @@ async fn read_until_exit(
         let length = match event {
             Ok(ProcessEvent::Wrote(length)) => length,
             Ok(ProcessEvent::Exited) => return Ok(()),
-            Err(error) => return Err(io_text(&error)),
+            Err(error) => return Err(error.into()),
         };
 
         is_open = length > 0;
         captured.add(&buffer[..length]);
         if captured.total > OUTPUT_KIB * 1024 {
-            return Err(format!("wrote more than {OUTPUT_KIB} KiB"));
+            return Err(Cause::Command(CommandError::TooMuchOutput {
+                limit_kib: OUTPUT_KIB,
+            }));
         }
     }
 }
@@ -454,14 +455,6 @@ impl CapturedOutput {
             }
         }
         false
-    }
-}
-
-fn status_text(status: ExitStatus) -> String {
-    match (status.code(), status.signal()) {
-        (Some(code), _) => format!("exited with status {code}"),
-        (None, Some(signal)) => format!("was killed by signal {signal}"),
-        (None, None) => "exited for an unknown reason".to_owned(),
     }
 }
 

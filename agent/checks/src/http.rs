@@ -1,7 +1,6 @@
 //! Sends an HTTP/1.1 request and validates the response.
 
 use std::error::Error;
-use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -15,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
 use crate::deadline::Deadline;
-use crate::failure::{excerpt, io_text};
+use crate::failure::{Cause, HttpError, Note, Step, excerpt};
 use crate::feedback::percentage;
 use crate::request_first::RequestFirst;
 
@@ -25,10 +24,6 @@ const BODY_KIB: usize = 64;
 /// Maximum size of the response headers, in bytes. By default, nginx and Apache send less than
 /// 8 KiB.
 const HEAD_MAX: usize = 64 * 1024;
-
-/// The advice if a request without a site's name is rejected. The key comes early, because other
-/// hosts show only the start of a reason.
-const HOST_HINT: &str = "try `host` with the site's name";
 
 /// Expectations for a response.
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +62,7 @@ pub(crate) async fn send_request<S>(
     host: &str,
     wanted: Expected<'_>,
     deadline: Deadline,
-) -> Result<Option<u8>, String>
+) -> Result<Option<u8>, Cause>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -79,14 +74,14 @@ where
         .allow_spaces_after_header_name_in_responses(true)
         .handshake(TokioIo::new(RequestFirst::new(stream)))
         .await;
-    let (mut sender, connection) = handshake.map_err(|error| text(&error))?;
+    let (mut sender, connection) = handshake.map_err(|error| cause_of(&error))?;
 
     // Dropping a `JoinSet` aborts its tasks, so the connection task does not outlive this function.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
 
     let response = deadline
-        .step("no response", sender.send_request(request))
+        .step(Step::Response, sender.send_request(request))
         .await?
         .map_err(|error| explain_no_response(&error, wanted))?;
     validate_status(response.status(), wanted)?;
@@ -98,69 +93,54 @@ where
             None => validate_body(response, wanted.body).await,
         }
     };
-    deadline
-        .step("the response body did not finish", body_check)
-        .await?
+    deadline.step(Step::Body, body_check).await?
 }
 
-fn build_request(path: &str, host: &str) -> Result<Request<Empty<Bytes>>, String> {
+fn build_request(path: &str, host: &str) -> Result<Request<Empty<Bytes>>, Cause> {
     let user_agent = concat!("onemac/", env!("CARGO_PKG_VERSION"), " health check");
     Request::get(path)
         .header(HOST, host)
         .header(USER_AGENT, user_agent)
         .header(CONNECTION, "close")
         .body(Empty::new())
-        .map_err(|error| format!("cannot build the HTTP request: {error}"))
+        .map_err(|error| Cause::Setup(format!("cannot build the HTTP request: {error}")))
 }
 
 /// nginx's `return 444` rejects an unknown site by closing or resetting the connection.
-fn explain_no_response(error: &hyper::Error, wanted: Expected<'_>) -> String {
-    let cause = error
-        .source()
-        .and_then(|cause| cause.downcast_ref::<std::io::Error>());
-    let is_reset = cause.is_some_and(|cause| {
-        matches!(
-            cause.kind(),
-            ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof
-        )
-    });
-
-    if !wanted.has_host && (error.is_incomplete_message() || is_reset) {
-        return format!("connection closed; {HOST_HINT}");
-    }
-    text(error)
-}
-
-/// Returns whether an error reports a status with which a full server turns requests away.
-pub(crate) fn is_rejection(error: &str) -> bool {
-    [
-        StatusCode::SERVICE_UNAVAILABLE,
-        StatusCode::TOO_MANY_REQUESTS,
-    ]
-    .iter()
-    .any(|status| error.starts_with(&format!("returned {status}")))
-}
-
-fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), String> {
-    let why = match wanted.status {
-        [] if status.is_success() || status.is_redirection() => return Ok(()),
-        ranges if ranges.iter().any(|range| range.contains(&status.as_u16())) => return Ok(()),
-        [] => format!("returned {status}"),
-        [only] if only.start() == only.end() => {
-            format!("returned {status} instead of {}", only.start())
+fn explain_no_response(error: &hyper::Error, wanted: Expected<'_>) -> Cause {
+    match cause_of(error) {
+        Cause::Reset | Cause::Closed | Cause::Http(HttpError::ClosedBeforeResponse)
+            if !wanted.has_host =>
+        {
+            Cause::Closed.with_note(Note::TryHost)
         }
-        _ => format!("returned {status}, which is not listed in `status`"),
+        cause => cause,
+    }
+}
+
+fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), Cause> {
+    let is_accepted = match wanted.status {
+        [] => status.is_success() || status.is_redirection(),
+        ranges => ranges.iter().any(|range| range.contains(&status.as_u16())),
     };
+    if is_accepted {
+        return Ok(());
+    }
+
+    let cause = Cause::Http(HttpError::Status {
+        found: status,
+        accepted: wanted.status.to_vec(),
+    });
 
     // HAProxy returns 503 if no backend matches the site.
     let may_be_unknown_site = status.is_client_error() || status == StatusCode::SERVICE_UNAVAILABLE;
     if may_be_unknown_site && !wanted.has_host {
-        return Err(format!("{why}; {HOST_HINT}"));
+        return Err(cause.with_note(Note::TryHost));
     }
-    Err(why)
+    Err(cause)
 }
 
-fn validate_headers(headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), String> {
+fn validate_headers(headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), Cause> {
     let Some((name, value)) = wanted.header else {
         return Ok(());
     };
@@ -170,13 +150,15 @@ fn validate_headers(headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), Str
         return Ok(());
     }
 
-    Err(match found.iter().next() {
-        Some(other) => format!(
-            "header {name} is “{}” instead of “{value}”",
-            excerpt(other.as_bytes())
-        ),
-        None => format!("the response has no {name} header"),
-    })
+    let name = name.clone();
+    Err(Cause::Http(match found.iter().next() {
+        Some(other) => HttpError::WrongHeader {
+            name,
+            found: excerpt(other.as_bytes()),
+            wanted: value.clone(),
+        },
+        None => HttpError::MissingHeader { name },
+    }))
 }
 
 /// Buffers the start of a body and searches it for the expected text.
@@ -217,18 +199,16 @@ impl<'a> BodyPrefix<'a> {
         self.is_full() || (self.wanted.is_some() && self.found)
     }
 
-    fn validate(&self) -> Result<Option<u8>, String> {
+    fn validate(&self) -> Result<Option<u8>, Cause> {
         let wanted = match self.wanted {
             Some(wanted) if !self.found => wanted,
             _ => return Ok(percentage(&self.seen)),
         };
 
-        let place = if self.is_full() {
-            format!("the first {BODY_KIB} KiB of the body")
-        } else {
-            "the body".to_owned()
-        };
-        Err(format!("{place} does not contain “{}”", excerpt(wanted)))
+        Err(Cause::Http(HttpError::MissingText {
+            wanted: excerpt(wanted),
+            limit_kib: self.is_full().then_some(BODY_KIB),
+        }))
     }
 }
 
@@ -236,7 +216,7 @@ impl<'a> BodyPrefix<'a> {
 async fn validate_body(
     response: Response<Incoming>,
     wanted: Option<&str>,
-) -> Result<Option<u8>, String> {
+) -> Result<Option<u8>, Cause> {
     let mut prefix = BodyPrefix::new(wanted);
     let mut body = response.into_body();
     while !prefix.is_complete()
@@ -252,7 +232,7 @@ async fn validate_digest(
     response: Response<Incoming>,
     wanted: Option<&str>,
     digest: &str,
-) -> Result<Option<u8>, String> {
+) -> Result<Option<u8>, Cause> {
     let mut prefix = BodyPrefix::new(wanted);
     let mut md5 = md5::Context::new();
     let mut body = response.into_body();
@@ -263,17 +243,16 @@ async fn validate_digest(
 
     let found = format!("{:x}", md5.finalize());
     if found != digest {
-        return Err(format!(
-            "the digest of the body is {found} instead of {digest}"
-        ));
+        let wanted = digest.to_owned();
+        return Err(Cause::Http(HttpError::Digest { found, wanted }));
     }
     prefix.validate()
 }
 
 /// Returns the next piece of a body, or `None` at its end. Trailers are skipped.
-async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, String> {
+async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, Cause> {
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| text(&error))?;
+        let frame = frame.map_err(|error| cause_of(&error))?;
         if let Ok(data) = frame.into_data() {
             return Ok(Some(data));
         }
@@ -281,26 +260,26 @@ async fn next_data(body: &mut Incoming) -> Result<Option<Bytes>, String> {
     Ok(None)
 }
 
-fn text(error: &hyper::Error) -> String {
+fn cause_of(error: &hyper::Error) -> Cause {
     // If the connection fails before the request is written, hyper cancels the request and wraps
     // the real error.
     if error.is_canceled() {
         let cause = error.source().and_then(|cause| cause.downcast_ref());
         return match cause {
-            Some(cause) => text(cause),
-            None => "connection closed before the request was sent".to_owned(),
+            Some(cause) => cause_of(cause),
+            None => Cause::Http(HttpError::ClosedBeforeRequest),
         };
     }
     if error.is_incomplete_message() {
-        return "connection closed before the response was complete".to_owned();
+        return Cause::Http(HttpError::ClosedBeforeResponse);
     }
 
     match error.source() {
         Some(cause) => match cause.downcast_ref::<std::io::Error>() {
-            Some(cause) => io_text(cause),
-            None => format!("invalid HTTP/1 response: {error}: {cause}"),
+            Some(cause) => Cause::of_io(cause),
+            None => Cause::Http(HttpError::Invalid(format!("{error}: {cause}"))),
         },
-        None => format!("invalid HTTP/1 response: {error}"),
+        None => Cause::Http(HttpError::Invalid(error.to_string())),
     }
 }
 
@@ -308,6 +287,7 @@ fn text(error: &hyper::Error) -> String {
 mod tests {
     use std::time::Duration;
 
+    use onemac_core::attempt::Ending;
     use tokio::io::{AsyncWriteExt, duplex};
 
     use super::*;
@@ -326,7 +306,8 @@ mod tests {
             for (code, expected) in [(503, true), (429, true), (500, false), (404, false)] {
                 let status = StatusCode::from_u16(code).unwrap();
                 let error = validate_status(status, wanted).unwrap_err();
-                assert_eq!(is_rejection(&error), expected, "{error}");
+                let is_rejection = error.ending() == Some(Ending::Rejected);
+                assert_eq!(is_rejection, expected, "{error}");
             }
         }
     }
@@ -369,7 +350,8 @@ mod tests {
             let why = send_request(client, "/", "a", wanted, deadline)
                 .await
                 .unwrap_err();
-            assert_eq!(why.contains(HOST_HINT), !has_host, "{why}");
+            assert_eq!(why.to_string().contains("try `host`"), !has_host, "{why}");
+            assert_eq!(why.ending(), None, "a hint must not change the verdict");
         }
     }
 

@@ -1,6 +1,5 @@
 //! Checks a mail server's greeting and its reply to EHLO (RFC 5321, sections 3.1 and 3.2).
 
-use std::io;
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -8,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::bounded::BoundedStream;
 use crate::deadline::Deadline;
-use crate::failure::{excerpt, io_text};
+use crate::failure::{Cause, Step, excerpt};
 
 /// Maximum length of a reply line, in bytes. RFC 5321, section 4.5.3.1.5, allows 512.
 const LINE_MAX: u64 = 1024;
@@ -24,14 +23,14 @@ pub(crate) async fn greet(
     stream: BoundedStream,
     host: Option<&str>,
     deadline: Deadline,
-) -> Result<(), String> {
+) -> Result<(), Cause> {
     let mut stream = BufReader::new(stream);
-    expect(&mut stream, "220", "no greeting", deadline).await?;
+    expect(&mut stream, "220", Step::Greeting, deadline).await?;
 
     let uname = rustix::system::uname();
     let name = host.map_or_else(|| uname.nodename().to_string_lossy(), Into::into);
     send_line(&mut stream, &format!("EHLO {name}"), deadline).await?;
-    expect(&mut stream, "250", "no reply to EHLO", deadline).await?;
+    expect(&mut stream, "250", Step::EhloReply, deadline).await?;
 
     // The server would log a warning if we did not send QUIT and read its reply.
     tokio::spawn(timeout(QUIT_TIMEOUT, async move {
@@ -41,33 +40,33 @@ pub(crate) async fn greet(
     Ok(())
 }
 
-async fn send_line(stream: &mut Stream, line: &str, deadline: Deadline) -> Result<(), String> {
+async fn send_line(stream: &mut Stream, line: &str, deadline: Deadline) -> Result<(), Cause> {
     let line = format!("{line}\r\n");
     let written = deadline
-        .step("could not send EHLO", stream.write_all(line.as_bytes()))
+        .step(Step::SendingEhlo, stream.write_all(line.as_bytes()))
         .await?;
-    written.map_err(|error| io_text(&error))
+    Ok(written?)
 }
 
 async fn expect(
     stream: &mut Stream,
-    code: &str,
-    missing: &str,
+    code: &'static str,
+    step: Step,
     deadline: Deadline,
-) -> Result<(), String> {
-    let last = deadline
-        .step(missing, reply(stream))
-        .await?
-        .map_err(|error| io_text(&error))?;
+) -> Result<(), Cause> {
+    let last = deadline.step(step, reply(stream)).await??;
 
     if last.starts_with(code.as_bytes()) {
         return Ok(());
     }
-    Err(format!("replied “{}” instead of {code}", excerpt(&last)))
+    Err(Cause::SmtpReply {
+        found: excerpt(&last),
+        wanted: code,
+    })
 }
 
 /// Reads a reply and returns its last line, which is the one without a hyphen after the code.
-async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
+async fn reply(stream: &mut Stream) -> Result<Vec<u8>, Cause> {
     for _ in 0..LINES_MAX {
         let mut line = Vec::new();
         (&mut *stream)
@@ -76,7 +75,7 @@ async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
             .await?;
 
         match (line.last(), line.get(3)) {
-            (None, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            (None, _) => return Err(Cause::Closed),
             (Some(b'\n'), Some(b'-')) => {}
             // This includes a line that is too long or is cut off by the connection closing. Its
             // code is still used.
@@ -84,7 +83,7 @@ async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
         }
     }
 
-    Err(io::Error::other(format!(
-        "the reply has more than {LINES_MAX} lines"
-    )))
+    Err(Cause::SmtpReplyTooLong {
+        limit_lines: LINES_MAX,
+    })
 }

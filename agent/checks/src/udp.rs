@@ -7,7 +7,7 @@ use tokio::net::UdpSocket;
 
 use crate::bounded::Endpoints;
 use crate::deadline::Deadline;
-use crate::failure::io_text;
+use crate::failure::{Cause, Step};
 
 /// Sends a datagram. If `reply` is given, a response that starts with those bytes is required.
 /// Otherwise the check only fails on an ICMP error, such as port unreachable.
@@ -16,9 +16,9 @@ pub(crate) async fn probe(
     send: &BytePattern,
     reply: Option<&BytePattern>,
     deadline: Deadline,
-) -> Result<(), String> {
-    let response = match deadline.step("no response", exchange(ends, send)).await {
-        Ok(result) => result.map_err(|error| io_text(&error))?,
+) -> Result<(), Cause> {
+    let response = match deadline.step(Step::Response, exchange(ends, send)).await {
+        Ok(result) => result?,
         Err(timeout) if reply.is_some() => return Err(timeout),
         Err(_) => return Ok(()),
     };
@@ -27,7 +27,10 @@ pub(crate) async fn probe(
         && !wanted.matches_prefix(&response)
     {
         let prefix = BytePattern::from(&response[..response.len().min(wanted.len())]);
-        return Err(format!("replied {prefix} instead of {wanted}"));
+        return Err(Cause::UdpReply {
+            found: prefix,
+            wanted: wanted.clone(),
+        });
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Turns OpenSSL's errors into messages that name the problem and the fix.
+//! Sorts OpenSSL's errors by what the operator has to do about them.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use openssl::ssl::{self, SslRef};
 use openssl::x509::{GeneralNameRef, X509Ref};
 use openssl_sys as sys;
 
-use crate::failure::{excerpt, io_text};
+use crate::failure::{Cause, excerpt};
 
 /// OpenSSL reports an alert from the peer as this reason code plus the alert's number
 /// (`SSL_AD_REASON_OFFSET`).
@@ -24,115 +24,94 @@ const UNRECOGNIZED_NAME: i32 = 112;
 const CERTIFICATE_REQUIRED: i32 = 116;
 const NO_APPLICATION_PROTOCOL: i32 = 120;
 
+/// Why a TLS connection has failed. A string is OpenSSL's reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum TlsError {
+    /// The TCP connection has failed.
+    Transport(Box<Cause>),
+    Certificate(CertificateError),
+    ClientCertificateRequired,
+    ClientCertificateRejected(String),
+    AnonymousClientRejected(String),
+    HandshakeFailure {
+        has_client_cert: bool,
+    },
+    UnknownName,
+    NoHttp1,
+    Obsolete(String),
+    NotTls,
+    Other(String),
+}
+
+/// Why the server's certificate was rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum CertificateError {
+    WrongName { found: String, wanted: String },
+    Expired { days: i32 },
+    ExpiredCa,
+    NotYetValid,
+    SelfSigned,
+    UntrustedIssuer,
+    WrongSignature,
+    Other(&'static str),
+}
+
 /// Explains why the server's certificate was rejected, or returns `None` if it was not.
-pub(super) fn certificate(ssl: &SslRef, name: &str) -> Option<String> {
+pub(super) fn certificate(ssl: &SslRef, name: &str) -> Option<CertificateError> {
     let result = ssl.verify_result();
     let leaf = ssl.peer_cert_chain().and_then(|chain| chain.get(0));
 
     Some(match result.as_raw() {
         sys::X509_V_OK => return None,
         sys::X509_V_ERR_HOSTNAME_MISMATCH | sys::X509_V_ERR_IP_ADDRESS_MISMATCH => {
-            name_mismatch(leaf, name)
+            let valid_names = leaf.map(names).unwrap_or_default();
+            CertificateError::WrongName {
+                found: excerpt(valid_names.join(", ").as_bytes()),
+                wanted: name.to_owned(),
+            }
         }
         sys::X509_V_ERR_CERT_HAS_EXPIRED => match leaf.and_then(days_since_expiry) {
-            Some(0) => "the certificate expired less than a day ago".to_owned(),
-            Some(1) => "the certificate expired 1 day ago".to_owned(),
-            Some(days) => format!("the certificate expired {days} days ago"),
-            None => "a CA certificate in the chain has expired".to_owned(),
+            Some(days) => CertificateError::Expired { days },
+            None => CertificateError::ExpiredCa,
         },
-        sys::X509_V_ERR_CERT_NOT_YET_VALID => {
-            "the certificate is not valid yet; check this host's clock".to_owned()
-        }
-        sys::X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT => "the certificate is self-signed; set `ca` \
-                                                        to a copy of it, or set `verify: false`"
-            .to_owned(),
+        sys::X509_V_ERR_CERT_NOT_YET_VALID => CertificateError::NotYetValid,
+        sys::X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT => CertificateError::SelfSigned,
         sys::X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN
         | sys::X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT
         | sys::X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
-        | sys::X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE => {
-            "the certificate's issuer is not trusted; set `ca`, or make the server send its \
-             intermediate certificates"
-                .to_owned()
-        }
-        sys::X509_V_ERR_CERT_SIGNATURE_FAILURE => "the certificate was not signed by the trusted \
-                                                   CA of that name; check that `ca` is up to date"
-            .to_owned(),
-        _ => format!(
-            "the certificate is invalid: {}; replace it, or set `verify: false`",
-            result.error_string()
-        ),
+        | sys::X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE => CertificateError::UntrustedIssuer,
+        sys::X509_V_ERR_CERT_SIGNATURE_FAILURE => CertificateError::WrongSignature,
+        _ => CertificateError::Other(result.error_string()),
     })
 }
 
-fn name_mismatch(leaf: Option<&X509Ref>, name: &str) -> String {
-    let fix = if name.parse::<IpAddr>().is_ok() {
-        "; set `host` to a name in the certificate"
-    } else {
-        ""
-    };
-
-    let valid_names = leaf.map(names).unwrap_or_default();
-    if valid_names.is_empty() {
-        format!("the certificate is not valid for {name}{fix}")
-    } else {
-        let valid_names = excerpt(valid_names.join(", ").as_bytes());
-        format!("the certificate is for {valid_names}, not {name}{fix}")
-    }
-}
-
 /// Explains a failed handshake, read or write.
-pub(super) fn explain(error: &ssl::Error, has_client_cert: bool) -> String {
+pub(super) fn explain(error: &ssl::Error, has_client_cert: bool) -> TlsError {
     let Some(stack) = error.ssl_error() else {
-        let cause = error
-            .io_error()
-            .map_or_else(|| "connection closed".to_owned(), io_text);
-        return format!("TLS: {cause}");
+        let cause = error.io_error().map_or(Cause::Closed, Cause::of_io);
+        return TlsError::Transport(Box::new(cause));
     };
 
     let reason = reason(stack);
     match (alert(error), reason.as_str()) {
-        (Some(CERTIFICATE_REQUIRED), _) if !has_client_cert => {
-            "the server requires a client certificate; set `client_cert` and `client_key`"
-                .to_owned()
-        }
+        (Some(CERTIFICATE_REQUIRED), _) if !has_client_cert => TlsError::ClientCertificateRequired,
         (Some(alert), _)
             if CERTIFICATE_REJECTED.contains(&alert) || alert == CERTIFICATE_REQUIRED =>
         {
             if has_client_cert {
-                format!("the server rejected the client certificate ({reason})")
+                TlsError::ClientCertificateRejected(reason)
             } else {
-                format!(
-                    "the server rejected the handshake ({reason}); it may require `client_cert`"
-                )
+                TlsError::AnonymousClientRejected(reason)
             }
         }
-        (Some(HANDSHAKE_FAILURE), _) => {
-            let verb = if has_client_cert {
-                "rejects the"
-            } else {
-                "requires a"
-            };
-            format!(
-                "the server rejected the handshake: it has no cipher in common, or it {verb} \
-                 client certificate (`client_cert`)"
-            )
-        }
-        (Some(UNRECOGNIZED_NAME), _) => {
-            "the server rejected the server name (SNI); set `host` to a name it serves".to_owned()
-        }
-        (Some(NO_APPLICATION_PROTOCOL), _) => {
-            "the server does not offer HTTP/1.1; use `type: tls`".to_owned()
-        }
+        (Some(HANDSHAKE_FAILURE), _) => TlsError::HandshakeFailure { has_client_cert },
+        (Some(UNRECOGNIZED_NAME), _) => TlsError::UnknownName,
+        (Some(NO_APPLICATION_PROTOCOL), _) => TlsError::NoHttp1,
         (Some(PROTOCOL_VERSION), _)
         | (None, "unsupported protocol" | "dh key too small" | "wrong signature type")
-        | (None, "legacy sigalg disallowed or unsupported") => format!(
-            "the server only offers obsolete TLS ({reason}); update it, or set `verify: false` to \
-             accept TLS 1.0 and weak keys"
-        ),
-        (None, "wrong version number" | "packet length too long") => {
-            "the server's response is not TLS; check the `port` and `type` of the check".to_owned()
-        }
-        _ => format!("TLS: {reason}"),
+        | (None, "legacy sigalg disallowed or unsupported") => TlsError::Obsolete(reason),
+        (None, "wrong version number" | "packet length too long") => TlsError::NotTls,
+        _ => TlsError::Other(reason),
     }
 }
 

@@ -8,6 +8,7 @@ mod errors;
 mod files;
 mod session;
 mod stream;
+mod text;
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -18,6 +19,8 @@ use tokio_openssl::SslStream;
 
 use crate::bounded::BoundedStream;
 use crate::deadline::Deadline;
+use crate::failure::{Cause, Step};
+pub(crate) use errors::TlsError;
 use stream::TlsStream;
 
 /// The ALPN list of an `https` check, in wire format.
@@ -32,22 +35,23 @@ pub(crate) async fn handshake(
     base: &Path,
     alpn: Option<&[u8]>,
     deadline: Deadline,
-) -> Result<TlsStream, String> {
+) -> Result<TlsStream, Cause> {
     let name = options.name.clone().unwrap_or_else(|| address.to_string());
-    let ssl = session::new(options, &name, base, alpn)?;
-    let mut stream = SslStream::new(ssl, stream).map_err(|error| errors::library(&error))?;
+    let ssl = session::new(options, &name, base, alpn).map_err(Cause::Setup)?;
+    let mut stream =
+        SslStream::new(ssl, stream).map_err(|error| Cause::Setup(errors::library(&error)))?;
     let has_client_cert = options.client.is_some();
 
     let connect = Pin::new(&mut stream).connect();
-    let Err(error) = deadline.step("no TLS handshake", connect).await? else {
+    let Err(error) = deadline.step(Step::TlsHandshake, connect).await? else {
         return Ok(TlsStream::new(stream, has_client_cert));
     };
 
     // OpenSSL records a verification result even when it is told to ignore it.
     if options.verify
-        && let Some(why) = errors::certificate(stream.ssl(), &name)
+        && let Some(rejection) = errors::certificate(stream.ssl(), &name)
     {
-        return Err(why);
+        return Err(Cause::Tls(TlsError::Certificate(rejection)));
     }
-    Err(errors::explain(&error, has_client_cert))
+    Err(Cause::Tls(errors::explain(&error, has_client_cert)))
 }

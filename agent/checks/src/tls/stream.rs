@@ -14,6 +14,7 @@ use tokio_openssl::SslStream;
 use super::errors;
 use crate::bounded::BoundedStream;
 use crate::deadline::Deadline;
+use crate::failure::{Cause, Step};
 
 #[derive(Debug)]
 pub(crate) struct TlsStream {
@@ -31,13 +32,13 @@ impl TlsStream {
 
     /// Closes a connection on which nothing was sent. Fails if the server then rejects the client
     /// certificate.
-    pub(crate) async fn close(mut self, deadline: Deadline) -> Result<(), String> {
+    pub(crate) async fn close(mut self, deadline: Deadline) -> Result<(), Cause> {
         let is_undecided =
             self.has_client_cert && self.inner.ssl().version2() == Some(SslVersion::TLS1_3);
 
         // It is not a failure if the server has already closed its end.
         let _ = deadline
-            .step("no TLS shutdown", self.inner.shutdown())
+            .step(Step::TlsShutdown, self.inner.shutdown())
             .await;
         if !is_undecided {
             return Ok(());
@@ -45,15 +46,17 @@ impl TlsStream {
 
         let mut byte = [0];
         let read = self.inner.read(&mut byte);
-        match deadline.step("no TLS shutdown", read).await {
-            Ok(Err(error)) if is_alert(&error) => Err(self.explain(error).to_string()),
+        match deadline.step(Step::TlsShutdown, read).await {
+            Ok(Err(error)) if is_alert(&error) => Err(self.explain(error).into()),
             _ => Ok(()),
         }
     }
 
     fn explain(&self, error: io::Error) -> io::Error {
         match tls_error(&error) {
-            Some(error) => io::Error::other(errors::explain(error, self.has_client_cert)),
+            Some(error) => {
+                io::Error::other(Cause::Tls(errors::explain(error, self.has_client_cert)))
+            }
             None => error,
         }
     }

@@ -1,4 +1,7 @@
-//! Short, one-line descriptions of why a check attempt failed.
+//! Why a check attempt failed. It is data until it is displayed, as one short line.
+
+mod cause;
+mod text;
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -10,21 +13,16 @@ use onemac_config::Protocol;
 use onemac_core::attempt::Ending;
 use onemac_core::report::OTHER_FAILURES;
 
+pub(crate) use self::cause::{Cause, CommandError, DnsError, HttpError, Note, Step};
+
 /// Maximum length of text quoted from a server or command, in bytes. It has to fit on one log line.
 pub(crate) const MAX_EXCERPT_LEN: usize = 200;
-
-/// The error of an endpoint whose port is closed.
-pub(crate) const REFUSED: &str = "connection refused";
-
-/// The errors of an endpoint that accepts a connection, but drops it without an answer.
-pub(crate) const RESET: &str = "connection reset";
-pub(crate) const CLOSED: &str = "connection closed";
 
 /// The reason why an attempt failed, with the address and protocol if the check has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     place: Option<(SocketAddr, Protocol)>,
-    why: String,
+    cause: Box<Cause>,
     /// The other endpoints that also failed.
     others: Vec<(SocketAddr, Protocol)>,
     exit_code: Option<i32>,
@@ -47,17 +45,17 @@ impl Failure {
         Failure { ending, ..self }
     }
 
-    pub(crate) fn of_command(why: String, exit_code: Option<i32>) -> Self {
+    pub(crate) fn of_command(cause: Cause, exit_code: Option<i32>) -> Self {
         Failure {
             exit_code,
-            ..why.into()
+            ..cause.into()
         }
     }
 
-    pub(crate) fn at(address: SocketAddr, protocol: Protocol, why: String) -> Self {
+    pub(crate) fn at(address: SocketAddr, protocol: Protocol, cause: Cause) -> Self {
         Failure {
             place: Some((address, protocol)),
-            ..why.into()
+            ..cause.into()
         }
     }
 
@@ -73,11 +71,11 @@ impl Failure {
 }
 
 /// Creates a failure that has no endpoint, such as a failed command or a configuration error.
-impl From<String> for Failure {
-    fn from(why: String) -> Self {
+impl From<Cause> for Failure {
+    fn from(cause: Cause) -> Self {
         Failure {
             place: None,
-            why,
+            cause: Box::new(cause),
             others: Vec::new(),
             exit_code: None,
             ending: Ending::Failed,
@@ -90,7 +88,7 @@ impl fmt::Display for Failure {
         if let Some((address, protocol)) = self.place {
             write!(f, "{address}/{protocol}: ")?;
         }
-        f.write_str(&self.why)?;
+        write!(f, "{}", self.cause)?;
 
         let first = self.place.map(|(address, _)| address.ip());
         let addresses: BTreeSet<IpAddr> = self
@@ -114,16 +112,7 @@ impl Error for Failure {}
 
 /// Returns the message of an I/O error, without the error number.
 pub(crate) fn io_text(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => REFUSED.to_owned(),
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => RESET.to_owned(),
-        io::ErrorKind::AddrNotAvailable => "the address is not on this host".to_owned(),
-        io::ErrorKind::UnexpectedEof => CLOSED.to_owned(),
-        _ => {
-            let text = error.to_string();
-            text.split(" (os error").next().unwrap_or(&text).to_owned()
-        }
-    }
+    Cause::of_io(error).to_string()
 }
 
 /// Sanitises text from a server or command into one line of at most [`MAX_EXCERPT_LEN`] bytes
@@ -154,15 +143,18 @@ mod tests {
     #[test]
     fn formats_failure_on_one_line() {
         let place = "192.0.2.53:53".parse().unwrap();
-        let failure = Failure::at(place, Protocol::Udp, "no response within 500 ms".to_owned());
+        let timeout = Cause::TimedOut {
+            step: Step::Response,
+            limit: std::time::Duration::from_millis(500),
+        };
+        let failure = Failure::at(place, Protocol::Udp, timeout);
         assert_eq!(
             failure.to_string(),
             "192.0.2.53:53/udp: no response within 500 ms"
         );
         let with = |others: &[&str]| {
-            let at = |address: &&str| {
-                Failure::at(address.parse().unwrap(), Protocol::Tcp, String::new())
-            };
+            let at =
+                |address: &&str| Failure::at(address.parse().unwrap(), Protocol::Tcp, Cause::Reset);
             failure
                 .clone()
                 .with_others(others.iter().map(at))
@@ -179,12 +171,12 @@ mod tests {
         let v6 = Failure::at(
             "[2001:db8::1]:25".parse().unwrap(),
             Protocol::Tcp,
-            "connection refused".to_owned(),
+            Cause::Refused,
         );
         assert_eq!(v6.to_string(), "[2001:db8::1]:25/tcp: connection refused");
         assert_eq!(
-            Failure::from("ended with 1".to_owned()).to_string(),
-            "ended with 1"
+            Failure::from(Cause::Closed).to_string(),
+            "connection closed"
         );
     }
 
