@@ -11,6 +11,10 @@ pub const OVERLOADED_PER_MILLE: u16 = 10;
 /// The state of a host's services by name. Those in the default state are omitted.
 pub type Loads = BTreeMap<String, ServiceLoad>;
 
+/// How many milliseconds the retry of a health check takes over TCP, for each service that the host
+/// serves only because its timeouts are excused.
+pub type RetryTimes = BTreeMap<String, u32>;
+
 /// The state of one service on one host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceLoad {

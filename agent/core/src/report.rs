@@ -14,7 +14,7 @@ use crate::compat::OLDEST_PROTOCOL;
 use crate::delivery::{Delivery, PerVersion};
 use crate::generation::Generation;
 use crate::grade::Grade;
-use crate::load::Loads;
+use crate::load::{Loads, RetryTimes};
 use crate::probe_results::ProbeResults;
 use crate::slices::SliceSet;
 use crate::unhealthy::Unhealthy;
@@ -239,6 +239,9 @@ pub struct Details {
     /// The load on the host's services, and the shares that it asks for.
     #[serde(default, deserialize_with = "crate::compat::recording::appended")]
     pub loads: Loads,
+    /// How slow the host's overloaded servers are.
+    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    pub retry_times: RetryTimes,
 }
 
 impl Details {
@@ -255,6 +258,7 @@ impl Details {
         },
         faults: Vec::new(),
         loads: Loads::new(),
+        retry_times: RetryTimes::new(),
     };
 }
 

@@ -8,15 +8,16 @@ mod retry;
 use std::pin::pin;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use onemac_config::{CheckKind, Protocol};
-use onemac_core::attempt::{Attempt, Ending};
+use onemac_core::attempt::{Attempt, Ending, TcpRetry, TimeoutSeries};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::activity::{Observation, observe};
+use self::retry::Outcome;
 use crate::checker::Checker;
 use crate::failure::Failure;
 use crate::runner::Job;
@@ -34,20 +35,15 @@ const MAX_OBSERVATION: Duration = Duration::from_secs(1);
 /// How long a result waits for an observation that is late because the host is short of CPU time.
 const OBSERVATION_GRACE: Duration = Duration::from_secs(2);
 
-/// A server that has failed its check without replying to any client is observed only during one
-/// of this many attempts. It has probably lost its clients, and every tap slows other traffic.
-const SILENT_SERVER_STRIDE: u32 = 16;
-
 /// Watches the server during the attempts of one check.
 pub(crate) struct Watch {
     job: Job,
     sockets: Arc<Semaphore>,
     /// The retry that is running, if any.
-    retry: JoinSet<Option<Duration>>,
-    /// Number of consecutive timeouts during which no reply was seen and no retry passed.
-    silent_timeouts: u32,
-    /// Whether the server has replied to clients during the current series of timeouts.
-    has_replied: bool,
+    retry: JoinSet<Outcome>,
+    /// When it was started, if it uses only TCP.
+    tcp_retry_started_at: Option<Instant>,
+    timeouts: TimeoutSeries,
 }
 
 impl Watch {
@@ -56,8 +52,8 @@ impl Watch {
             job,
             sockets,
             retry: JoinSet::new(),
-            silent_timeouts: 0,
-            has_replied: false,
+            tcp_retry_started_at: None,
+            timeouts: TimeoutSeries::default(),
         }
     }
 
@@ -82,9 +78,9 @@ impl Watch {
                 Ok(()) => Ending::Passed,
                 Err(failure) => failure.ending,
             },
-            retry_passed_after: self.retry.try_join_next().and_then(Result::ok).flatten(),
             ..Attempt::default()
         };
+        self.report_retry(&mut attempt);
 
         if matches!(attempt.ending, Ending::TimedOut | Ending::Retransmitted)
             && let Some(observer) = observer
@@ -93,39 +89,38 @@ impl Watch {
             attempt.activity = observation.explaining(slow_protocol(&result));
         }
 
-        self.record_signs_of_life(attempt);
+        self.timeouts.record(attempt);
         if let Err(failure) = &result
-            && self.needs_retry(attempt, slow_protocol(&result))
+            && self.needs_retry(attempt, failure)
         {
             self.start_retry(failure);
         }
         (result, attempt)
     }
 
-    fn record_signs_of_life(&mut self, attempt: Attempt) {
-        let has_timed_out = attempt.ending == Ending::TimedOut;
-        let has_replies = attempt.activity.replies > 0;
-        self.has_replied = has_timed_out && (self.has_replied || has_replies);
+    /// Adds the progress of the retry to an attempt.
+    fn report_retry(&mut self, attempt: &mut Attempt) {
+        let Some(joined) = self.retry.try_join_next() else {
+            let elapsed = self.tcp_retry_started_at.map(|at| at.elapsed());
+            attempt.tcp_retry = elapsed.map(TcpRetry::Running);
+            return;
+        };
 
-        // `start_observer` observes a server less often while it stays silent.
-        if has_timed_out && !has_replies && attempt.retry_passed_after.is_none() {
-            self.silent_timeouts = self.silent_timeouts.wrapping_add(1);
-        } else {
-            self.silent_timeouts = 0;
+        let is_tcp = self.tcp_retry_started_at.take().is_some();
+        if let Ok(outcome) = joined {
+            attempt.retry_passed_after = outcome.has_passed.then_some(outcome.duration);
+            attempt.tcp_retry = is_tcp.then_some(TcpRetry::Ended(outcome.duration));
         }
     }
 
     /// Returns whether a failed attempt calls for a patient retry. That runs in the background, and
     /// a later attempt reports it.
-    fn needs_retry(&self, attempt: Attempt, protocol: Protocol) -> bool {
-        // A server that replies to clients and has no backlog may be busy, or may have lost its
-        // upstream.
-        if attempt.activity.replies > 0 {
-            return !attempt.activity.has_backlog;
-        }
+    fn needs_retry(&self, attempt: Attempt, failure: &Failure) -> bool {
+        let is_tcp = is_tcp_only(failure);
+        let is_comparable = is_tcp && self.job.watched.is_some();
 
-        // One that has since lost its clients may be needed again, if it is slow but correct.
-        self.has_replied && protocol == Protocol::Tcp
+        self.timeouts.needs_proof(attempt.activity, is_tcp)
+            || (is_comparable && self.timeouts.needs_timing(self.job.check.fall))
     }
 
     /// Starts an observation that ends shortly before the attempt times out, or later if its
@@ -136,8 +131,7 @@ impl Watch {
             return None;
         }
 
-        let is_silent = self.silent_timeouts >= u32::from(self.job.check.fall);
-        if is_silent && !self.silent_timeouts.is_multiple_of(SILENT_SERVER_STRIDE) {
+        if !self.timeouts.needs_observation(self.job.check.fall) {
             return None;
         }
 
@@ -175,11 +169,13 @@ impl Watch {
             return;
         };
 
+        self.tcp_retry_started_at = is_tcp_only(failure).then(Instant::now);
+
         let job = self.job.clone();
         self.retry.spawn(async move {
-            let duration = retry::retry(&job.check.kind, &job.target, &endpoints).await;
+            let outcome = retry::retry(&job.check.kind, &job.target, &endpoints).await;
             drop(permits);
-            duration
+            outcome
         });
     }
 }
@@ -187,13 +183,13 @@ impl Watch {
 /// Returns UDP if a datagram went unanswered.
 fn slow_protocol(result: &Result<(), Failure>) -> Protocol {
     match result {
-        Err(failure)
-            if failure
-                .endpoints()
-                .all(|(_, protocol)| protocol == Protocol::Tcp) =>
-        {
-            Protocol::Tcp
-        }
+        Err(failure) if is_tcp_only(failure) => Protocol::Tcp,
         _ => Protocol::Udp,
     }
+}
+
+fn is_tcp_only(failure: &Failure) -> bool {
+    failure
+        .endpoints()
+        .all(|(_, protocol)| protocol == Protocol::Tcp)
 }

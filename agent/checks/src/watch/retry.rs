@@ -6,30 +6,35 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use onemac_config::{CheckKind, Protocol};
-use onemac_core::attempt::Ending;
+use onemac_core::attempt::{Ending, TCP_PATIENCE};
 
 use crate::checker::{Target, check_once};
-
-/// How much longer than the check's timeout a retry over TCP waits.
-const TCP_PATIENCE: Duration = Duration::from_secs(15);
 
 /// Waiting does not help if a datagram has been dropped, so UDP gets many short tries.
 const UDP_TRIES: usize = 20;
 const UDP_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Returns how long it took until every endpoint had passed, or `None` if one did not.
+pub(super) struct Outcome {
+    /// Whether every endpoint has passed.
+    pub(super) has_passed: bool,
+    pub(super) duration: Duration,
+}
+
 pub(super) async fn retry(
     kind: &CheckKind,
     target: &Target,
     endpoints: &[(SocketAddr, Protocol)],
-) -> Option<Duration> {
+) -> Outcome {
     let started = Instant::now();
     let retries = endpoints
         .iter()
         .map(|&(address, protocol)| passes(kind, target, address, protocol));
 
     let results = join_all(retries).await;
-    (!results.contains(&false)).then(|| started.elapsed())
+    Outcome {
+        has_passed: !results.contains(&false),
+        duration: started.elapsed(),
+    }
 }
 
 async fn passes(

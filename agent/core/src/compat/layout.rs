@@ -9,7 +9,7 @@ use super::Capability;
 use crate::delivery::PerVersion;
 use crate::generation::Generation;
 use crate::grade::Grade;
-use crate::load::Loads;
+use crate::load::{Loads, RetryTimes};
 use crate::probe_results::ProbeResults;
 use crate::report::{Details, EncodedFault};
 
@@ -26,6 +26,8 @@ pub struct Layout {
     pub grade: Grade,
     /// Since protocol 12.
     pub loads: Loads,
+    /// Since protocol 14.
+    pub retry_times: RetryTimes,
 }
 
 /// The fields that protocol 8 added.
@@ -56,6 +58,7 @@ impl From<Details> for Layout {
             grade,
             faults,
             loads,
+            retry_times,
         } = details;
 
         let v9 = V9Fields {
@@ -74,6 +77,7 @@ impl From<Details> for Layout {
             faults,
             grade,
             loads,
+            retry_times,
         }
     }
 }
@@ -91,6 +95,7 @@ impl From<Layout> for Details {
             faults,
             grade,
             mut loads,
+            mut retry_times,
         } = layout;
 
         let grade = if Capability::Grades.is_in(protocol) {
@@ -101,6 +106,9 @@ impl From<Layout> for Details {
         if !Capability::Load.is_in(protocol) {
             loads.clear();
         }
+        if !Capability::RetryTimes.is_in(protocol) {
+            retry_times.clear();
+        }
 
         Details {
             protocol,
@@ -110,6 +118,7 @@ impl From<Layout> for Details {
             grade,
             faults,
             loads,
+            retry_times,
         }
     }
 }

@@ -56,6 +56,8 @@ pub enum Capability {
     RealServerDeploys,
     /// Exchanges the connections of `local` servers, and those that drained servers have left.
     RealServerConnections,
+    /// Sends its [`RetryTimes`](crate::load::RetryTimes).
+    RetryTimes,
 }
 
 impl Capability {
@@ -80,6 +82,7 @@ impl Capability {
             | Self::HeldDownKeepsRole
             | Self::RealServerDeploys => 12,
             Self::RealServerConnections => 13,
+            Self::RetryTimes => 14,
         };
         protocol >= first
     }

@@ -5,6 +5,7 @@
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use super::Node;
 use crate::load::{Loads, ServiceLoad, Share};
@@ -40,6 +41,27 @@ impl Node {
         hosts
             .filter(|host| !ineligible.contains_key(*host))
             .collect()
+    }
+
+    /// Returns the [retry time](crate::load::RetryTimes) that a peer last published for a service.
+    pub fn retry_time_of(&self, peer: &str, service: &str) -> Option<Duration> {
+        let time_ms = *self.details_of(peer).retry_times.get(service)?;
+        Some(Duration::from_millis(time_ms.into()))
+    }
+
+    /// Returns whether this host gets clients of a service, or is left out only for its health.
+    pub fn is_eligible_if_healthy(&self, service: &str) -> bool {
+        let (Some(view), Some(service)) = (self.view(), self.cluster.service(service)) else {
+            return false;
+        };
+
+        let mut members = view.members.clone();
+        if let Some(me) = members.get_mut(&self.me) {
+            me.unhealthy.clear();
+        }
+        !service
+            .ineligible(&self.cluster, &members)
+            .contains_key(&self.me)
     }
 
     /// Returns whether the hosts agree, and each has acquired its slices of a service.

@@ -518,6 +518,7 @@ impl Agent {
             config_keys: self.configs.active_with_digests().keys.clone(),
             generation: self.configs.generation(),
             faults: self.faults.clone(),
+            retry_times: self.retry_times(),
             ..self.node.own_details()
         };
         if !self.faults.is_empty() && self.peers_decode_faults() {

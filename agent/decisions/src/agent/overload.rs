@@ -1,6 +1,7 @@
 //! Feeds health checks and load measurements to [`crate::overload`], and applies its conclusions.
 
 use onemac_core::attempt::Attempt;
+use onemac_core::load::RetryTimes;
 use onemac_core::time::Time;
 
 use super::Agent;
@@ -24,12 +25,22 @@ impl Agent {
         }
 
         let own = self.own_state(service);
-        let verdict = self.overloads.judge_attempt(at, check, attempt, own);
+        let mut verdict = self.overloads.judge_attempt(at, check, attempt, own);
 
         if let Some(state) = self.overloads.get(service)
             && let Some(is_closed) = state.server.is_port_closed()
         {
             self.set_port_closed(now, service, is_closed);
+        }
+
+        if verdict != Verdict::Leave
+            && let Some(excused) = self
+                .overloads
+                .excuse_by_comparison(at, &self.node, check, attempt, own)
+        {
+            verdict = Verdict::Excused;
+            let inputs = self.healths.readmit(at, service, &[excused]);
+            self.handle_all(now, inputs);
         }
 
         let input = match (verdict, result) {
@@ -75,6 +86,11 @@ impl Agent {
         self.overloads.record_traffic(&self.node, rate);
     }
 
+    pub(super) fn retry_times(&self) -> RetryTimes {
+        self.overloads
+            .retry_times(|service| self.healths.unhealthy_reason(service).is_none())
+    }
+
     fn return_if_needed(&mut self, now: Time, service: &str) {
         let Some(checks) = self.overloads.end_failed_trial(now, service) else {
             return;
@@ -91,6 +107,7 @@ impl Agent {
         let leader = self.overloads.leader_of(service);
         OwnState {
             is_healthy: self.healths.unhealthy_reason(service).is_none(),
+            held_down_until: self.healths.held_down_until(service),
             shedding: self.shares.shedding(self.configs.active(), leader),
         }
     }

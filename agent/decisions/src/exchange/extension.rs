@@ -52,12 +52,14 @@ pub fn decode(list: &[RunId]) -> Details {
     let (v9, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     let (faults, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     let (grade, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    let (loads, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     Layout {
         v8,
         v9,
         faults,
         grade,
-        loads: postcard::from_bytes(rest).unwrap_or_default(),
+        loads,
+        retry_times: postcard::from_bytes(rest).unwrap_or_default(),
     }
     .into()
 }
@@ -146,10 +148,26 @@ mod tests {
     }
 
     #[test]
-    fn recorded_details_may_end_before_the_loads() {
+    fn retry_times_follow_the_loads() {
+        let details = Details {
+            protocol: 14,
+            retry_times: [("web".into(), 1500)].into(),
+            ..Details::UNKNOWN
+        };
+
+        let list = append(Vec::new(), &details);
+        assert_eq!(list.concat()[25..33], *b"\0\x01\x03web\xdc\x0b");
+        assert_eq!(decode(&list), details);
+        assert!(details.limited_to(13).retry_times.is_empty());
+    }
+
+    #[test]
+    fn recorded_details_may_end_before_the_appended_fields() {
         let recorded = postcard::to_stdvec(&Details::UNKNOWN).unwrap();
-        let without_loads = &recorded[..recorded.len() - 1];
-        assert_eq!(postcard::from_bytes(without_loads), Ok(Details::UNKNOWN));
+        for missing_fields in 1..=2 {
+            let older = &recorded[..recorded.len() - missing_fields];
+            assert_eq!(postcard::from_bytes(older), Ok(Details::UNKNOWN));
+        }
     }
 
     #[test]
@@ -173,7 +191,7 @@ mod tests {
                 }
             )
             .concat(),
-            b"onemac+8\x11\0\x0a\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
+            b"onemac+8\x12\0\x0a\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
         );
     }
 }

@@ -4,6 +4,7 @@
 //! trial shows that they can carry its clients. That changes the health that a host reports, not
 //! how owners follow from the reports, so it also works beside older releases.
 
+mod comparison;
 mod debounced;
 mod hosts;
 mod server;
@@ -21,6 +22,7 @@ use onemac_core::attempt::{Attempt, Ending};
 use onemac_core::node::Node;
 use onemac_core::time::Time;
 
+pub use self::comparison::RETRY_MARGIN;
 use self::debounced::Debounced;
 use self::hosts::Peers;
 pub use self::hosts::{AFTERMATH, CRITICAL_AFTER, HostLoads, OverloadedHost};
@@ -56,6 +58,7 @@ pub(crate) enum Verdict {
 #[derive(Clone, Copy)]
 pub(crate) struct OwnState {
     pub is_healthy: bool,
+    pub held_down_until: Option<Time>,
     pub shedding: Shedding,
 }
 
@@ -217,8 +220,10 @@ impl Overloads {
     }
 
     fn peers(&self, now: Time, service: &str) -> Peers {
+        // A follower without ports, such as `default`, gets no readings and knows nothing.
         let by_service = self
             .linked(service)
+            .filter(|state| state.server.sockets.is_some())
             .map(|state| state.hosts.peers(now, &self.me));
         by_service.max().unwrap_or(Peers::Uncertain)
     }

@@ -1,5 +1,7 @@
 //! What the checks, the sockets and the `load_signal` command say about the server on this host.
 
+use std::time::Duration;
+
 use onemac_config::{AllFailed, Check, CheckKind, Mode, Service};
 use onemac_core::attempt::{Attempt, Ending};
 use onemac_core::load::OVERLOADED_PER_MILLE;
@@ -66,6 +68,28 @@ impl LocalServer {
     /// Returns whether the check with this index has timed out `fall` times in a row.
     pub(super) fn fails_without_excuses(&self, index: usize) -> bool {
         self.checks[index].failures_in_a_row >= self.config.check[index].fall
+    }
+
+    /// Returns the longest retry time of the checks that fail without excuses.
+    pub(super) fn retry_time(&self) -> Option<Duration> {
+        let failing = (0..self.checks.len()).filter(|index| self.fails_without_excuses(*index));
+        failing
+            .filter_map(|index| self.checks[index].retry_time)
+            .max()
+    }
+
+    /// Lets a passed retry make up for the failures of the check with this index, and returns the
+    /// check. Returns `None` if those failures must count.
+    pub(super) fn accept_retry(&mut self, index: usize, is_held_down: bool) -> Option<Check> {
+        let history = self.checks.get(index)?;
+        let has_timed_out = history.last_ending == Some(Ending::TimedOut);
+        let is_held_down_for_errors = is_held_down && history.has_hard_failure();
+        if !has_timed_out || is_held_down_for_errors || !self.tolerates_timeouts() {
+            return None;
+        }
+
+        self.checks[index].forget_errors();
+        Some(self.config.check[index].clone())
     }
 
     /// Returns the checks for which the server was too busy, unless it has broken down since.

@@ -1,5 +1,5 @@
 use onemac_config::{AllFailed, CheckKind, LoadSignal, Mode, PortRange};
-use onemac_core::attempt::{Activity, Ending, SEVERAL};
+use onemac_core::attempt::{Activity, Ending, SEVERAL, TcpRetry};
 
 use super::signal::UNQUANTIFIED_PER_MILLE;
 use super::*;
@@ -88,6 +88,27 @@ fn passed_retry_expires() {
 
     assert!(state.record_attempt(at(10), 0, timeout(REPLYING), true));
     assert!(!state.record_attempt(at(11), 0, timeout(REPLYING), true));
+}
+
+#[test]
+fn retry_time_includes_a_running_retry_and_ends_with_the_timeouts() {
+    let mut state = service(|config| config.check[0].fall = 2);
+    let seconds = Duration::from_secs;
+
+    for (ending, retry, expected) in [
+        (Ending::TimedOut, TcpRetry::Ended(seconds(2)), None),
+        (Ending::TimedOut, TcpRetry::Running(seconds(1)), Some(2)),
+        (Ending::TimedOut, TcpRetry::Running(seconds(3)), Some(3)),
+        (Ending::TimedOut, TcpRetry::Ended(seconds(1)), Some(1)),
+        (Ending::Refused, TcpRetry::Running(seconds(1)), None),
+    ] {
+        let attempt = Attempt {
+            tcp_retry: Some(retry),
+            ..ended(ending)
+        };
+        state.record_attempt(at(1), 0, attempt, true);
+        assert_eq!(state.retry_time(), expected.map(seconds), "{attempt:?}");
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use onemac_config::Check;
-use onemac_core::attempt::{Activity, Attempt, Ending, SEVERAL};
+use onemac_core::attempt::{Activity, Attempt, Ending, SEVERAL, TcpRetry};
 use onemac_core::time::Time;
 
 use super::{AFTERMATH, READING_INTERVAL};
@@ -34,6 +34,8 @@ pub(super) struct CheckHistory {
     /// Whether the latest attempt is a timeout that overload explains.
     pub(super) is_excusable: bool,
     pub(super) failures_in_a_row: u8,
+    /// How long the latest retry over TCP took, or the running one if it has already taken longer.
+    pub(super) retry_time: Option<Duration>,
     /// The worst of the latest series of failures.
     worst_failure: FailureKind,
     /// The time of the latest excusable timeout, unless the server has failed otherwise since.
@@ -49,6 +51,7 @@ impl CheckHistory {
     /// Records an attempt that was made while the service was healthy, or was not.
     pub(super) fn record(&mut self, at: Time, check: &Check, attempt: Attempt, is_healthy: bool) {
         self.record_ending(attempt.ending);
+        self.record_retry_time(attempt);
         self.is_excusable = self.record_evidence(at, check, attempt);
 
         match attempt.ending {
@@ -63,6 +66,11 @@ impl CheckHistory {
     /// Returns whether the latest series of failures includes one that load does not explain.
     pub(super) fn has_hard_failure(&self) -> bool {
         self.worst_failure == FailureKind::Hard
+    }
+
+    /// Lets timeouts be excused again after refusals or wrong answers.
+    pub(super) fn forget_errors(&mut self) {
+        self.worst_failure = FailureKind::Timeout;
     }
 
     /// Returns whether rejections have only just made the check fail. One more may have been under
@@ -127,6 +135,16 @@ impl CheckHistory {
     pub(super) fn forget_overload(&mut self) {
         self.suspected_until = Time::default();
         self.overloaded_until = Time::default();
+    }
+
+    fn record_retry_time(&mut self, attempt: Attempt) {
+        self.retry_time = match (attempt.ending, attempt.tcp_retry) {
+            (Ending::TimedOut, Some(TcpRetry::Running(elapsed))) => {
+                self.retry_time.max(Some(elapsed))
+            }
+            (Ending::TimedOut, Some(TcpRetry::Ended(duration))) => Some(duration),
+            _ => None,
+        };
     }
 
     fn record_ending(&mut self, ending: Ending) {

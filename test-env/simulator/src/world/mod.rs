@@ -35,7 +35,9 @@ use onemac_decisions::core_config;
 pub use self::counts::Counts;
 use self::events::{Event, EventQueue};
 pub use self::host::Host;
-pub use self::observer::{Observer, Severity, ToleratedOverlaps, Violation, WorldChange};
+pub use self::observer::{
+    NoopObserver, Observer, Severity, ToleratedOverlaps, Violation, WorldChange,
+};
 pub use self::probes::max_hold_down;
 pub use self::relay::{ENTRY_LIFETIME, NeighbourCache, VIPS};
 use self::router::RouterState;

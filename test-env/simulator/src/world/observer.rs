@@ -118,7 +118,7 @@ pub trait Observer {
 }
 
 /// Observer that checks nothing.
-struct NoopObserver;
+pub struct NoopObserver;
 
 impl Observer for NoopObserver {}
 

@@ -1,13 +1,16 @@
 //! Tests which hosts stay in service when their servers are busy, slow or broken.
 
+mod comparison;
+mod random;
 mod server;
 mod site;
 
 use onemac_config::{AllFailed, Balance};
+use onemac_core::service::{Mode, Service};
 use onemac_decisions::overload::{AFTERMATH, CRITICAL_AFTER, FIRST_TRIAL_WAIT, WARNING_READINGS};
 
 use self::server::{CAPACITY, Excess, State};
-use self::site::{FALL, RISE, Site};
+use self::site::{FALL, RISE, SERVICE, Site};
 
 /// The time in which every host notices that an overload has begun or ended.
 const WARNING_SECONDS: u64 = WARNING_READINGS as u64 + 1;
@@ -85,6 +88,21 @@ fn broken_server_behind_a_queue_leaves_and_stays_out() {
             assert!(site.all_serve());
         }
     }
+}
+
+#[test]
+fn follower_without_readings_does_not_prevent_a_trial() {
+    let mut config = Site::config(2);
+    config.services.push(Service {
+        mode: Mode::Follows(SERVICE.into()),
+        ..Service::shared("follower")
+    });
+
+    let mut site = Site::with_config(config, Excess::Queued, |_| {});
+    site.set_load(45);
+    site.servers[1].state = State::VerySlow;
+    site.run(10);
+    assert!(!site.serves(1));
 }
 
 #[test]

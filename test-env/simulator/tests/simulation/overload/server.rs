@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use onemac_core::attempt::{Activity, Attempt, Ending, SEVERAL};
+use onemac_core::attempt::{Activity, Attempt, Ending, SEVERAL, TcpRetry};
 use onemac_decisions::overload::SocketReading;
 use onemac_sim::rng::SimRng;
 
@@ -40,6 +40,8 @@ pub enum State {
 
 pub struct Server {
     pub state: State,
+    /// How long a retry takes, if it uses TCP.
+    pub tcp_retry_time: Option<Duration>,
     excess: Excess,
     queued: u64,
     rng: SimRng,
@@ -56,6 +58,7 @@ impl Server {
     pub fn new(excess: Excess, rng: SimRng) -> Self {
         Server {
             state: State::Running,
+            tcp_retry_time: None,
             excess,
             queued: 0,
             rng,
@@ -72,6 +75,7 @@ impl Server {
         let lost = waiting - replies - self.queued;
 
         let has_backlog = lost > 0 || self.queued > capacity / 2;
+        let retry_time = self.tcp_retry_time.unwrap_or(Duration::from_secs(1));
         let attempt = Attempt {
             ending: self.check(has_backlog, lost * 1000 / requests.max(1)),
             activity: Activity {
@@ -79,7 +83,8 @@ impl Server {
                 connections: None,
                 has_backlog,
             },
-            retry_passed_after: (self.state == State::VerySlow).then_some(Duration::from_secs(1)),
+            retry_passed_after: (self.state == State::VerySlow).then_some(retry_time),
+            tcp_retry: self.tcp_retry_time.map(TcpRetry::Ended),
         };
 
         let sockets = SocketReading {

@@ -16,12 +16,12 @@ use onemac_sim::world::World;
 
 use super::server::{CAPACITY, Excess, Second, Server};
 
-const CHECK: &Check = &Check::new(CheckKind::Tcp);
+pub const CHECK: &Check = &Check::new(CheckKind::Tcp);
 pub const FALL: u64 = CHECK.fall as u64;
 pub const RISE: u64 = CHECK.rise as u64;
 
-const SERVICE: &str = "default";
-const SLICES: u32 = 64;
+pub const SERVICE: &str = "default";
+pub const SLICES: u32 = 64;
 /// The agents publish their packet rates this often.
 const TRAFFIC_SECONDS: u64 = 10;
 
@@ -52,10 +52,17 @@ impl Site {
     }
 
     pub fn with_service(hosts: usize, excess: Excess, edit: impl FnOnce(&mut Service)) -> Self {
-        let config = Config {
+        Self::with_config(Self::config(hosts), excess, edit)
+    }
+
+    pub fn config(hosts: usize) -> Config {
+        Config {
             slices: SLICES,
             ..config(hosts, Partition::Serve)
-        };
+        }
+    }
+
+    pub fn with_config(config: Config, excess: Excess, edit: impl FnOnce(&mut Service)) -> Self {
         let mut world = World::new(config.clone(), &[], Checks::new(&config, &[]));
         world.edit_first_file(|file| {
             file.services[0].check = vec![CHECK.clone()];
@@ -65,7 +72,7 @@ impl Site {
         let server = |host| Server::new(excess, SimRng::new(config.seed, host));
         let mut site = Site {
             world,
-            servers: (0..hosts as u64).map(server).collect(),
+            servers: (0..config.hosts as u64).map(server).collect(),
             demand: vec![0; SLICES as usize],
             second: 0,
             traffic: BTreeMap::new(),
@@ -98,6 +105,14 @@ impl Site {
 
     pub fn serves(&self, host: usize) -> bool {
         owned(&self.world)[host] > 0
+    }
+
+    pub fn is_healthy(&self, host: usize) -> bool {
+        let agent = self.world.hosts[host]
+            .node
+            .as_ref()
+            .expect("the agent runs");
+        agent.healths.unhealthy_reason(SERVICE).is_none()
     }
 
     pub fn all_serve(&self) -> bool {

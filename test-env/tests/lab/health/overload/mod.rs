@@ -1,5 +1,6 @@
 //! Tests that a busy server is reported, and keeps its clients only if the other hosts need it.
 
+mod all_slow;
 mod models;
 
 use std::thread::sleep;

@@ -17,6 +17,8 @@ pub const PORT: u16 = 9000;
 pub const SERVICE_TIME: Duration = Duration::from_millis(25);
 /// With this many clients, a request waits for twice the check's default timeout.
 const TCP_CLIENTS: usize = 40;
+/// With slow pages, this leaves some of the clients in the accept queue.
+const POOL_WORKERS: usize = 24;
 /// The shortest time between two requests of one such client.
 const PAGE_INTERVAL: Duration = Duration::from_millis(500);
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -144,6 +146,23 @@ impl Model {
         workers.repeat(move || send_page(queued.recv().map_err(io::Error::other)?, service_time));
         Ok(())
     }
+}
+
+/// Starts a web server with a pool of workers. It asks `page_time` how long each request takes.
+pub fn start_pool(
+    netns: &Netns,
+    page_time: impl Fn() -> Duration + Clone + Send + 'static,
+) -> Result<Workers> {
+    let listener = netns.within(|| Ok(TcpListener::bind(("::", PORT))?))?;
+    listener.set_nonblocking(true)?;
+
+    let workers = Workers::default();
+    for _ in 0..POOL_WORKERS {
+        let listener = listener.try_clone()?;
+        let page_time = page_time.clone();
+        workers.repeat(move || send_page(listener.accept()?.0, page_time()));
+    }
+    Ok(workers)
 }
 
 fn request_page(source: IpAddr) -> io::Result<()> {
