@@ -25,7 +25,7 @@ pub fn measure(lab: &Lab, scenario: Scenario) -> Result<f64> {
     if server.runs_php() {
         // The pages only sleep, so their rate is known.
         let pages = scenario.speeds().into_iter().map(Page::at_speed);
-        return Ok(pages.map(Page::per_second).sum());
+        return Ok(pages.map(|page| page.per_second(scenario.workers())).sum());
     }
 
     let senders = lab.hosts().iter().flat_map(|host| [host; SENDERS]);

@@ -1,5 +1,7 @@
 //! The situations that the benchmark measures.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 use serde::Serialize;
 
@@ -17,6 +19,10 @@ pub enum Case {
     VerySlowPages,
     /// One host's pages take three times as long, so its check passes once its queue is empty.
     SlowPages,
+    /// The pages of all hosts take 1.5 s, which leaves them about a third of their capacity to spare.
+    SlowDatabase,
+    /// The same, but one host's pages fail for the first seconds, as during a restart.
+    SlowRestart,
     HungThread,
     /// One host is half as fast as the others, which cannot carry its clients.
     SlowButNeeded,
@@ -31,12 +37,17 @@ pub enum Case {
     PowerCut,
 }
 
-/// What happens to the first host after the first phase.
+/// What happens after the first phase, by default to the first host.
 #[derive(Clone, Copy)]
 pub enum Fault {
     PowerCut,
     HungThread,
     Pages(Page),
+    /// All hosts get this page, but the first one returns errors for a while before that.
+    AllPages {
+        page: Page,
+        errors_for: Duration,
+    },
 }
 
 /// A period with a constant request rate.
@@ -78,6 +89,7 @@ impl Case {
             Self::LostDatabase => &[(3, &[Apache])],
             Self::VerySlowPages => &[(3, &[Php]), (2, &[Php])],
             Self::SlowPages => &[(3, &[Php])],
+            Self::SlowDatabase | Self::SlowRestart => &[(3, &[Php, Apache]), (2, &[Php, Apache])],
             Self::HungThread => &[(3, &[Unbound])],
             Self::SlowButNeeded => &[(3, &[Dns, Php]), (2, &[Dns, Php])],
             Self::RunawayClient => &[(3, &[Dns])],
@@ -112,6 +124,11 @@ impl Case {
             Self::BlockedClient => vec![Phase::new("steady", 20, 0.2)],
             Self::LostDatabase | Self::VerySlowPages => Phase::around_fault(0.3),
             Self::SlowPages => Phase::around_fault(0.5),
+            Self::SlowDatabase | Self::SlowRestart => vec![
+                Phase::new("before", 5, 0.042),
+                Phase::new("fault", 20, 0.042),
+                Phase::new("later", 60, 0.042),
+            ],
             Self::HungThread => Phase::around_fault(0.1),
             Self::SlowButNeeded => vec![Phase::new("early", 60, 0.9), Phase::new("later", 90, 0.9)],
             Self::RunawayClient => vec![Phase::new("early", 60, 0.1), Phase::new("later", 60, 0.1)],
@@ -134,10 +151,20 @@ impl Case {
 
     pub fn fault(self) -> Option<Fault> {
         let pages = |wait_ms, status| Fault::Pages(Page { wait_ms, status });
+        let slow_database = |errors_for| Fault::AllPages {
+            page: Page {
+                wait_ms: 1500,
+                status: 200,
+            },
+            errors_for,
+        };
+
         match self {
             Self::LostDatabase => Some(pages(1000, 500)),
             Self::VerySlowPages => Some(pages(1000, 200)),
             Self::SlowPages => Some(pages(300, 200)),
+            Self::SlowDatabase => Some(slow_database(Duration::ZERO)),
+            Self::SlowRestart => Some(slow_database(Duration::from_secs(4))),
             Self::HungThread => Some(Fault::HungThread),
             Self::PowerCut => Some(Fault::PowerCut),
             _ => None,
@@ -176,6 +203,16 @@ impl Scenario {
         let mut speeds = vec![others; usize::from(self.hosts) - 1];
         speeds.push(last);
         speeds
+    }
+
+    /// Returns the number of PHP processes on each host.
+    pub fn workers(self) -> u32 {
+        match self.case {
+            // The checks and retries at two VIPs would keep five busy by themselves.
+            Case::SlowDatabase | Case::SlowRestart => 24,
+            // Debian's default for PHP-FPM.
+            _ => 5,
+        }
     }
 
     pub fn clients(self) -> u16 {

@@ -90,7 +90,7 @@ impl Cluster {
         let mut processes = Vec::new();
         let mut groups = Vec::new();
         for (host, speed) in lab.hosts().iter().zip(scenario.speeds()) {
-            let started = server.start(host)?;
+            let started = server.start(host, scenario.workers())?;
             if server.runs_php() {
                 Page::at_speed(speed).install(host)?;
             } else {
@@ -143,6 +143,19 @@ impl Cluster {
         let _paused = PausedThread::new(self.processes[0].pid(), "unbound")?;
         sleep(end - Instant::now());
         Ok(())
+    }
+
+    /// Gives every host this page, but lets the first one return errors for a while before that.
+    pub fn install_everywhere(&self, page: Page, errors_for: Duration) -> Result<()> {
+        for host in &self.lab.hosts()[1..] {
+            page.install(host)?;
+        }
+
+        if !errors_for.is_zero() {
+            Page::BAD_GATEWAY.install(self.lab.host(1))?;
+            sleep(errors_for);
+        }
+        page.install(self.lab.host(1))
     }
 
     /// Cuts the power of the first host, and returns the longest outage of a client. The responders

@@ -105,6 +105,9 @@ fn apply_load(cluster: &Cluster, scenario: Scenario, demands: &[Demand]) -> Resu
             Some(Fault::PowerCut) => failover = Some(cluster.cut_power()?),
             Some(Fault::HungThread) => cluster.hang_thread_until(end + clients::TIMEOUT)?,
             Some(Fault::Pages(page)) => page.install(cluster.lab.host(1))?,
+            Some(Fault::AllPages { page, errors_for }) => {
+                cluster.install_everywhere(page, errors_for)?
+            }
             None => {}
         }
 

@@ -93,20 +93,20 @@ impl Server {
     }
 
     /// Starts the server on all addresses of a host. The first process is the one that listens there.
-    pub fn start(self, host: &Host) -> Result<Vec<Process>> {
+    pub fn start(self, host: &Host, workers: u32) -> Result<Vec<Process>> {
         let processes = match self {
             Self::Dns => vec![dns::knot(host)?],
             Self::Unbound => vec![dns::unbound(host)?],
             Self::Bind => vec![dns::bind(host)?],
             Self::Dnsdist => vec![dns::dnsdist(host)?],
             Self::Web => vec![web::nginx(host)?],
-            Self::Php => web::nginx_with_php(host, "")?,
+            Self::Php => web::nginx_with_php(host, workers, "")?,
             Self::LimitConn | Self::LimitConnAccepted => {
-                web::nginx_with_php(host, "limit_conn all 8;")?
+                web::nginx_with_php(host, workers, "limit_conn all 8;")?
             }
-            Self::Apache => vec![web::apache(host, self.port())?],
-            Self::Haproxy => web::haproxy_with_apache(host, "")?,
-            Self::HaproxyPriority => web::haproxy_with_apache(host, CHECKS_FIRST)?,
+            Self::Apache => vec![web::apache(host, workers, self.port())?],
+            Self::Haproxy => web::haproxy_with_apache(host, workers, "")?,
+            Self::HaproxyPriority => web::haproxy_with_apache(host, workers, CHECKS_FIRST)?,
         };
 
         wait_listening(host.netns(), self.port(), &processes[0])?;

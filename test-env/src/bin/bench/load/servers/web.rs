@@ -10,8 +10,6 @@ use super::{NORMAL_SPEED, launch};
 /// The version in Debian 12.
 const PHP_VERSION: &str = "8.2";
 const APACHE_MODULES: &str = "/usr/lib/apache2/modules";
-/// The number of PHP processes, which is Debian's default for PHP-FPM.
-const WORKERS: u32 = 5;
 const NORMAL_WAIT_MS: u32 = 100;
 
 /// A PHP page that sleeps, as if it waited for a database.
@@ -22,6 +20,11 @@ pub struct Page {
 }
 
 impl Page {
+    pub const BAD_GATEWAY: Self = Self {
+        wait_ms: 0,
+        status: 502,
+    };
+
     pub fn at_speed(speed: u32) -> Self {
         Self {
             wait_ms: NORMAL_WAIT_MS * NORMAL_SPEED / speed,
@@ -30,8 +33,8 @@ impl Page {
     }
 
     /// Returns how often one host can deliver the page.
-    pub fn per_second(self) -> f64 {
-        f64::from(WORKERS * 1000) / f64::from(self.wait_ms)
+    pub fn per_second(self, workers: u32) -> f64 {
+        f64::from(workers * 1000) / f64::from(self.wait_ms)
     }
 
     /// Replaces a host's page, even while its server runs.
@@ -71,7 +74,7 @@ pub fn nginx(host: &Host) -> Result<Process> {
     launch(host, "nginx", &["-c"], &config)
 }
 
-pub fn nginx_with_php(host: &Host, directives: &str) -> Result<Vec<Process>> {
+pub fn nginx_with_php(host: &Host, workers: u32, directives: &str) -> Result<Vec<Process>> {
     let dir = host.dir().display();
     let config = format!(
         "daemon off; master_process off; pid {dir}/nginx.pid; error_log stderr emerg;
@@ -91,16 +94,16 @@ pub fn nginx_with_php(host: &Host, directives: &str) -> Result<Vec<Process>> {
     );
     Ok(vec![
         launch(host, "nginx", &["-c"], &config)?,
-        php_fpm(host)?,
+        php_fpm(host, workers)?,
     ])
 }
 
-fn php_fpm(host: &Host) -> Result<Process> {
+fn php_fpm(host: &Host, workers: u32) -> Result<Process> {
     let dir = host.dir().display();
     let config = format!(
         "[global]\nerror_log = {dir}/server.log\n\
          [www]\nuser = nobody\ngroup = nogroup\nlisten = {dir}/fpm.sock\n\
-         pm = static\npm.max_children = {WORKERS}\n"
+         pm = static\npm.max_children = {workers}\n"
     );
     launch(
         host,
@@ -110,7 +113,7 @@ fn php_fpm(host: &Host) -> Result<Process> {
     )
 }
 
-pub fn apache(host: &Host, port: u16) -> Result<Process> {
+pub fn apache(host: &Host, workers: u32, port: u16) -> Result<Process> {
     let dir = host.dir().display();
     let config = format!(
         "LoadModule mpm_prefork_module {APACHE_MODULES}/mod_mpm_prefork.so
@@ -120,7 +123,9 @@ pub fn apache(host: &Host, port: u16) -> Result<Process> {
         ServerName example.org
         Listen {port}
         ListenBacklog 64
-        MaxRequestWorkers {WORKERS}
+        MaxRequestWorkers {workers}
+        StartServers {workers}
+        MaxSpareServers {workers}
         KeepAlive Off
         User nobody
         Group nogroup
@@ -135,7 +140,7 @@ pub fn apache(host: &Host, port: u16) -> Result<Process> {
     launch(host, "apache2", &["-DFOREGROUND", "-f"], &config)
 }
 
-pub fn haproxy_with_apache(host: &Host, directives: &str) -> Result<Vec<Process>> {
+pub fn haproxy_with_apache(host: &Host, workers: u32, directives: &str) -> Result<Vec<Process>> {
     const APACHE_PORT: u16 = 8080;
     let config = format!(
         "global
@@ -149,9 +154,9 @@ pub fn haproxy_with_apache(host: &Host, directives: &str) -> Result<Vec<Process>
             timeout client 50s
             timeout server 50s
             {directives}
-            server apache 127.0.0.1:{APACHE_PORT} maxconn {WORKERS}\n"
+            server apache 127.0.0.1:{APACHE_PORT} maxconn {workers}\n"
     );
 
     let haproxy = launch(host, "haproxy", &["-db", "-f"], &config)?;
-    Ok(vec![haproxy, apache(host, APACHE_PORT)?])
+    Ok(vec![haproxy, apache(host, workers, APACHE_PORT)?])
 }
