@@ -8,8 +8,8 @@
 //!
 //! A probe contains the sender's incarnation and a timestamp from the sender's clock. To prevent
 //! replays, a receiver rejects a probe if its incarnation differs from the one in the sender's
-//! reports, if it is not newer than the previous probe, or if it took seconds longer to arrive than
-//! other probes.
+//! reports, or if it is not newer than the previous probe. A delayed probe therefore counts at most
+//! once.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

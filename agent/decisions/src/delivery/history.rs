@@ -19,8 +19,6 @@ const SILENCE: Duration = Duration::from_millis(800);
 /// Gap between ticks after which this host is considered to have stalled. Half the lease is used
 /// instead if it is longer.
 const STALL_THRESHOLD: Duration = Duration::from_millis(400);
-/// Maximum extra delay of a probe compared with the sender's previous probe, in milliseconds.
-const LATE_MS: u64 = 2000;
 /// Maximum number of probes counted as missed in one gap, such as after a host was suspended.
 const GAP_MAX: u64 = 3;
 /// Maximum number of a host's probes counted as lost in one gap. Longer gaps occur when the host
@@ -46,11 +44,13 @@ struct LastProbe {
 
 impl LastProbe {
     /// Returns how many probes were missed between this one and `next`, which has just arrived, or
-    /// `None` if `next` is stale.
-    fn missed_before(&self, now: Time, next: &Probe, interval: Duration) -> Option<u64> {
+    /// `None` if `next` was not sent later.
+    ///
+    /// The sender's clock is compared only with itself. A pause of either host can shift the two
+    /// clocks against each other for good, so a delayed probe cannot be told from a punctual one.
+    fn missed_before(&self, next: &Probe, interval: Duration) -> Option<u64> {
         let send_gap_ms = next.sent_ms.saturating_sub(self.sent_ms);
-        let arrival_gap_ms = now.since(self.at).as_millis() as u64;
-        if send_gap_ms == 0 || send_gap_ms + LATE_MS < arrival_gap_ms {
+        if send_gap_ms == 0 {
             return None;
         }
 
@@ -243,7 +243,7 @@ impl ProbeHistory {
         let last = known.last.get_mut(version);
         let missed = match last {
             Some(last) if last.incarnation == probe.incarnation => {
-                last.missed_before(now, probe, self.interval)
+                last.missed_before(probe, self.interval)
             }
             _ => Some(0),
         };
@@ -453,11 +453,28 @@ mod tests {
             !seen.record(at(10), &probe("x", 1300), Some(7)),
             "an unknown host"
         );
-        assert!(
-            !seen.record(at(60_000), &probe("b", 1300), Some(7)),
-            "it was kept for a minute"
-        );
-        assert!(seen.record(at(60_000), &probe("b", 60_900), Some(7)));
+    }
+
+    #[test]
+    fn rejected_probes_do_not_move_the_replay_window() {
+        let mut seen = three_hosts();
+        assert!(seen.record(at(0), &probe("b", 1000), Some(7)));
+
+        assert!(!seen.record(at(10), &probe("b", 9000), Some(8)));
+        assert!(!seen.record(at(10), &probe("b", 800), Some(7)));
+        assert_eq!(seen.newest(IpVersion::V4), at(0));
+
+        assert!(!seen.record(at(20), &probe("b", 900), Some(7)));
+        assert!(seen.record(at(20), &probe("b", 1200), Some(7)));
+    }
+
+    #[test]
+    fn delayed_probe_counts_once() {
+        let mut seen = three_hosts();
+        assert!(seen.record(at(0), &probe("b", 1000), Some(7)));
+
+        assert!(seen.record(at(60_000), &probe("b", 1300), Some(7)));
+        assert!(!seen.record(at(60_300), &probe("b", 1300), Some(7)));
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! Tests for detecting hosts that receive no VIP traffic, based on all hosts' delivery probe
 //! results.
 
+use std::time::Duration;
+
 use onemac_core::delivery::{Arrival, Delivery, PerVersion};
 use onemac_core::node::{Input, Partition};
 use onemac_sim::config::Config;
+use onemac_sim::fault::Fault;
 use onemac_sim::name::name;
 use onemac_sim::scenarios::{advance, config, converged_cluster, owned, status};
 use onemac_sim::world::World;
@@ -135,5 +138,37 @@ fn host_regains_its_share_after_delivery_recovers() {
             serves,
             "after {ms} ms"
         );
+    }
+}
+
+/// After such a pause, the host's clock stays behind those of its peers. If the pause is shorter
+/// than the lease, the host also keeps its incarnation.
+#[test]
+fn probes_count_again_after_a_pause_that_stops_the_clock() {
+    // The first lease is the one that is imported for keepalived's defaults.
+    let cases = [(3800, 2500), (8000, 3000), (8000, 7000), (3800, 6000)];
+
+    for (lease_ms, pause_ms) in cases {
+        for (hosts, queue) in [(2, 0), (2, usize::MAX), (4, usize::MAX)] {
+            let mut config = config(hosts, Partition::Serve);
+            config.timing.lease = Duration::from_millis(lease_ms);
+            let mut world = converged_cluster(&config);
+            advance(&mut world, lease_ms);
+            let shares = owned(&world);
+
+            world.inject_fault(Fault::Freeze {
+                host: 1,
+                ms: pause_ms,
+                stops_clock: true,
+                queue,
+            });
+            advance(&mut world, pause_ms + 40_000);
+
+            let case = format!("{hosts} hosts, lease of {lease_ms} ms, pause of {pause_ms} ms");
+            for host in status(&world, 0).hosts {
+                assert_eq!(host.report.delivery, Delivery::default(), "{case}");
+            }
+            assert_eq!(owned(&world), shares, "{case}");
+        }
     }
 }
