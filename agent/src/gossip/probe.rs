@@ -6,6 +6,9 @@
 //! once for each accepted secret | content`, where the authentication tag is a keyed BLAKE3 hash of
 //! the content.
 //!
+//! A full-size probe is padded with zeros inside the datagram, because a bridge that filters IP cuts
+//! off anything after the packet. Only the first [`SIGNED_MAX`] bytes are authenticated.
+//!
 //! A probe contains the sender's incarnation and a timestamp from the sender's clock. To prevent
 //! replays, a receiver rejects a probe if its incarnation differs from the one in the sender's
 //! reports, or if it is not newer than the previous probe. A delayed probe therefore counts at most
@@ -21,7 +24,14 @@ use pnet::packet::util::checksum;
 use super::{Mac, is_authentic, mac};
 use crate::config::secret::Key;
 
+/// Number of bytes of a payload that are authenticated. Every release reads exactly this many and
+/// verifies all of them, so the value cannot change.
+pub const SIGNED_MAX: usize = 512;
+
 const UDP: usize = 8;
+/// Lengths of the IP headers, including the padding option.
+const IPV4_HEADER: usize = 24;
+const IPV6_HEADER: usize = 48;
 pub(super) const IPPROTO_UDP: u8 = 17;
 /// Protocol number of the IPv6 Destination Options header (RFC 8200, 4.6).
 const IPPROTO_DSTOPTS: u8 = 60;
@@ -30,20 +40,33 @@ pub(super) const HOPS: u8 = 64;
 /// The source and destination MAC address of a frame.
 pub type Macs = ([u8; 6], [u8; 6]);
 
-/// Encodes a probe with one authentication tag per secret.
-pub fn sign(probe: &Probe, keys: &[Key]) -> Vec<u8> {
-    let content =
+/// Encodes a probe with one authentication tag per secret, and pads it so that its IP packet has at
+/// least `packet_size` bytes.
+pub fn sign(probe: &Probe, keys: &[Key], packet_size: usize) -> Vec<u8> {
+    let ip_header = if probe.v6 { IPV6_HEADER } else { IPV4_HEADER };
+    let payload_size = packet_size.saturating_sub(ip_header + UDP);
+    let content_offset = 1 + keys.len() * size_of::<Mac>();
+    let content_size = payload_size.min(SIGNED_MAX).saturating_sub(content_offset);
+
+    let mut content =
         postcard::to_extend(&(probe, probe.number, probe.relay), Vec::new()).unwrap_or_default();
+    pad(&mut content, content_size);
 
     let mut bytes = vec![keys.len() as u8];
     for key in keys {
         bytes.extend_from_slice(&authentication(key, &content));
     }
     bytes.extend_from_slice(&content);
+    pad(&mut bytes, payload_size);
     bytes
 }
 
-/// Decodes a probe from a datagram. Returns `None` unless it was signed with one of our secrets.
+fn pad(bytes: &mut Vec<u8>, size: usize) {
+    bytes.resize(bytes.len().max(size), 0);
+}
+
+/// Decodes a probe from the first [`SIGNED_MAX`] bytes of a datagram. Returns `None` unless it was
+/// signed with one of our secrets.
 pub fn verify(bytes: &[u8], keys: &[Key]) -> Option<Probe> {
     let (count, rest) = bytes.split_first()?;
     let (tags, content) = rest.split_at_checked(usize::from(*count) * size_of::<Mac>())?;
@@ -125,12 +148,12 @@ pub(super) fn contents(frame: &[u8]) -> Option<(IpAddr, u8, &[u8])> {
     let packet = frame.get(14..)?;
     let ip_version = packet.first()? >> 4;
     if ip_version == 4 {
-        let (header, payload) = packet.split_at_checked(24)?;
+        let (header, payload) = packet.split_at_checked(IPV4_HEADER)?;
         let source: [u8; 4] = *header[12..].first_chunk()?;
         let protocol = header[9];
         Some((source.into(), protocol, payload))
     } else {
-        let (header, payload) = packet.split_at_checked(48)?;
+        let (header, payload) = packet.split_at_checked(IPV6_HEADER)?;
         let source: [u8; 16] = *header[8..].first_chunk()?;
         let protocol = header[40];
         Some((source.into(), protocol, payload))
@@ -139,9 +162,8 @@ pub(super) fn contents(frame: &[u8]) -> Option<(IpAddr, u8, &[u8])> {
 
 /// Builds the IPv4 header, padded with four No Operation options (RFC 791, 3.1).
 fn header4(from: Ipv4Addr, to: Ipv4Addr, protocol: u8, hops: u8, length: u16) -> Vec<u8> {
-    const LENGTH: u16 = 24;
     let mut header = vec![0x46, 0];
-    header.extend_from_slice(&(LENGTH + length).to_be_bytes());
+    header.extend_from_slice(&(IPV4_HEADER as u16 + length).to_be_bytes());
     // Set the Don't Fragment flag.
     header.extend_from_slice(&[0, 0, 0x40, 0, hops, protocol, 0, 0]);
     header.extend_from_slice(&from.octets());
@@ -224,7 +246,7 @@ mod tests {
             })
         );
         assert_eq!(
-            sign(&probe(), &[])[1..],
+            sign(&probe(), &[], 0)[1..],
             [&content[..], b"\x01\x01\x01\xc0\xb8\x02\x50\0\x01"].concat()
         );
     }
@@ -242,22 +264,46 @@ mod tests {
                 ..probe()
             })
         );
-        assert_eq!(postcard::from_bytes(&sign(&probe(), &[])[1..]), Ok(earlier));
+        assert_eq!(
+            postcard::from_bytes(&sign(&probe(), &[], 0)[1..]),
+            Ok(earlier)
+        );
     }
 
     #[test]
     fn probe_verifies_with_any_signing_secret() {
-        let signed = sign(&probe(), &[key(1), key(2)]);
+        let signed = sign(&probe(), &[key(1), key(2)], 0);
         for keys in [&[key(1)][..], &[key(2)], &[key(3), key(2)]] {
             assert_eq!(verify(&signed, keys), Some(probe()));
         }
         assert_eq!(verify(&signed, &[key(3)]), None);
-        assert_eq!(verify(&sign(&probe(), &[]), &[key(1)]), None);
+        assert_eq!(verify(&sign(&probe(), &[], 0), &[key(1)]), None);
+    }
+
+    #[test]
+    fn padded_probe_fills_its_packet_and_verifies_from_512_bytes() {
+        let keys = [key(1), key(2)];
+        for address in ["192.0.2.53:7946", "[2001:db8::53]:7946"] {
+            let address: SocketAddr = address.parse().unwrap();
+            let probe = Probe {
+                v6: address.is_ipv6(),
+                ..probe()
+            };
+
+            for (mtu, key_count) in [(300, 1), (576, 2), (1500, 1), (1500, 2), (9000, 1)] {
+                let mut payload = sign(&probe, &keys[..key_count], mtu);
+                let frame = frame(([2; 6], [3; 6]), address, address, &payload).unwrap();
+                assert_eq!(frame.len(), ETHERNET + mtu);
+
+                payload.truncate(512);
+                assert_eq!(verify(&payload, &keys).as_ref(), Some(&probe));
+            }
+        }
     }
 
     #[test]
     fn rejects_any_flipped_bit() {
-        let signed = sign(&probe(), &[key(1)]);
+        let signed = sign(&probe(), &[key(1)], 0);
         for bit in 0..signed.len() * 8 {
             let mut forged = signed.clone();
             forged[bit / 8] ^= 1 << (bit % 8);

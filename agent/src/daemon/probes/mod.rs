@@ -291,7 +291,7 @@ impl Probes {
         let port = self.monitor.config().port;
         let keys = context.secrets.keys();
         let padded_size = if round.is_large {
-            self.own_addresses.frame_size()
+            self.own_addresses.packet_size()
         } else {
             0
         };
@@ -363,11 +363,9 @@ impl FrameSender<'_> {
     fn send_probe(&self, mac: [u8; 6], probe: &Probe) {
         let from = SocketAddr::new(self.source, self.port);
         let to = SocketAddr::new(self.vip, self.port);
-        let payload = probe::sign(probe, self.keys);
+        let payload = probe::sign(probe, self.keys, self.padded_size);
 
-        if let Some(mut frame) = probe::frame((self.own_mac, mac), from, to, &payload) {
-            // Pad the frame. The receiver discards everything after the IP packet.
-            frame.resize(frame.len().max(self.padded_size), 0);
+        if let Some(frame) = probe::frame((self.own_mac, mac), from, to, &payload) {
             let _ = self.socket.send(&frame);
         }
     }

@@ -26,10 +26,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of probes read per tick. This is more than all hosts send between two ticks, and
 /// any excess is read on the next tick.
 const READ_MAX: usize = 64;
-/// Length of an Ethernet header, and maximum payload size. The cap is needed because a loopback or
-/// virtual interface can have a larger MTU than any physical link.
-const ETHERNET: usize = 14;
-const FRAME_MAX: usize = 9000;
+/// Maximum size of a probe's IP packet. A loopback or virtual interface can have a larger MTU than
+/// any physical link.
+const PACKET_MAX: usize = 9000;
 /// Interval at which the host's own addresses are refreshed.
 const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -75,7 +74,7 @@ impl Sockets {
     /// Reads and returns the queued probes.
     pub(super) fn read(&self, keys: &[Key]) -> Vec<Probe> {
         let mut probes = Vec::new();
-        let mut buffer = [0; 512];
+        let mut buffer = [0; probe::SIGNED_MAX];
 
         for (at, socket) in &self.open {
             for _ in 0..READ_MAX {
@@ -194,14 +193,9 @@ impl LocalAddresses {
             .any(|subnet| subnet.contains(&address))
     }
 
-    /// Returns the interface's maximum frame size, excluding any VLAN tag, or 0 if it is unknown.
-    pub(super) fn frame_size(&self) -> usize {
-        let mtu = self.info.lock().mtu;
-        if mtu > 0 {
-            mtu.min(FRAME_MAX) + ETHERNET
-        } else {
-            0
-        }
+    /// Returns the size of a full-size IP packet on the interface, or 0 if it is unknown.
+    pub(super) fn packet_size(&self) -> usize {
+        self.info.lock().mtu.min(PACKET_MAX)
     }
 
     /// Returns a local address of the given IP version that is not a VIP.
