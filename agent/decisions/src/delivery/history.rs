@@ -7,6 +7,7 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 
 use super::Probe;
+use super::large_probes::LargeProbes;
 
 /// Maximum number of probe packets that a host sends and receives per second, regardless of cluster
 /// size.
@@ -85,6 +86,7 @@ struct HostHistory {
     arrivals: u32,
     /// Whether too many of them are missing.
     is_lossy: bool,
+    large: PerVersion<LargeProbes>,
 }
 
 impl HostHistory {
@@ -94,6 +96,7 @@ impl HostHistory {
             last: PerVersion::default(),
             arrivals: u32::MAX,
             is_lossy: false,
+            large: PerVersion::default(),
         }
     }
 
@@ -107,6 +110,20 @@ impl HostHistory {
             LOST
         };
         self.is_lossy = self.arrivals.count_zeros() > tolerated;
+    }
+
+    fn record_number(&mut self, version: IpVersion, number: u32) {
+        let had_small_mtu = self.has_small_mtu();
+        self.large.get_mut(version).record(number);
+
+        // The repaired MTU explains the earlier losses, so they must not suggest a bad cable now.
+        if had_small_mtu && !self.has_small_mtu() {
+            self.arrivals = u32::MAX;
+        }
+    }
+
+    fn has_small_mtu(&self) -> bool {
+        self.large.v4.are_lost() || self.large.v6.are_lost()
     }
 }
 
@@ -257,6 +274,9 @@ impl ProbeHistory {
             sent_ms: probe.sent_ms,
             number: probe.number,
         });
+        if let Some(number) = probe.number {
+            known.record_number(version, number);
+        }
         known.record(missed);
         self.together.get_mut(version).record(now, missed);
         true
@@ -313,6 +333,12 @@ impl ProbeHistory {
         } else {
             Loss::From(lossy)
         })
+    }
+
+    /// Returns the live hosts of whose probes only the small ones arrive.
+    pub fn hosts_behind_small_mtu(&self) -> Vec<String> {
+        let affected = self.known.iter().filter(|(_, known)| known.has_small_mtu());
+        affected.map(|(host, _)| host.clone()).collect()
     }
 
     /// Returns the live hosts whose probes are not arriving, for each IP version used by the VIPs.

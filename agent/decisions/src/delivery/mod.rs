@@ -13,6 +13,7 @@
 
 mod evidence;
 mod history;
+mod large_probes;
 pub mod relay;
 pub mod return_path;
 
@@ -34,10 +35,6 @@ use crate::agent::Agent;
 
 /// Interval at which received probes are read.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Every Nth probe is padded to the interface's MTU, since replies to clients can be that large. If
-/// only large frames are dropped, this shows up as partial loss ([`Loss`]) rather than as a total
-/// failure.
-const LARGE_EVERY: u32 = 4;
 
 /// Content of a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +73,7 @@ impl Probe {
 pub struct Round {
     /// One probe for each IP version of the VIPs.
     pub probes: Vec<Probe>,
-    /// Whether the frames must be padded to the interface's MTU.
+    /// Whether the packets must be padded to the interface's MTU.
     pub is_large: bool,
 }
 
@@ -258,7 +255,7 @@ impl DeliveryMonitor {
             });
         Some(Round {
             probes: probes.collect(),
-            is_large: self.rounds.is_multiple_of(LARGE_EVERY),
+            is_large: large_probes::is_large(self.rounds),
         })
     }
 

@@ -430,7 +430,8 @@ impl Exchange {
         }
     }
 
-    /// Returns the hosts that large messages do not reach.
+    /// Returns the hosts that large messages may not reach. A host that is short of CPU time keeps
+    /// asking for our body too, so this alone does not justify a warning.
     pub fn small_mtu_hosts(&self, now: Time) -> impl Iterator<Item = &str> {
         self.peers
             .iter()

@@ -35,6 +35,7 @@ use onemac_rules::MacAddr;
 use self::counters::Counters;
 use self::reachability::Prober;
 use self::relay::RelayTestIo;
+pub use self::report::misses_large_probes;
 use self::resolution::{ProbeContext, ResolutionProbes};
 use self::sockets::{LocalAddresses, Sockets};
 use self::tap::Tap;

@@ -12,7 +12,7 @@ use onemac_decisions::delivery::relay::Outcome;
 use super::Probes;
 use crate::control::messages::ProbeAges;
 use crate::observe::conditions::codes::network::PACKET_LOSS;
-use crate::observe::conditions::{ClientFault, Condition, ProbeFault};
+use crate::observe::conditions::{ClientFault, Condition, ProbeFault, ReportedFault};
 use crate::observe::warnings::Warnings;
 
 impl Probes {
@@ -180,21 +180,38 @@ impl Probes {
 
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
     pub(super) fn warn_about_loss(&self, agent: &Agent, warnings: &Warnings) {
+        warnings.set(&PACKET_LOSS, self.loss_fault(agent));
+    }
+
+    fn loss_fault(&self, agent: &Agent) -> Option<ClientFault> {
+        let history = self.monitor.history();
+        let hosts = history.hosts_behind_small_mtu();
+        if !hosts.is_empty() {
+            return Some(ClientFault::LargePacketsLost { hosts });
+        }
+
         // With a slower heartbeat, probes are sent less often than expected, so do not count any as
         // lost.
-        let history = self.monitor.history();
-        let loss = if self.monitor.config().heartbeat < history.interval {
-            history.loss(agent.reachability.has_partial_loss())
-        } else {
-            None
-        };
+        if self.monitor.config().heartbeat >= history.interval {
+            return None;
+        }
 
-        let fault = loss.map(|loss| match loss {
+        Some(match history.loss(agent.reachability.has_partial_loss())? {
             Loss::Here => ClientFault::InboundLoss,
             Loss::From(hosts) => ClientFault::LossFrom { hosts },
-        });
-        warnings.set(&PACKET_LOSS, fault);
+        })
     }
+}
+
+/// Returns whether a peer reports that full-size probes do not reach it.
+pub fn misses_large_probes(node: &Node, peer: &str) -> bool {
+    let faults = ReportedFault::list(&node.details_of(peer).faults, &[]);
+    faults.iter().any(|fault| {
+        matches!(
+            fault,
+            ReportedFault::Known(ClientFault::LargePacketsLost { .. })
+        )
+    })
 }
 
 fn receives_no_probes(receiver: &HostStatus, alive: &[&HostStatus], version: IpVersion) -> bool {

@@ -87,6 +87,10 @@ pub enum ClientFault {
         route: String,
         cause: String,
     },
+    /// Of these hosts' probes, only the small ones arrive.
+    LargePacketsLost {
+        hosts: Vec<String>,
+    },
 }
 
 /// The reason why an interface cannot use IPv6.
@@ -117,7 +121,9 @@ impl ClientFault {
             Self::ConntrackFull { .. } | Self::ConntrackNearlyFull { .. } => &host::CONNTRACK_FULL,
             Self::Firewall { .. } => &network::FIREWALL_DROPS_TRAFFIC,
             Self::GossipAddressMissing { .. } => &network::GOSSIP_ADDRESS_MISSING,
-            Self::InboundLoss | Self::LossFrom { .. } => &network::PACKET_LOSS,
+            Self::InboundLoss | Self::LossFrom { .. } | Self::LargePacketsLost { .. } => {
+                &network::PACKET_LOSS
+            }
             Self::Misdirected { .. } => &network::MISDIRECTED_TRAFFIC,
             Self::ReversePathFilter { .. } => &network::REVERSE_PATH_FILTER,
             Self::ServiceAddress(_) => &service::SERVICE_ADDRESS_FAILED,
@@ -185,6 +191,15 @@ impl ClientFault {
                     ),
                 )
             }
+            Self::LargePacketsLost { hosts } => Text::new(
+                format!(
+                    "full-size packets sent by {} are being lost while small ones arrive, so an \
+                     MTU on the way is too small, which also affects clients",
+                    hosts.join(" and ")
+                ),
+                "raise the MTU of the switch ports, bridges and tunnels between the hosts, or \
+                 lower it on every machine of this network, including the router",
+            ),
             Self::Misdirected {
                 sender,
                 cluster_mac,

@@ -118,6 +118,7 @@ impl ReportedFault {
             // The fault is not on the hosts that report it, and the advice says where it is.
             Self::Known(
                 ClientFault::LossFrom { .. }
+                | ClientFault::LargePacketsLost { .. }
                 | ClientFault::RelayedPacketsDropped { .. }
                 | ClientFault::TrafficNotMoved { .. },
             ) => advice,
@@ -266,6 +267,12 @@ mod tests {
                     cause: name(),
                 },
                 b"\x0f\x01e\x01e",
+            ),
+            (
+                LargePacketsLost {
+                    hosts: vec![name()],
+                },
+                b"\x10\x01\x01e",
             ),
         ];
         for (fault, bytes) in cases {

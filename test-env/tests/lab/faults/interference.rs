@@ -484,7 +484,7 @@ fn all_hosts_report_partial_packet_loss() -> Result<()> {
     let port = "table bridge port { chain forward { type filter hook forward priority 0; iifname \
                 h2 meta length > 1450 drop; }; }";
     lab.switch().netns().run("nft", &[port])?;
-    wait_all_warn(&lab, &["some packets sent by h2 are being lost"])
+    wait_all_warn(&lab, &["full-size packets sent by h2 are being lost"])
 }
 
 /// Each host of a pair misses the other one's probes, and only the router's replies show whose link

@@ -1,6 +1,7 @@
 //! Detects problems with the links between hosts.
 
 use super::{Detector, Snapshot, about_hosts};
+use crate::daemon::probes::misses_large_probes;
 use crate::daemon::transports::expects_unknown_senders;
 use crate::observe::conditions::Condition;
 
@@ -21,6 +22,7 @@ impl Detector<'_> {
         let small_mtu = agent
             .exchange
             .small_mtu_hosts(now)
+            .filter(|host| misses_large_probes(agent, host))
             .map(String::from)
             .collect();
 

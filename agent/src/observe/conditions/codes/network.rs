@@ -95,7 +95,8 @@ codes! {
     PACKET_LOSS "packet-loss" ["loss"]
         "A link is losing packets"
         "Some of the probes to or from a host are being lost, so some client traffic is probably \
-         lost too."
+         lost too. If only full-size probes are lost, the warning says so: a link between the \
+         hosts, often a tunnel between hypervisors, has a smaller MTU than their interfaces."
         "Check the cable, the switch port (including its MTU and storm control) and the error \
          counters in `ip -s link`. `onemac drain` moves new clients away from the host in the \
          meantime.";
