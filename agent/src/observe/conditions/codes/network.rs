@@ -28,11 +28,13 @@ codes! {
          host or are dropped there. If other hosts do receive them, they take over its clients, \
          unless only an input rule of its firewall drops the probes. If no host does, clients may \
          not reach the VIP at all."
-        "Make sure that the switch floods traffic for the cluster MAC to every host's port and has \
-         not learned that address on one port, which happens if another guest's firewall rejects \
-         the flooded packets. If the network cannot flood, use `link: relay`. Also check storm \
-         control, VLANs, reverse path filtering, and that the firewall allows the gossip port on \
-         the VIPs.";
+        "If the network cannot flood, as on VMware, Hyper-V and OpenStack, use `link: relay`. \
+         Otherwise make sure that the switch floods traffic for the cluster MAC to every host's \
+         port, and has not learned that address on one port. It learns it if another guest's \
+         firewall rejects the flooded packets: on Proxmox, find the port with `bridge fdb`, and \
+         change that guest's input policy from REJECT to DROP. Each host also needs its own \
+         address of the VIP's IP version on the VIP interface. Finally, check storm control, \
+         VLANs, reverse path filtering, and that the firewall allows the gossip port on the VIPs.";
 
     RELAYED_PACKETS_DROPPED "relayed-packets-dropped" ["relayed packets dropped"]
         "The network drops relayed packets"

@@ -11,13 +11,6 @@ use onemac_rules::MacAddr;
 use super::codes::{Code, network};
 use super::text::Text;
 
-/// The firewall of an unrelated virtual machine gets flooded packets too, and sends its rejections
-/// from their destination MAC address.
-const NEIGHBOUR_FIREWALL: &str = "another guest's firewall that rejects the flooded packets makes \
-                                  the switch learn the cluster MAC (on Proxmox, find the port \
-                                  with `bridge fdb`, and change that guest's input policy from \
-                                  REJECT to DROP)";
-
 /// A network fault that is derived from the probe results of all hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeFault {
@@ -82,15 +75,10 @@ impl ProbeFault {
     pub(super) fn text(&self) -> Text {
         match self {
             Self::NoHostReached { config_file } => Text::new(
-                "no host receives the probes sent to the cluster MAC, so clients may be unable to \
-                 reach the VIP; either the network does not flood, or the switch has learned the \
-                 cluster MAC on another machine's port",
+                "no host receives the probes sent to the cluster MAC: the switch does not flood \
+                 it or has learned it, so clients may get no reply",
                 format!(
-                    "if the network cannot flood (VMware, Hyper-V, OpenStack), use `link: relay`: \
-                     {}. Otherwise let the switch flood the cluster MAC's traffic (see \
-                     docs/getting-started/switches.md). If it does, look for two other causes. \
-                     First, {NEIGHBOUR_FIREWALL}. Second, each host needs its own address of the \
-                     VIP's IP version on the VIP interface",
+                    "if the network cannot flood, use `link: relay`: {}",
                     relay::switch_to_relay_mode(config_file)
                 ),
             ),
@@ -123,8 +111,7 @@ impl ProbeFault {
                 ),
                 format!(
                     "clear that entry from the switch's MAC table, or wait a few minutes for it \
-                     to age out; do not drain or stop {receiver} until then; if the entry comes \
-                     back, {NEIGHBOUR_FIREWALL}"
+                     to age out; do not drain or stop {receiver} until then"
                 ),
             ),
             Self::DroppedOnHost { host } => Text::new(
@@ -213,16 +200,12 @@ impl ProbeFault {
     }
 }
 
-fn not_reached_advice(is_relay_mode: bool) -> String {
+fn not_reached_advice(is_relay_mode: bool) -> &'static str {
     if is_relay_mode {
         "check its switch port for filters, port isolation or a wrong VLAN, or in a routed cloud, \
          follow docs/how-to/routed-clouds.md; other hosts are serving its clients in the meantime"
-            .into()
     } else {
-        format!(
-            "enable unknown-unicast flooding on its switch port, and check for filters, storm \
-             control or a wrong VLAN; {NEIGHBOUR_FIREWALL}; other hosts are serving its clients \
-             in the meantime"
-        )
+        "enable unknown-unicast flooding on its switch port, and check that the switch has not \
+         learned the cluster MAC; other hosts are serving its clients in the meantime"
     }
 }
