@@ -293,19 +293,35 @@ fn icmpv6(
 }
 
 /// Parses an ARP packet or neighbour advertisement. Returns the advertised IP and MAC address.
+///
+/// The reply to a unicast solicitation need not advertise a MAC address (RFC 4861, 7.2.4), and
+/// Linux's does not. It changes no neighbour's entry, so it yields `None`. The frame's source is no
+/// substitute, because a host answers for the cluster MAC from its own address.
 pub fn parse_reply(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
+    let (address, advertised) = reply_fields(&EthernetPacket::new(frame)?)?;
+    Some((address, MacAddr(advertised?)))
+}
+
+/// Parses the reply of a router or client. Returns its IP address, and a MAC address at which it
+/// can be probed.
+pub fn parse_neighbour_reply(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
+    let (address, advertised) = reply_fields(&ethernet)?;
+    let mac = advertised.unwrap_or_else(|| ethernet.get_source().octets());
+    Some((address, MacAddr(mac)))
+}
+
+fn reply_fields(ethernet: &EthernetPacket<'_>) -> Option<(IpAddr, Option<[u8; 6]>)> {
     if ethernet.get_ethertype() == EtherTypes::Arp {
         let arp = ArpPacket::new(ethernet.payload())?;
-        let mac = MacAddr(arp.get_sender_hw_addr().octets());
-        return Some((arp.get_sender_proto_addr().into(), mac));
+        let mac = arp.get_sender_hw_addr().octets();
+        return Some((arp.get_sender_proto_addr().into(), Some(mac)));
     }
 
-    let ip = parse_icmpv6(&ethernet, Icmpv6Types::NeighborAdvert)?;
+    let ip = parse_icmpv6(ethernet, Icmpv6Types::NeighborAdvert)?;
     let advert = NeighborAdvertPacket::new(ip.payload())?;
     let mac = link_layer_option(ip.payload(), TARGET);
-    let mac = mac.unwrap_or_else(|| ethernet.get_source().octets());
-    Some((advert.get_target_addr().into(), MacAddr(mac)))
+    Some((advert.get_target_addr().into(), mac))
 }
 
 /// Reads the source or target link-layer address from a message's options. pnet's parser is not
@@ -462,6 +478,16 @@ mod tests {
         for cut in 0..frame.len() {
             let _ = parse_reply(&frame[..cut]);
         }
+    }
+
+    #[test]
+    fn advertisement_without_a_mac_address_claims_nothing() {
+        let address: IpAddr = "2001:db8::53".parse().unwrap();
+        let mut advert = address_probe(MINE, address).unwrap();
+        advert[ETHERNET + IPV6] = Icmpv6Types::NeighborAdvert.0;
+
+        assert_eq!(parse_reply(&advert), None);
+        assert_eq!(parse_neighbour_reply(&advert), Some((address, MINE)));
     }
 
     #[test]

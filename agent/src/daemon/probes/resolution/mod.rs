@@ -28,7 +28,7 @@ use crate::config::setup::DEFAULT_SERVICE;
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
 use crate::kernel::frames::arp_budget::BUDGET;
-use crate::kernel::frames::arp_ndp::{parse_reply, request, test_reply};
+use crate::kernel::frames::arp_ndp::{parse_neighbour_reply, parse_reply, request, test_reply};
 
 /// Local state that the probes depend on.
 pub(super) struct ProbeContext<'a> {
@@ -161,7 +161,7 @@ impl ResolutionProbes {
         probe_context: &ProbeContext<'_>,
         frame: &[u8],
     ) -> Option<(IpAddr, MacAddr)> {
-        let (address, mac) = parse_reply(frame)?;
+        let (address, mac) = parse_neighbour_reply(frame)?;
         let sender: [u8; 6] = *frame.get(6..)?.first_chunk()?;
         if sender == probe_context.path.mac {
             return None;
@@ -184,9 +184,10 @@ impl ResolutionProbes {
             return None;
         }
 
+        let (vip, advertised) = parse_reply(frame)?;
         let reply = Reply {
-            vip: address,
-            advertised: mac.0,
+            vip,
+            advertised: advertised.0,
             sender,
             is_multicast: frame[0] & 1 == 1,
         };
