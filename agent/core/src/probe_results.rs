@@ -55,3 +55,25 @@ impl ProbeResults {
         }
     }
 }
+
+/// What a host knows about its default router of one IP version. It is shown to operators, and never
+/// changes who serves. It is sent to peers, so only append variants.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DefaultRouter {
+    /// There is nothing to report.
+    #[default]
+    Unknown,
+    /// It replies to the host's probes.
+    Answers,
+    /// The host needs one, but has no default route.
+    Missing,
+    /// The host needs one, but the router with this address has never replied.
+    NeverAnswered(String),
+}
+
+impl DefaultRouter {
+    /// Returns whether the host cannot reply to clients behind the router.
+    pub fn is_fault(&self) -> bool {
+        matches!(self, Self::Missing | Self::NeverAnswered(_))
+    }
+}

@@ -15,7 +15,7 @@ use crate::delivery::{Delivery, PerVersion};
 use crate::generation::Generation;
 use crate::grade::Grade;
 use crate::load::{Loads, RetryTimes};
-use crate::probe_results::ProbeResults;
+use crate::probe_results::{DefaultRouter, ProbeResults};
 use crate::slices::SliceSet;
 use crate::unhealthy::Unhealthy;
 use crate::view::{ConfigId, ViewId};
@@ -242,6 +242,9 @@ pub struct Details {
     /// How slow the host's overloaded servers are.
     #[serde(default, deserialize_with = "crate::compat::recording::appended")]
     pub retry_times: RetryTimes,
+    /// Whether the host has a working default router.
+    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    pub default_routers: PerVersion<DefaultRouter>,
 }
 
 impl Details {
@@ -259,6 +262,10 @@ impl Details {
         faults: Vec::new(),
         loads: Loads::new(),
         retry_times: RetryTimes::new(),
+        default_routers: PerVersion {
+            v4: DefaultRouter::Unknown,
+            v6: DefaultRouter::Unknown,
+        },
     };
 }
 

@@ -10,7 +10,7 @@ use crate::delivery::PerVersion;
 use crate::generation::Generation;
 use crate::grade::Grade;
 use crate::load::{Loads, RetryTimes};
-use crate::probe_results::ProbeResults;
+use crate::probe_results::{DefaultRouter, ProbeResults};
 use crate::report::{Details, EncodedFault};
 
 /// All fields, in their order on the wire. A sender omits those that are newer than its release.
@@ -28,6 +28,8 @@ pub struct Layout {
     pub loads: Loads,
     /// Since protocol 14.
     pub retry_times: RetryTimes,
+    /// Since protocol 14.
+    pub default_routers: PerVersion<DefaultRouter>,
 }
 
 /// The fields that protocol 8 added.
@@ -59,6 +61,7 @@ impl From<Details> for Layout {
             faults,
             loads,
             retry_times,
+            default_routers,
         } = details;
 
         let v9 = V9Fields {
@@ -78,6 +81,7 @@ impl From<Details> for Layout {
             grade,
             loads,
             retry_times,
+            default_routers,
         }
     }
 }
@@ -96,6 +100,7 @@ impl From<Layout> for Details {
             grade,
             mut loads,
             mut retry_times,
+            mut default_routers,
         } = layout;
 
         let grade = if Capability::Grades.is_in(protocol) {
@@ -109,6 +114,9 @@ impl From<Layout> for Details {
         if !Capability::RetryTimes.is_in(protocol) {
             retry_times.clear();
         }
+        if !Capability::DefaultRouters.is_in(protocol) {
+            default_routers = PerVersion::default();
+        }
 
         Details {
             protocol,
@@ -119,6 +127,7 @@ impl From<Layout> for Details {
             faults,
             loads,
             retry_times,
+            default_routers,
         }
     }
 }

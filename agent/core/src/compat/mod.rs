@@ -58,6 +58,8 @@ pub enum Capability {
     RealServerConnections,
     /// Sends its [`RetryTimes`](crate::load::RetryTimes).
     RetryTimes,
+    /// Sends the state of its [default routers](crate::probe_results::DefaultRouter).
+    DefaultRouters,
 }
 
 impl Capability {
@@ -82,7 +84,7 @@ impl Capability {
             | Self::HeldDownKeepsRole
             | Self::RealServerDeploys => 12,
             Self::RealServerConnections => 13,
-            Self::RetryTimes => 14,
+            Self::RetryTimes | Self::DefaultRouters => 14,
         };
         protocol >= first
     }

@@ -516,6 +516,7 @@ impl Agent {
     fn details(&self) -> Details {
         let mut details = Details {
             config_keys: self.configs.active_with_digests().keys.clone(),
+            default_routers: self.default_routers_of(&self.configs.me.name),
             generation: self.configs.generation(),
             faults: self.faults.clone(),
             retry_times: self.retry_times(),

@@ -8,7 +8,7 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 
 /// Period after agent startup during which new routes and addresses are added to the baseline.
-const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+pub(crate) const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
 /// This many reverse path filter drops within this window are assumed to be client traffic. Every
 /// machine receives an occasional stray packet.

@@ -53,13 +53,15 @@ pub fn decode(list: &[RunId]) -> Details {
     let (faults, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     let (grade, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     let (loads, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    let (retry_times, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     Layout {
         v8,
         v9,
         faults,
         grade,
         loads,
-        retry_times: postcard::from_bytes(rest).unwrap_or_default(),
+        retry_times,
+        default_routers: postcard::from_bytes(rest).unwrap_or_default(),
     }
     .into()
 }

@@ -6,6 +6,7 @@
 //! [`Grade`](onemac_core::grade::Grade), and the core decides what follows from it. Each IP version
 //! has its own `prober`.
 
+pub mod default_router;
 mod prober;
 mod target;
 #[cfg(test)]
@@ -17,6 +18,7 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::grade::Answered;
 use onemac_core::time::{Time, Timing};
 
+use self::default_router::DefaultRouterMonitor;
 use self::prober::Prober;
 use crate::delivery::version_of;
 
@@ -60,6 +62,7 @@ pub(crate) struct Peers {
 #[derive(Debug)]
 pub struct Reachability {
     probers: PerVersion<Prober>,
+    default_routers: PerVersion<DefaultRouterMonitor>,
     peers: Peers,
     /// Set if a frame from outside the cluster has arrived that the core does not know about:
     /// whether a probed machine sent one.
@@ -74,6 +77,7 @@ impl Reachability {
                 v4: Prober::new(timing),
                 v6: Prober::new(timing),
             },
+            default_routers: PerVersion::default(),
             peers: Peers::default(),
             contact: None,
         }

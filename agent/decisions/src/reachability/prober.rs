@@ -242,6 +242,12 @@ impl Prober {
         routers.map(|router| (router.address, router.is_reliable()))
     }
 
+    /// Returns whether a router is being probed, and has not replied once.
+    pub fn has_never_heard(&self, router: IpAddr) -> bool {
+        self.target(router)
+            .is_some_and(|index| self.targets[index].mac.is_none())
+    }
+
     pub fn probes_clients(&self) -> bool {
         self.probes_clients
     }

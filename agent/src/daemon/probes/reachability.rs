@@ -128,6 +128,19 @@ impl Probes {
         agent
             .reachability
             .set_routers(&routers, PerVersion { v4, v6 });
+
+        check_default_routers(now, agent, kernel);
+    }
+}
+
+fn check_default_routers(now: Time, agent: &mut Agent, kernel: &Kernel) {
+    for version in IpVersion::BOTH {
+        let routes = if kernel.cannot_serve(version) {
+            None
+        } else {
+            kernel.return_path.default_routes(version)
+        };
+        agent.check_default_router(now, version, routes.as_ref());
     }
 }
 

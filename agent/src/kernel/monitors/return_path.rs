@@ -11,6 +11,7 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 use onemac_decisions::delivery::return_path::{Baseline, Connectivity, Missing};
 use onemac_decisions::delivery::versions;
+use onemac_decisions::reachability::default_router::DefaultRoutes;
 use parking_lot::Mutex;
 
 use crate::observe::conditions::{ClientFault, WarningSlot};
@@ -27,6 +28,7 @@ pub struct ReturnPath {
     /// Since when a required route or address has been missing, for IPv4 and IPv6.
     lost_since: Arc<Mutex<[Option<Time>; 2]>>,
     next_hops: Arc<Mutex<Vec<IpAddr>>>,
+    default_routes: Arc<Mutex<PerVersion<Option<DefaultRoutes>>>>,
     ignores_default_route: Arc<AtomicBool>,
 }
 
@@ -89,6 +91,15 @@ impl ReturnPath {
     /// Returns the routers on the service network through which this host sends replies.
     pub fn next_hops(&self) -> Vec<IpAddr> {
         self.next_hops.lock().clone()
+    }
+
+    pub(crate) fn set_default_routes(&self, version: IpVersion, routes: DefaultRoutes) {
+        *self.default_routes.lock().get_mut(version) = Some(routes);
+    }
+
+    /// Returns this host's default routes, or `None` until they have been read.
+    pub fn default_routes(&self, version: IpVersion) -> Option<DefaultRoutes> {
+        self.default_routes.lock().get(version).clone()
     }
 
     /// Returns whether this host is unable to reply to clients of the given IP version.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use onemac_config::ClusterConfig;
 use onemac_core::delivery::IpVersion;
 use onemac_core::node::{HoldReason, HostStatus, Status};
-use onemac_core::probe_results::{ForeignHost, ProbeResults};
+use onemac_core::probe_results::{DefaultRouter, ForeignHost, ProbeResults};
 use onemac_decisions::agent::Agent;
 use onemac_decisions::resolution::select_proxy;
 use onemac_rules::MacAddr;
@@ -28,6 +28,9 @@ pub fn problems(me: &str, core: &Status, agent: &Agent, config: &ClusterConfig) 
     let serving: Vec<&str> = serving.map(|host| host.name.as_str()).collect();
 
     let mut problems = all.foreign_hosts();
+    for host in &alive {
+        problems.extend(default_router_faults(&host.name, agent));
+    }
     problems.extend(all.blocked_replies(&serving, config));
     // Skip routers if this host has lost the service network, because then it cannot reach any of
     // them.
@@ -43,6 +46,25 @@ pub fn problems(me: &str, core: &Status, agent: &Agent, config: &ClusterConfig) 
         .map(Condition::Probe)
         .chain(all.peer_faults(me, agent))
         .collect()
+}
+
+fn default_router_faults(host: &str, agent: &Agent) -> Vec<ProbeFault> {
+    let routers = agent.default_routers_of(host);
+
+    let mut faults = Vec::new();
+    for version in IpVersion::BOTH {
+        let gateway = match routers.get(version) {
+            DefaultRouter::Unknown | DefaultRouter::Answers => continue,
+            DefaultRouter::Missing => None,
+            DefaultRouter::NeverAnswered(address) => Some(address.clone()),
+        };
+        faults.push(ProbeFault::NoDefaultGateway {
+            host: host.into(),
+            version,
+            gateway,
+        });
+    }
+    faults
 }
 
 /// Probe results reported by each live host.

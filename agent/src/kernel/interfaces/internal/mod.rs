@@ -28,7 +28,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use tokio::sync::watch;
 
-use onemac_core::delivery::PerVersion;
+use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_decisions::delivery::return_path::{Baseline, Connectivity};
 use onemac_rules::MAX_INTERNAL_INTERFACES;
 
@@ -356,6 +356,11 @@ impl Monitor {
             .update_route(&external.name, route, &self.warnings);
 
         if let Some(connectivity) = snapshot.return_paths(external) {
+            for version in IpVersion::BOTH {
+                let routes = next_hops::default_routes(snapshot, external.service, version);
+                self.return_path.set_default_routes(version, routes);
+            }
+
             self.return_path
                 .set_next_hops(next_hops::select(&snapshot.gateways, external));
             self.return_path.check(

@@ -9,8 +9,9 @@ use std::net::IpAddr;
 use netlink_packet_route::route::RouteHeader;
 use onemac_core::delivery::IpVersion;
 use onemac_decisions::delivery::version_of;
+use onemac_decisions::reachability::default_router::DefaultRoutes;
 
-use super::ExternalNetwork;
+use super::{ExternalNetwork, NetworkSnapshot};
 
 /// Maximum number of routers to monitor for each IP version.
 const NEXT_HOPS_MAX: usize = 4;
@@ -61,6 +62,28 @@ pub(super) fn select(all: &BTreeSet<NextHop>, external: &ExternalNetwork) -> Vec
         selected.extend(best.take(NEXT_HOPS_MAX).map(|hop| hop.address));
     }
     selected
+}
+
+/// Returns the default routes of one IP version, in any table. `service` is the service interface.
+pub(super) fn default_routes(
+    snapshot: &NetworkSnapshot,
+    service: u32,
+    version: IpVersion,
+) -> DefaultRoutes {
+    let (here, elsewhere): (Vec<NextHop>, Vec<NextHop>) = snapshot
+        .gateways
+        .iter()
+        .filter(|hop| hop.route != RouteKind::Specific && version_of(&hop.address) == version)
+        .partition(|hop| hop.interface == service);
+
+    // This also covers routes without a gateway, such as those of a VPN.
+    let mut interfaces = snapshot.default.get(version).iter();
+    let has_other_route = interfaces.any(|interface| *interface != service || here.is_empty());
+
+    DefaultRoutes {
+        routers: here.iter().map(|hop| hop.address).collect(),
+        has_untested: has_other_route || !elsewhere.is_empty(),
+    }
 }
 
 #[cfg(test)]

@@ -70,6 +70,15 @@ codes! {
         "If only some hosts are affected, check their cables, switch ports and bond members, and \
          use `onemac drain` to move clients away. If all hosts are affected, check the router.";
 
+    NO_DEFAULT_GATEWAY "no-default-gateway" ["no default gateway"]
+        "A host has no working default gateway"
+        "Another host's default gateway responds, but this host has no default route for that IP \
+         version, or its gateway has never responded. The host keeps its clients, and those behind \
+         the router probably get no reply. This is not reported in an agent's first minute."
+        "Compare `ip route` and `ip -6 route` with another host, and correct the default route, \
+         also in the host's network configuration. `onemac drain` moves its clients away in the \
+         meantime.";
+
     VIP_CONFLICT "vip-conflict" ["shared address taken"]
         "Another machine or interface has the VIP"
         "A machine outside the cluster answers ARP or neighbour discovery for a VIP, or the VIP is \

@@ -44,6 +44,12 @@ pub enum ProbeFault {
         unanswered: Vec<String>,
         answered: Vec<String>,
     },
+    /// Unlike a peer, a host has no default route, or its `gateway` has never responded.
+    NoDefaultGateway {
+        host: String,
+        version: IpVersion,
+        gateway: Option<String>,
+    },
 }
 
 impl ProbeFault {
@@ -59,6 +65,7 @@ impl ProbeFault {
             Self::ForeignHost { .. } => &network::VIP_CONFLICT,
             Self::RepliesBlocked { .. } => &network::ARP_REPLIES_BLOCKED,
             Self::GatewayUnreachable { .. } => &network::GATEWAY_UNREACHABLE,
+            Self::NoDefaultGateway { .. } => &network::NO_DEFAULT_GATEWAY,
         }
     }
 
@@ -196,8 +203,32 @@ impl ProbeFault {
                  lost the router completely, other hosts have taken over its clients; otherwise \
                  run `onemac drain` on it",
             ),
+            Self::NoDefaultGateway {
+                host,
+                version,
+                gateway,
+            } => no_default_gateway_text(host, *version, gateway.as_deref()),
         }
     }
+}
+
+fn no_default_gateway_text(host: &str, version: IpVersion, gateway: Option<&str>) -> Text {
+    let (version, command) = match version {
+        IpVersion::V4 => ("IPv4", "ip route"),
+        IpVersion::V6 => ("IPv6", "ip -6 route"),
+    };
+    let cause = match gateway {
+        Some(gateway) => format!("the default gateway of {host}, {gateway}, has never responded"),
+        None => format!("{host} has no {version} default route"),
+    };
+
+    Text::new(
+        format!("{cause}, so its {version} clients behind the router probably get no reply"),
+        format!(
+            "compare `{command}` on {host} with the other hosts, and correct its default route; \
+             until then, `onemac drain --host {host}` moves its clients away"
+        ),
+    )
 }
 
 fn not_reached_advice(is_relay_mode: bool) -> &'static str {
