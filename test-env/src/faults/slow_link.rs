@@ -23,6 +23,8 @@ pub struct Delay {
     /// Interval at which queued frames are delivered in a burst. If it is zero, each frame is
     /// delivered individually.
     pub burst: Duration,
+    /// Additional delay for IPv4 delivery probes, which other frames then overtake.
+    pub probes: Duration,
 }
 
 /// A link with a configurable delay. It stops forwarding frames when it is dropped.
@@ -87,13 +89,28 @@ pub(crate) fn open(device: &str) -> Result<Socket> {
     Ok(socket)
 }
 
+/// Recognises a delivery probe by its EtherType and its one word of IP options.
+fn is_ipv4_probe(frame: &[u8]) -> bool {
+    // The checksum header and the two MAC addresses come first.
+    const ETHERTYPE: usize = 10 + 12;
+    frame.get(ETHERTYPE..ETHERTYPE + 3) == Some(&[0x08, 0x00, 0x46])
+}
+
 fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
     let (began, mut buffer) = (Instant::now(), vec![0; 1 << 17]);
     let (mut waiting, mut next_burst) = (BTreeMap::new(), 0);
     for number in 0u64.. {
         let Some(delay) = delay.upgrade() else { return };
         if let Ok(length) = from.read(&mut buffer) {
-            let Delay { latency, burst } = *delay.lock();
+            let Delay {
+                mut latency,
+                burst,
+                probes,
+            } = *delay.lock();
+            if is_ipv4_probe(&buffer[..length]) {
+                latency += probes;
+            }
+
             let due = (began.elapsed() + latency).as_millis();
             if !burst.is_zero() {
                 next_burst = due.next_multiple_of(burst.as_millis());

@@ -1,6 +1,7 @@
 //! Tests how the cluster appears to switches, routers and neighbours.
 
 pub mod anycast;
+mod false_alarms;
 mod interfaces;
 mod link_modes;
 mod neighbours;

@@ -1,0 +1,93 @@
+//! Events on a sound network that the probes must not take for faults.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::{Direction, LAB_LEASE, Lab, Netns, Plan, TrafficClass, addr};
+
+const PATIENCE: Duration = LAB_LEASE.saturating_mul(20);
+const HEARTBEAT: Duration = Duration::from_millis(100);
+
+/// Fails if a host has a warning with this code at any time during `span`.
+pub fn ensure_never_reported(lab: &Lab, code: &str, span: Duration) -> Result<()> {
+    let end = Instant::now() + span;
+    while Instant::now() < end {
+        sleep(HEARTBEAT * 5);
+
+        for host in lab.hosts() {
+            let warnings = host.agent_status()?["warnings"].to_string();
+            ensure!(!warnings.contains(code), "{}: {warnings}", host.name());
+        }
+    }
+    Ok(())
+}
+
+/// Makes a machine confirm its neighbour entry for the IPv6 VIP with a unicast solicitation.
+fn revalidate_vip(lab: &Lab, machine: &Netns) -> Result<()> {
+    let entry = format!("{} dev eth0", addr::VIP6);
+    machine.ip(&format!(
+        "neigh replace {entry} lladdr {} nud probe",
+        addr::CLUSTER_MAC
+    ))?;
+
+    lab.wait_until("a host to answer the solicitation", PATIENCE, || {
+        Ok(machine
+            .ip(&format!("neigh show {entry}"))?
+            .contains("REACHABLE"))
+    })?;
+    Ok(())
+}
+
+/// A host has such an entry if it used the VIP before it joined, or while a reload had removed it.
+#[test]
+#[ignore = "needs root"]
+fn old_neighbour_entry_for_the_vip_is_no_conflict() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    // h1 must be the one to answer h2.
+    plan.config.hosts[1].weight = 0;
+    let lab = Lab::start(&plan)?;
+
+    let host = lab.host(2);
+    revalidate_vip(&lab, host.netns())?;
+
+    // `doctor` listens for conflicts by itself, as a starting agent does.
+    let doctor = std::thread::scope(|scope| {
+        let doctor = scope.spawn(|| host.onemac(&["doctor"]));
+        while !doctor.is_finished() {
+            revalidate_vip(&lab, host.netns())?;
+        }
+        doctor.join().unwrap()
+    })?;
+    ensure!(
+        doctor.stdout.contains("no machine outside the cluster"),
+        "{doctor:?}"
+    );
+
+    ensure_never_reported(&lab, "vip-conflict", LAB_LEASE)
+}
+
+/// A starved guest sends its heartbeats late, and does not get round to reading those of its peer.
+#[test]
+#[ignore = "needs root"]
+fn starved_host_does_not_suggest_a_small_mtu() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2).lease("10s"))?;
+    let starved = lab.host(2);
+
+    lab.switch().inject_loss(
+        &starved.port(),
+        Direction::To,
+        TrafficClass::AgentMessages,
+        100,
+    )?;
+    for _ in 0..10 {
+        starved.signal_agent(Signal::SIGSTOP)?;
+        sleep(HEARTBEAT * 2);
+        starved.signal_agent(Signal::SIGCONT)?;
+        sleep(HEARTBEAT);
+    }
+    lab.switch().clear_loss()?;
+
+    ensure_never_reported(&lab, "mtu-too-small", LAB_LEASE)
+}
