@@ -1,5 +1,7 @@
 //! What makes two conditions the same problem, although their details may differ.
 
+use onemac_core::delivery::IpVersion;
+
 use crate::observe::conditions::{Condition, LoadFault, ProbeFault, WarningSlot};
 
 /// A problem's code and subject. Its events have keys of the same names.
@@ -65,6 +67,7 @@ fn host(condition: &Condition) -> Option<String> {
             ProbeFault::HostNotReached { host, .. }
             | ProbeFault::ClusterMacLearned { host, .. }
             | ProbeFault::DroppedOnHost { host }
+            | ProbeFault::NoDefaultGateway { host, .. }
             | ProbeFault::ProbesFiltered { host, .. }
             | ProbeFault::RepliesBlocked { host, .. },
         ) => Some(host.clone()),
@@ -101,6 +104,10 @@ fn probe_subject(fault: &ProbeFault) -> Option<&str> {
     match fault {
         ProbeFault::ForeignHost { vip, .. } => Some(vip),
         ProbeFault::GatewayUnreachable { router, .. } => Some(router),
+        ProbeFault::NoDefaultGateway { version, .. } => Some(match version {
+            IpVersion::V4 => "IPv4",
+            IpVersion::V6 => "IPv6",
+        }),
         ProbeFault::NoHostReached { .. } | ProbeFault::HostsIsolated { .. } => Some("all hosts"),
         ProbeFault::ProbesFiltered { .. } | ProbeFault::RelayUnavailable { .. } => Some("probes"),
         _ => None,

@@ -1,6 +1,7 @@
 //! Tests how the cluster appears to switches, routers and neighbours.
 
 pub mod anycast;
+mod default_gateway;
 mod false_alarms;
 mod interfaces;
 mod link_modes;
@@ -8,4 +9,5 @@ mod neighbours;
 mod router;
 mod second_interface;
 mod segments;
+mod small_mtu;
 mod switch;
