@@ -70,6 +70,7 @@ pub fn decode(list: &[RunId]) -> Details {
 mod tests {
     use onemac_core::grade::Grade;
     use onemac_core::load::{ServiceLoad, Share};
+    use onemac_core::probe_results::DefaultRouter;
 
     use super::*;
 
@@ -164,10 +165,27 @@ mod tests {
     }
 
     #[test]
+    fn default_routers_follow_the_retry_times() {
+        let details = Details {
+            protocol: 14,
+            default_routers: onemac_core::delivery::PerVersion {
+                v4: DefaultRouter::Missing,
+                v6: DefaultRouter::NeverAnswered("::1".into()),
+            },
+            ..Details::UNKNOWN
+        };
+
+        let list = append(Vec::new(), &details);
+        assert_eq!(list.concat()[25..33], *b"\0\0\x02\x03\x03::1");
+        assert_eq!(decode(&list), details);
+        assert!(!details.limited_to(13).default_routers.v4.is_fault());
+    }
+
+    #[test]
     fn recorded_details_may_end_before_the_appended_fields() {
         let recorded = postcard::to_stdvec(&Details::UNKNOWN).unwrap();
-        for missing_fields in 1..=2 {
-            let older = &recorded[..recorded.len() - missing_fields];
+        for missing_bytes in 1..=4 {
+            let older = &recorded[..recorded.len() - missing_bytes];
             assert_eq!(postcard::from_bytes(older), Ok(Details::UNKNOWN));
         }
     }
@@ -193,7 +211,7 @@ mod tests {
                 }
             )
             .concat(),
-            b"onemac+8\x12\0\x0a\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
+            b"onemac+8\x14\0\x0a\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
         );
     }
 }
