@@ -37,9 +37,9 @@ impl Condition {
 impl From<Condition> for Problem {
     fn from(condition: Condition) -> Self {
         let Text { what, advice } = condition.text();
-        let cause = match &condition {
-            Condition::Peer { fault, .. } => fault.code(),
-            _ => None,
+        let (cause, reported_by) = match &condition {
+            Condition::Peer { fault, hosts } => (fault.code(), hosts.clone()),
+            _ => (None, Vec::new()),
         };
 
         Problem {
@@ -50,6 +50,7 @@ impl From<Condition> for Problem {
             urgent: condition.severity() == Severity::Critical,
             about: condition.subject(),
             cause: cause.map(|code| code.id.into()),
+            reported_by,
             since: None,
         }
     }

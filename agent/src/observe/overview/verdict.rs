@@ -382,10 +382,21 @@ fn names(status: &Status, services: &[&Service]) -> String {
 
 /// Returns the title of a warning's code as part of a sentence.
 fn title(warning: &Warning) -> String {
-    match &warning.cause {
-        Some(cause) => format!("{} (reported by another host)", title_of_code(cause)),
-        None => title_of_code(&warning.code),
-    }
+    let Some(cause) = &warning.cause else {
+        return title_of_code(&warning.code);
+    };
+
+    let hosts = &warning.reported_by;
+    let verb = if hosts.len() == 1 {
+        "reports"
+    } else {
+        "report"
+    };
+    format!(
+        "{} {verb} \"{}\"",
+        join_with_and(hosts),
+        title_of_code(cause)
+    )
 }
 
 fn title_of_code(code: &str) -> String {

@@ -78,6 +78,9 @@ pub struct Problem {
     /// For `peer-warning`, the code of the problem on the other host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
+    /// For `peer-warning`, the hosts that report it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reported_by: Vec<String>,
     /// When this host first saw the problem, in RFC 3339 format and UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
@@ -100,6 +103,8 @@ pub struct Warning {
     pub about: Option<Subject>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reported_by: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
     /// Services whose traffic is dropped by a firewall on this host.
@@ -120,6 +125,7 @@ impl Warning {
             urgent: false,
             about: None,
             cause: None,
+            reported_by: Vec::new(),
             since: None,
         }
         .into()
@@ -136,6 +142,7 @@ impl From<Problem> for Warning {
             urgent,
             about,
             cause,
+            reported_by,
             since,
         } = problem;
 
@@ -147,6 +154,7 @@ impl From<Problem> for Warning {
             urgent,
             about,
             cause,
+            reported_by,
             since,
             blocked_services: Vec::new(),
         }

@@ -1,4 +1,4 @@
-//! Tests that the status and the events show the outages that no failover can cure.
+//! Tests that the status and the events show faults in the network and in firewalls.
 
 use std::fs;
 use std::thread::sleep;
@@ -63,6 +63,20 @@ fn failed_router_is_reported() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn host_that_loses_the_router_names_it_first() -> Result<()> {
+    let lab = Lab::start(&plan(2))?;
+    sleep(PROBING);
+
+    Incident::new(&lab, "gateway-unreachable", Verdict::Warning)
+        .with_failover()
+        .run(
+            || drop_at_switch(&lab, "iifname h2 oifname router"),
+            || repair_switch(&lab),
+        )
+}
+
+#[test]
+#[ignore = "needs root"]
 fn machine_that_takes_the_vip_is_reported() -> Result<()> {
     let lab = Lab::start(&plan(2))?;
     let (vip, mac) = (addr::VIP4, addr::NEIGHBOUR_MAC);
@@ -89,6 +103,12 @@ fn firewall_on_one_host_is_critical_on_all() -> Result<()> {
                      dport 53 drop; }; }";
 
         let repair = || {
+            let status = lab.host(1).onemac(&["status"])?.stdout;
+            ensure!(
+                status.contains("h2 reports \"the local firewall"),
+                "{status}"
+            );
+
             let check = lab.host(1).onemac(&["status", "--check"])?;
             ensure!(check.code == 0, "h1 still serves: {check:?}");
             nft("delete table inet strict")

@@ -19,7 +19,7 @@ use super::Snapshot;
 use crate::config::setup;
 use crate::daemon::probes::resolution;
 use crate::daemon::secrets;
-use crate::observe::conditions::{Condition, Severity};
+use crate::observe::conditions::{Condition, ProbeFault, Severity};
 use crate::observe::problems::Problems;
 
 impl Snapshot<'_> {
@@ -55,11 +55,21 @@ impl Snapshot<'_> {
 
         let mut detected: Vec<Condition> = conditions.into_iter().flatten().collect();
         detected.retain(|condition| condition.severity() != Severity::Notice);
+        detected.sort_by_key(is_symptom);
+
         Problems {
             raised: context.warnings.conditions(),
             detected,
         }
     }
+}
+
+/// Returns whether a condition has many possible causes, which should be listed before it.
+fn is_symptom(condition: &Condition) -> bool {
+    matches!(
+        condition,
+        Condition::Probe(ProbeFault::DroppedOnHost { .. })
+    )
 }
 
 /// The state that conditions are detected from. Each submodule adds the methods for one area.
