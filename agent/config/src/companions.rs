@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::keywords::{Balance, Keyword as _, Mode, Portless, Protocol, Track};
+use crate::keywords::{Affinity, Balance, Keyword as _, Mode, Portless, Protocol, Track};
 use crate::model::{ClusterConfig, PortRange, Service};
 
 /// A service whose clients also need ports or protocols of `default`.
@@ -161,8 +161,55 @@ impl ClusterConfig {
         Some(Companion {
             service: service.name.clone(),
             why: format!("{why}, so that traffic may go to a different host"),
-            advice: advice(service, application),
+            advice: self.advice(service, application),
         })
+    }
+
+    fn advice(&self, service: &Service, application: Option<&Application>) -> String {
+        if service.mode != Mode::Single
+            && let Some(application) = application
+            && let Need::Tunnel(protocol) = application.needs
+        {
+            return format!("add `{protocol}` to the `protocols` of {}", service.name);
+        }
+
+        let link = if self.can_follow(service) {
+            let leader = self.service("default").map_or("default", leader);
+            format!("add `follows: {leader}` to {}", service.name)
+        } else {
+            self.advice_for_default_to_follow(service)
+        };
+        match service.affinity {
+            Affinity::ClientPort => format!("remove `affinity: client-port`, and {link}"),
+            _ => link,
+        }
+    }
+
+    /// Returns the edit that makes `default` move together with a service.
+    #[must_use]
+    pub fn advice_for_default_to_follow(&self, service: &Service) -> String {
+        let track = match service.track {
+            Track::Sessions => ", track: sessions",
+            _ => "",
+        };
+        let entry = format!(
+            "`- {{ name: default, follows: {}{track} }}`",
+            leader(service)
+        );
+
+        match self.service("default") {
+            Some(_) => format!("change the service `default` to {entry}"),
+            None => format!("add {entry} to `services`"),
+        }
+    }
+
+    /// Returns whether a service has no follower, and none of the keys that rule out `follows`.
+    fn can_follow(&self, service: &Service) -> bool {
+        self.colocated_services(service).count() == 1
+            && service.mode != Mode::Single
+            && service.hosts.is_empty()
+            && service.slow_start.is_none()
+            && service.balance != Balance::Load
     }
 
     /// Whether the additional traffic reaches the same host as the service does.
@@ -192,7 +239,7 @@ impl ClusterConfig {
     }
 
     /// Returns the service and all services that share its host assignment.
-    fn colocated_services(&self, service: &Service) -> impl Iterator<Item = &Service> {
+    pub fn colocated_services(&self, service: &Service) -> impl Iterator<Item = &Service> {
         self.services
             .iter()
             .filter(|other| leader(other) == leader(service))
@@ -213,36 +260,6 @@ fn is_well_known(range: PortRange) -> bool {
     APPLICATIONS
         .iter()
         .any(|application| PortRange::single(application.port) == range)
-}
-
-fn advice(service: &Service, application: Option<&Application>) -> String {
-    let name = &service.name;
-    if service.mode == Mode::Single {
-        // This sends `default` traffic to the single host that serves this service.
-        let track = if service.track == Track::Sessions {
-            ", track: sessions"
-        } else {
-            ""
-        };
-        format!("add `- {{ name: default, follows: {name}{track} }}` to `services`")
-    } else if let Some(application) = application
-        && let Need::Tunnel(protocol) = application.needs
-    {
-        format!("add `{protocol}` to the `protocols` of {name}")
-    } else if can_follow(service) {
-        format!("add `follows: default` to {name}")
-    } else {
-        let leader = leader(service);
-        format!("add `- {{ name: default, follows: {leader} }}` to `services`")
-    }
-}
-
-/// Returns whether a service has none of the keys that rule out a new `follows`.
-fn can_follow(service: &Service) -> bool {
-    service.follows.is_none()
-        && service.hosts.is_empty()
-        && service.slow_start.is_none()
-        && service.balance != Balance::Load
 }
 
 /// Returns the name of the service that determines this service's host assignment.

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use crate::foreign_keys;
 use crate::keywords::Keyword;
 use crate::limits::MAX_PROBLEMS;
 use crate::nearest::{find_normalized, find_synonym, find_within_distance};
@@ -221,7 +222,9 @@ impl<'n> Fields<'n> {
             format!("unknown key {} {}", quote_value(name), here.place),
         );
 
-        if let Some(suggestion) = self.intended_key(name, &elsewhere) {
+        if let Some(advice) = foreign_keys::advice(name, here) {
+            draft.hint(advice);
+        } else if let Some(suggestion) = self.intended_key(name, &elsewhere) {
             draft.did_you_mean(suggestion);
             if let Some(key) = self.key(suggestion) {
                 self.put(key, at, value);
@@ -270,10 +273,11 @@ fn places_with_key(name: &str, here: &Section) -> Vec<&'static str> {
         .collect()
 }
 
+/// Among the keys of all sections, one is often similar by chance, so only a close match counts.
 fn near_elsewhere(name: &str, here: &Section) -> Option<(&'static str, &'static str)> {
     other_sections(here).find_map(|section| {
         let suggestion = find_normalized(name, section.names())
-            .or_else(|| find_within_distance(name, usize::MAX, section.names()))?;
+            .or_else(|| find_within_distance(name, 1, section.names()))?;
         Some((suggestion, section.place))
     })
 }

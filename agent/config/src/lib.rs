@@ -33,6 +33,7 @@ mod contradictions;
 mod decode;
 mod duration;
 mod fields;
+mod foreign_keys;
 mod ineffective_keys;
 mod invisible;
 mod json_schema;

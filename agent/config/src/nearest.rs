@@ -31,6 +31,22 @@ const SYNONYMS: &[(&str, &str)] = &[
     ("ip", "client"),
     ("source", "client"),
     ("quorum", "majority"),
+    ("active_standby", "single"),
+    ("active_passive", "single"),
+    ("active_backup", "single"),
+    ("master_backup", "single"),
+    ("master_slave", "single"),
+    ("primary_backup", "single"),
+    ("failover", "single"),
+    ("standby", "single"),
+    ("backup", "single"),
+    ("master", "single"),
+    ("vrrp", "single"),
+    ("active_active", "shared"),
+    ("balanced", "shared"),
+    ("master", "active"),
+    ("backup", "standby"),
+    ("stop", "stopped"),
     ("disabled", "off"),
     ("false", "off"),
 ];
@@ -78,6 +94,10 @@ pub(crate) fn find_within_distance<'a>(
     let wrong = letters(wrong)?;
     let candidates = names.filter_map(|name| {
         let right = letters(name)?;
+        if is_negation(&wrong, &right) {
+            return None;
+        }
+
         let distance = strsim::damerau_levenshtein(&wrong, &right);
         let limit = tolerated_typos(&wrong, &right).min(max_distance);
         (distance <= limit).then_some((distance, name))
@@ -85,6 +105,14 @@ pub(crate) fn find_within_distance<'a>(
 
     let (_, nearest) = candidates.min_by_key(|(distance, _)| *distance)?;
     Some(nearest)
+}
+
+/// Whether `wrong` is the opposite of `right`, as `noverify` is of `verify`.
+fn is_negation(wrong: &str, right: &str) -> bool {
+    matches!(
+        wrong.strip_suffix(right),
+        Some("no" | "non" | "not" | "un" | "in")
+    )
 }
 
 /// Returns a limit proportional to the length: one typo for three letters, two for six.
@@ -106,7 +134,7 @@ fn letters(name: &str) -> Option<String> {
 
     let bare: String = name
         .chars()
-        .filter(|c| !matches!(c, '-' | '_' | ' '))
+        .filter(|c| !matches!(c, '-' | '_' | ' ' | '/'))
         .map(|c| c.to_ascii_lowercase())
         .collect();
     (!bare.is_empty()).then_some(bare)

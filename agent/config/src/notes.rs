@@ -119,7 +119,7 @@ impl ClusterConfig {
                  first host by name: {second} has no quorum on its own and stops serving"
             ),
             advice: "add a third host with `weight: 0` as a witness and list the other two in the \
-                     `hosts` of every service, or use `partition: serve`"
+                     `hosts` of every service that has no `follows`, or use `partition: serve`"
                 .into(),
         })
     }

@@ -5,6 +5,7 @@ mod accepted;
 mod broken;
 mod common;
 mod documentation;
+mod following_default;
 mod json_schema;
 mod limits;
 mod malformed_input;

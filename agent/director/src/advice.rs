@@ -82,7 +82,7 @@ fn fragment_note(config: &ClusterConfig, service: &Service, backends: &Backends)
 
     let is_split = config.hosts.len() > 1 && !config.is_colocated_with_default(service);
     let needs_one_director = is_radius || backends.gateway.is_some();
-    let leader = service.follows.as_ref().unwrap_or(name);
+    let advice = config.advice_for_default_to_follow(service);
     let precondition = match service.affinity {
         Affinity::ClientPort => "use `affinity: client` and ",
         Affinity::Client | Affinity::Network => "",
@@ -91,7 +91,7 @@ fn fragment_note(config: &ClusterConfig, service: &Service, backends: &Backends)
         format!(
             "service {name}: UDP requests that arrive as IP fragments belong to the service \
          `default`, so they may reach another director and fail; if clients send such long \
-         requests, {precondition}add `- {{ name: default, follows: {leader} }}` to `services`"
+         requests, {precondition}{advice}"
         )
     })
 }

@@ -2,22 +2,28 @@
 //! miss. `onemac check` prints them. Unlike [`ClusterConfig::notes`], they stay out of the status.
 
 use ipnet::IpNet;
-use onemac_config::{CheckKind, ClusterConfig, Service, ServiceRoute};
+use onemac_config::{
+    CheckKind, ClusterConfig, Mode, PortRange, Protocol, Service, ServiceRoute, Track,
+};
 
-use super::setup::{DEFAULT_SERVICE, connection_tracking};
+use super::setup::{DEFAULT_SERVICE, connection_tracking, service_at};
 
 /// `RT_TABLE_MAIN` (linux/rtnetlink.h).
 const MAIN_TABLE: u32 = 254;
+const DNS_PORT: u16 = 53;
 
 /// Returns the notes for a configuration, including those about its real servers.
 pub fn notes(config: &ClusterConfig) -> Vec<String> {
     let mut notes = onemac_director::advice::notes(config);
+    notes.extend(super::mistakes::notes(config));
     if config.hosts.len() < 2 {
         return notes;
     }
 
     notes.extend(untracked_other_ports(config));
+    notes.extend(tracked_only_by_default(config));
     for service in &config.services {
+        notes.extend(dns_without_udp(config, service));
         notes.extend(separately_checked_follower(config, service));
         for route in &service.routes {
             notes.extend(route_over_gossip(config, service, route));
@@ -31,6 +37,12 @@ pub fn added_notes(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String>
     let known = notes(before);
     let mut added = notes(after);
     added.retain(|note| !known.contains(note));
+
+    let known_advice = before.notes();
+    let mut advice = after.notes();
+    advice.retain(|note| !known_advice.contains(note));
+    added.extend(advice.iter().map(ToString::to_string));
+
     added.extend(super::disruptions::notes(before, after));
     added
 }
@@ -49,6 +61,44 @@ fn untracked_other_ports(config: &ClusterConfig) -> Option<String> {
                 connections to other ports of the VIPs, such as SSH; to keep those, add \
                 `- { name: default }` to `services`";
     (is_implicit && has_other_ports && !is_tracked).then(|| note.to_owned())
+}
+
+/// `track` is not inherited, so a following `default` keeps conntrack in use.
+fn tracked_only_by_default(config: &ClusterConfig) -> Option<String> {
+    let default = config.service(DEFAULT_SERVICE)?;
+    let leader = config.service(default.follows.as_ref()?)?;
+    let tracked = connection_tracking(config).services;
+    let is_only_tracked = tracked.iter().eq([DEFAULT_SERVICE]);
+
+    (leader.track == Track::Never && default.track == Track::Auto && is_only_tracked).then(|| {
+        format!(
+            "service {} has `track: never`, but `default` does not inherit that, so the hosts \
+             still use conntrack; to turn it off, add `track: never` to `default` too",
+            leader.name
+        )
+    })
+}
+
+fn dns_without_udp(config: &ClusterConfig, service: &Service) -> Option<String> {
+    let leaves_udp_to_default = config.vips.iter().any(|vip| {
+        service_at(config, *vip, Protocol::Tcp, DNS_PORT) == service.name
+            && service_at(config, *vip, Protocol::Udp, DNS_PORT) == DEFAULT_SERVICE
+    });
+    let lists_port = service.ports.contains(&PortRange::single(DNS_PORT));
+    if !leaves_udp_to_default || !lists_port || service.mode == Mode::Off {
+        return None;
+    }
+
+    let mut linked = config.colocated_services(service);
+    let moves_with_default = service.follows.as_deref() == Some(DEFAULT_SERVICE)
+        || linked.any(|other| other.name == DEFAULT_SERVICE);
+    (!moves_with_default).then(|| {
+        format!(
+            "service {0} covers port {DNS_PORT} only for TCP, so DNS queries over UDP do not fail \
+             over with it; set `protocols: [udp, tcp]` for {0}",
+            service.name
+        )
+    })
 }
 
 /// A drained host serves a service that is unhealthy everywhere else, but not the services that
@@ -127,6 +177,30 @@ mod tests {
             assert_eq!(notes_for(&format!("{service}, {{ name: default }}")), "");
         }
         assert_eq!(notes_for("{ name: web, ports: [80] }"), "");
+    }
+
+    #[test]
+    fn udp_port_53_must_follow_or_have_a_service() {
+        assert!(notes_for("{ name: dns, ports: [53] }").contains("only for TCP"));
+        for services in [
+            "{ name: dns, ports: [53], protocols: [udp, tcp] }",
+            "{ name: dns, ports: [53], follows: default }",
+            "{ name: dns, ports: [53] }, { name: default, follows: dns }",
+            "{ name: dns, ports: [53] }, { name: udp, ports: [53], protocols: [udp] }",
+        ] {
+            assert_eq!(notes_for(services), "");
+        }
+    }
+
+    #[test]
+    fn following_default_needs_its_own_track_never() {
+        let with = |keys: &str| {
+            notes_for(&format!(
+                "{{ name: default, follows: web, {keys} }}, {{ name: web, ports: [80], track: never }}"
+            ))
+        };
+        assert!(with("").contains("to `default` too"));
+        assert_eq!(with("track: never"), "");
     }
 
     #[test]

@@ -5,6 +5,7 @@ pub mod changed_keys;
 pub mod combinations;
 mod disruptions;
 pub mod instance;
+mod mistakes;
 pub mod secret;
 mod secret_mode;
 pub mod setup;

@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 
 use crate::fields::Fields;
-use crate::keywords::Affinity;
+use crate::keywords::{Affinity, Mode};
 use crate::model::Service;
 use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::name;
+use crate::read::services::DEFAULT;
 use crate::slot::Slot;
 
 /// Keys that a service inherits from the service it follows.
@@ -87,6 +88,8 @@ fn report_unknown_leader<'a>(
     );
     if let Some(suggestion) = find_within_distance(name, usize::MAX, known) {
         draft.did_you_mean(suggestion);
+    } else {
+        draft.hint("if you have renamed or removed that service, change or remove `follows` too");
     }
 }
 
@@ -99,11 +102,16 @@ fn validate_leader(slot: &Slot<'_>, follower: &Service, leader: &Service, sink: 
     }
 
     if let Some(first) = &leader.follows {
-        slot.report_invalid(
+        let hint = if *first == follower.name {
+            "remove `follows` from one of the two; they still move together".to_owned()
+        } else {
+            format!("use `follows: {first}`, so that all three move together")
+        };
+        slot.conflict(
             sink,
             format_args!("is `{name}`, which in turn follows `{first}`"),
         )
-        .did_you_mean(first);
+        .hint(hint);
         return false;
     }
 
@@ -115,7 +123,19 @@ fn validate_leader(slot: &Slot<'_>, follower: &Service, leader: &Service, sink: 
                  client on one host"
             ),
         )
-        .hint("use `affinity: client` or `network` for that service");
+        .hint(format!(
+            "remove `follows: {name}`, and add any port that must fail over with {name} to its \
+             `ports`; or use `affinity: client` or `network` for {name}"
+        ));
+        return false;
+    }
+
+    if leader.mode == Mode::Off && follower.name == DEFAULT {
+        slot.conflict(
+            sink,
+            format_args!("is `{name}`, which has `mode: off`, but `default` cannot be turned off"),
+        )
+        .hint(format!("remove `follows: {name}`"));
         return false;
     }
     true

@@ -20,7 +20,7 @@ use crate::slot::{Located, Slot};
 use crate::tree::Value;
 
 /// Name of the service that handles all packets that match no other service.
-const DEFAULT: &str = "default";
+pub(super) const DEFAULT: &str = "default";
 
 /// The parts of the config that services refer to.
 pub(super) struct Context<'a> {
@@ -138,9 +138,14 @@ fn unique_name(
 ) -> Option<String> {
     let name = name::label(slot, sink)?;
     if let Some(line) = names.get(&name) {
+        let mut hint = format!("the first one is on line {line}");
+        if name == DEFAULT {
+            hint += "; keep only one of them. To move other services together with a `default` \
+                     that has no `follows`, give them `follows: default`";
+        }
         slot.report_invalid(sink, format_args!("repeats `{name}`"))
             .expected("a unique name for each service")
-            .hint(format!("the first one is on line {line}"));
+            .hint(hint);
     } else {
         names.insert(name.clone(), slot.at.line);
     }

@@ -212,7 +212,6 @@ pub(crate) static TOP: Section = Section {
         ("members", "hosts"),
         ("peers", "hosts"),
         ("prometheus", "metrics"),
-        ("notify", "on_event"),
         ("lvs_sync_daemon", "sync"),
         ("lvs_timeouts", "ipvs_timeouts"),
         ("hook", "on_event"),
@@ -293,7 +292,6 @@ pub(crate) static HOST: Section = Section {
         ("dev", "interface"),
         ("device", "interface"),
         ("nic", "interface"),
-        ("priority", "weight"),
     ],
 };
 
@@ -474,15 +472,12 @@ pub(crate) static SERVICE: Section = Section {
         ("nodes", "hosts"),
         ("members", "hosts"),
         ("eligible", "hosts"),
-        ("virtual_ipaddress", "addresses"),
         ("virtual_routes", "routes"),
         ("warmup", "slow_start"),
         ("failback", "preempt"),
         ("with", "follows"),
         ("same_as", "follows"),
         ("companion", "follows"),
-        ("notify_master", "role_hooks"),
-        ("notify_backup", "role_hooks"),
     ],
 };
 
@@ -597,11 +592,7 @@ pub(crate) static SERVICE_HOST: Section = Section {
             "an integer from {min} to {max}",
         ),
     ],
-    synonyms: &[
-        ("host", "name"),
-        ("hostname", "name"),
-        ("priority", "weight"),
-    ],
+    synonyms: &[("host", "name"), ("hostname", "name")],
 };
 
 const RCODE: Type = Keywords(words::<Rcode>);
@@ -726,6 +717,12 @@ pub(crate) static CHECK: Section = Section {
         ("argv", "command"),
         ("run_as", "user"),
         ("every", "interval"),
+        ("inter", "interval"),
+        ("delay_loop", "interval"),
+        ("connect_timeout", "timeout"),
+        ("connect_port", "port"),
+        ("status_code", "status"),
+        ("virtualhost", "host"),
         ("period", "interval"),
         ("failures", "fall"),
         ("successes", "rise"),

@@ -79,7 +79,8 @@ fn overloaded_text(
                 host.name
             ),
             "find that client with `onemac clients`, and limit its rate; if it is a \
-             proxy or a forwarder, spread it over the hosts with `affinity: client-port`",
+             proxy or a forwarder, spread it over the hosts with `affinity: client-port`, and \
+             remove any `follows` that names the service",
         );
     }
 
@@ -88,7 +89,7 @@ fn overloaded_text(
         Some(Balance::Fixed) => "set `balance: load` for the service, or adjust the hosts' weights",
         Some(Balance::Load) => {
             "clients are moved in steps; if one client is too large for a host, set \
-             `affinity: client-port`"
+             `affinity: client-port`, and remove any `follows` that names the service"
         }
     };
     Text::new(problem, advice)

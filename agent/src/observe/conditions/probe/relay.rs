@@ -57,8 +57,8 @@ fn platform_fix(cause: Cause) -> Option<String> {
 /// Describes an outage of the clients whose packets are relayed.
 pub fn dropped(cause: Cause, hosts: &[String], services: &[String]) -> Text {
     let standby = "run active/standby with `mode: single`, which relays nothing: put `{ name: \
-                   default, mode: single }` in `services`, give any other service `follows: \
-                   default`, and run `onemac apply`";
+                   default, mode: single }` in `services`, in place of any `default` there, give \
+                   every other service `follows: default`, and run `onemac apply`";
     let advice = match platform_fix(cause) {
         Some(fix) => format!("{fix}; or {standby}"),
         None => standby.into(),
