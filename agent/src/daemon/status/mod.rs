@@ -319,6 +319,7 @@ impl Snapshot<'_> {
                 .unwrap_or_default(),
             addresses: configured.map(ServiceAddress::list).unwrap_or_default(),
             incidental: overview::is_incidental(&self.context.config, &service.name),
+            follows: configured.and_then(|service| service.follows.clone()),
             owned: service.owned,
             moving: service.moving,
             unsettled: service.unsettled,

@@ -378,6 +378,9 @@ pub struct Service {
     /// Whether this is a `default` service that only takes what the other services leave, such as
     /// ping.
     pub incidental: bool,
+    /// The service that this one moves together with.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub follows: Option<String>,
     /// With `mode: single`, this host's role: `active`, `standby`, `fault` or `stopped`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,

@@ -3,6 +3,7 @@
 
 mod link;
 mod network;
+mod preset;
 mod settings;
 mod token;
 
@@ -15,12 +16,13 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use onemac_config::{ClusterConfig, GOSSIP_PORT, Keyword, Link};
 
+use self::preset::Preset;
 pub(super) use self::settings::Peer;
-use self::settings::{Member, Preset, Settings, Vip};
+use self::settings::{Member, Settings, Vip};
 use super::doctor;
 use crate::config::instance::names;
 use crate::config::secret::{Secret, Secrets};
-use crate::config::setup;
+use crate::config::{combinations, setup};
 use crate::doctor::platform;
 use crate::util::container;
 use crate::util::durable;
@@ -36,6 +38,11 @@ const DNS_CHECK_LIMITS: &str = "The DNS check only tests that the server replies
                                 expired zone (see --zone) and a resolver that has lost its \
                                 upstream (see `random_label`). docs/how-to/nameservers.md has \
                                 both checks.";
+
+const SITE_CHECK_START: &str = "The site's check needs a valid certificate on each host. Until one \
+                                host has it, the status is CRITICAL, but the hosts keep serving, \
+                                so you can get the first one through the VIP. \
+                                docs/how-to/every-host-serves.md shows how.";
 
 const MYSQL_PORT: u16 = 3306;
 const MYSQL_CHECK_RISK: &str = "The check for port 3306 connects without logging in. MariaDB and \
@@ -58,8 +65,8 @@ pub struct InitArgs {
     /// A service to check on each host: `web`, `dns`, or a TCP port. Repeat the option for more.
     ///
     /// `web` covers ports 80 and 443, and accepts any HTTP status below 500 on port 80. `dns` sends
-    /// a query that needs no zone, over UDP and TCP. Without this option, the hosts share all ports
-    /// and nothing is checked.
+    /// a query that needs no zone, over UDP and TCP. With exactly one service, all other ports fail
+    /// over together with it. Without this option, the hosts share all ports and nothing is checked.
     #[arg(long, value_name = "SERVICE")]
     service: Vec<Preset>,
     /// A zone that the hosts serve as authoritative DNS servers. It implies `--service dns`.
@@ -68,6 +75,13 @@ pub struct InitArgs {
     /// has expired keeps its clients.
     #[arg(long, value_name = "NAME")]
     zone: Option<String>,
+    /// A site that the hosts serve over HTTPS, such as www.example.org. It implies `--service web`.
+    ///
+    /// The check then requests this site on port 443 and verifies its certificate, which need not
+    /// exist yet. Without it, a host whose certificate is missing or has expired keeps its clients.
+    /// If nothing listens on port 80, give `--service 443` instead of `--service web`.
+    #[arg(long, value_name = "NAME", value_parser = site_name)]
+    site: Option<String>,
     /// How the VIP's traffic reaches the hosts; `relay` is for networks that do not flood.
     ///
     /// The default is `relay` on Wi-Fi, VMware, Hyper-V, VirtualBox, OpenStack and public clouds,
@@ -98,6 +112,14 @@ pub fn link_parser() -> impl TypedValueParser<Value = Link> {
             .find(|link| link.as_str() == word)
             .ok_or("unknown link mode")
     })
+}
+
+/// Parses the value of `--site`. The config's parser checks the rest of the name's syntax.
+fn site_name(text: &str) -> std::result::Result<String, &'static str> {
+    if text.contains(['/', ':', '*']) {
+        return Err("expected a name such as www.example.org, without https://, a port or a path");
+    }
+    Ok(text.into())
 }
 
 /// Sets up the first host of a cluster, and prints the command that sets up the others.
@@ -132,15 +154,12 @@ fn detect_settings(args: InitArgs) -> Result<(Settings, String)> {
         .map(|peer| peer.into_member(&interface))
         .collect();
 
-    let mut services = args.service;
-    services.extend(args.zone.map(Preset::DnsZone));
-
     let settings = Settings {
         cluster: args.cluster,
         vips: args.vip,
         gossip_port: args.gossip_port,
         hosts,
-        services: Preset::without_overlap(&services),
+        services: Preset::from_options(args.service, args.zone, args.site),
         link: Some(link.to_string()),
     };
     Ok((settings, link_reason))
@@ -231,21 +250,32 @@ fn write_and_check(
         me.name, me.address, me.interface
     );
     if let Some(reason) = link_reason {
-        println!("{}\n", wrap_words(reason.split(' '), WIDTH, 0).join("\n"));
+        print_paragraph(reason);
     }
-
-    for service in &settings.services {
-        let note = match service {
-            Preset::Dns => DNS_CHECK_LIMITS,
-            Preset::Tcp(MYSQL_PORT) => MYSQL_CHECK_RISK,
-            _ => continue,
-        };
-        println!("{}\n", wrap_words(note.split(' '), WIDTH, 0).join("\n"));
-    }
+    print_service_notes(settings, &config);
 
     let verdict = doctor::summarise(file, &me.name);
     print_start_instructions(&verdict, file);
     Ok(verdict)
+}
+
+fn print_service_notes(settings: &Settings, config: &ClusterConfig) {
+    for service in &settings.services {
+        match service {
+            Preset::Dns => print_paragraph(DNS_CHECK_LIMITS),
+            Preset::Site(_) | Preset::HttpsSite(_) => print_paragraph(SITE_CHECK_START),
+            Preset::Tcp(MYSQL_PORT) => print_paragraph(MYSQL_CHECK_RISK),
+            _ => {}
+        }
+    }
+
+    for note in combinations::notes(config) {
+        print_paragraph(&format!("note: {note}"));
+    }
+}
+
+fn print_paragraph(text: &str) {
+    println!("{}\n", wrap_words(text.split(' '), WIDTH, 0).join("\n"));
 }
 
 fn print_start_instructions(verdict: &Result<()>, file: &Path) {

@@ -7,6 +7,8 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::preset::Preset;
+
 /// Everything that each host needs in order to write the same config file. The join token carries
 /// it, so a change to the fields of these types needs a new token prefix.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,44 +45,6 @@ pub struct Peer {
     pub address: IpAddr,
     pub interface: Option<String>,
 }
-
-/// The value of `--service`. A token carries the position of the variant, and must give the same
-/// file in every release, so a better check needs a new variant at the end.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Preset {
-    /// [`Self::Http`] up to release 0.4.0, whose check fails on a 4xx status.
-    StrictHttp,
-    /// [`Self::Dns`] up to release 0.4.0, whose check only connects.
-    DnsPort,
-    Tcp(u16),
-    /// [`Self::Web`] of release 0.4.0, whose check fails on a 4xx status.
-    StrictWeb,
-    /// A web server on port 80 only.
-    Http,
-    /// A web server on ports 80 and 443.
-    Web,
-    Dns,
-    /// An authoritative DNS server for this zone.
-    DnsZone(String),
-}
-
-/// The check of a web server. certbot, for example, makes nginx return 404 unless the request names
-/// a site.
-const HTTP_CHECK: &str = concat!(
-    "    # The request names no site, so a 404 counts as healthy. ",
-    "To test one site, replace `status` with `host: NAME`.\n",
-    "    check: { type: http, status: 200-499 }\n",
-);
-
-/// The check of any DNS server. Resolvers answer this query themselves (RFC 6303), whereas BIND
-/// sends one for `localhost` to the root servers unless it has that zone. Authoritative servers
-/// refuse it.
-const DNS_CHECK: &str = concat!(
-    "    # This tests that the server replies. ",
-    "To test its data too, use: { type: dns, query: example.org }\n",
-    "    check: { type: dns, query: 1.0.0.127.in-addr.arpa, record: PTR, ",
-    "rcode: [NOERROR, NXDOMAIN, REFUSED] }\n",
-);
 
 impl Settings {
     /// Returns the config file. It may be invalid, since names are not checked here.
@@ -123,9 +87,11 @@ impl Settings {
                 &format!("  - {{ name: {name}, gossip: \"{gossip}\", interface: {interface} }}\n");
         }
 
-        text += "\n# A host gets a service's clients only while its check passes. Other ports are \
-                 shared without a check.\n";
-        text + &self.services_yaml()
+        text += "\n# A host gets a service's clients only while its check passes.";
+        if !matches!(self.services.first(), Some(Preset::DefaultFollows(_))) {
+            text += " Other ports are shared without a check.";
+        }
+        text + "\n" + &self.services_yaml()
     }
 
     /// Returns the `services` section, or a commented-out example if there are no services.
@@ -209,74 +175,8 @@ impl fmt::Display for Vip {
     }
 }
 
-impl Preset {
-    /// Returns services that share no port. Port 443 keeps a check of its own if it is listed next
-    /// to `web`.
-    pub fn without_overlap(requested: &[Preset]) -> Vec<Preset> {
-        let has_zone = requested.iter().any(|it| matches!(it, Preset::DnsZone(_)));
-
-        let mut services = Vec::new();
-        for service in requested {
-            let service = match service {
-                Preset::Web if requested.contains(&Preset::Tcp(443)) => Preset::Http,
-                Preset::Tcp(80) if requested.contains(&Preset::Web) => continue,
-                Preset::Tcp(53) if requested.contains(&Preset::Dns) => continue,
-                Preset::Dns | Preset::Tcp(53) if has_zone => continue,
-                service => service.clone(),
-            };
-            if !services.contains(&service) {
-                services.push(service);
-            }
-        }
-        services
-    }
-
-    fn to_yaml(&self) -> String {
-        let http = "  - name: web\n    ports: [80]\n";
-        let web = "  - name: web\n    ports: [80, 443]\n    # The check requests / on port 80. If \
-                   it fails, the clients of both ports move.\n";
-        let dns = "  - name: dns\n    ports: [53]\n    protocols: [udp, tcp]\n";
-
-        match self {
-            Preset::Http => format!("{http}{HTTP_CHECK}"),
-            Preset::Web => format!("{web}{HTTP_CHECK}"),
-            Preset::Dns => format!("{dns}{DNS_CHECK}"),
-            Preset::DnsZone(zone) => format!(
-                "{dns}    # This fails on a host where the zone is missing or has expired.\n    \
-                 check: {{ type: dns, query: {}, record: SOA }}\n",
-                scalar(zone)
-            ),
-            Preset::StrictHttp => format!("{http}    check: {{ type: http }}\n"),
-            Preset::StrictWeb => format!("{web}    check: {{ type: http }}\n"),
-            Preset::DnsPort => format!(
-                "{dns}    # A better check asks for a name that your server knows: {{ type: dns, \
-                 query: example.org }}\n    check: {{ type: tcp }}\n"
-            ),
-            Preset::Tcp(port) => {
-                format!("  - name: tcp-{port}\n    ports: [{port}]\n    check: {{ type: tcp }}\n")
-            }
-        }
-    }
-}
-
-impl FromStr for Preset {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match (text, text.parse()) {
-            ("web", _) => Ok(Preset::Web),
-            ("dns", _) => Ok(Preset::Dns),
-            (_, Ok(port @ 1..)) => Ok(Preset::Tcp(port)),
-            _ => Err(
-                "expected `web`, `dns` or a TCP port from 1 to 65535; add other services to the \
-                 config file later",
-            ),
-        }
-    }
-}
-
 /// Formats text as a YAML scalar, with quotes if it could be mistaken for anything else.
-fn scalar(text: &str) -> String {
+pub fn scalar(text: &str) -> String {
     let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text
             .chars()
@@ -374,13 +274,74 @@ mod tests {
                 .map(|word| word.parse().unwrap())
                 .collect();
             let config = parse(&Settings {
-                services: Preset::without_overlap(&requested),
+                services: Preset::from_options(requested, None, None),
                 ..example()
             })
             .unwrap();
             let service =
                 |port| service_at(&config, config.vips[0], onemac_config::Protocol::Tcp, port);
             assert_eq!([service(80), service(443)], ["web", of_https], "{options}");
+        }
+    }
+
+    fn config_for(
+        services: &str,
+        zone: Option<&str>,
+        site: Option<&str>,
+    ) -> onemac_config::ClusterConfig {
+        let requested = services
+            .split_whitespace()
+            .map(|word| word.parse().unwrap());
+        let services = Preset::from_options(
+            requested.collect(),
+            zone.map(Into::into),
+            site.map(Into::into),
+        );
+        parse(&Settings {
+            services,
+            ..example()
+        })
+        .unwrap()
+    }
+
+    #[test]
+    fn default_follows_the_only_service() {
+        let name = Some("example.org");
+        for (services, zone, site, leader) in [
+            ("web 80", None, None, "web"),
+            ("dns", None, None, "dns"),
+            ("53", None, None, "tcp-53"),
+            ("dns", name, None, "dns"),
+            ("web 443", None, name, "web"),
+        ] {
+            let config = config_for(services, zone, site);
+            assert_eq!(config.services[0].name, "default");
+            assert_eq!(config.services[0].follows.as_deref(), Some(leader));
+            assert_eq!(config.notes(), []);
+            assert_eq!(crate::config::combinations::notes(&config), [""; 0]);
+        }
+
+        for services in ["", "web dns", "web 443"] {
+            assert!(
+                config_for(services, None, None)
+                    .service("default")
+                    .is_none()
+            );
+        }
+    }
+
+    #[test]
+    fn site_has_port_80_unless_only_443_is_requested() {
+        for (services, expected) in [
+            ("", &[443, 80][..]),
+            ("80 443", &[443, 80]),
+            ("443", &[443]),
+        ] {
+            let config = config_for(services, None, Some("example.org"));
+            let web = config.service("web").unwrap();
+            let checked: Vec<u16> = web.check.iter().filter_map(|check| check.port).collect();
+            assert_eq!(checked, expected, "{services}");
+            assert_eq!(web.ports.len(), expected.len());
         }
     }
 

@@ -7,7 +7,8 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::settings::{Member, Preset, Settings, Vip};
+use super::preset::Preset;
+use super::settings::{Member, Settings, Vip};
 use crate::config::secret::Secret;
 use crate::util::error::{Failure, Result};
 
@@ -153,6 +154,30 @@ mod tests {
             (
                 "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAQcLZXhhbXBsZS5vcmcBB3VuaWNhc3Qyq_erxJtyLJAvhom2egc9etzkXcEzAhOTOPpNoMTPBpNiuPo",
                 include_str!("released/0.6.0-zone.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAAEHdW5pY2FzdLGhYbwcDuFabHkEYdiYIcTWBwizgQy9XX3oO09Iqv8yB-76bg",
+                include_str!("released/0.7.0-plain.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAQUBB3VuaWNhc3TW1qS7B2P638mdPvh4Ovtf97qWIPQhCkuJ0sXfRTMxsaAAv1k",
+                include_str!("released/0.7.0-web.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAQYBB3VuaWNhc3QZSwCPesVVNWMC0g0ybBv2wqj1maPOBDTL4U6UglLruu0wpOA",
+                include_str!("released/0.7.0-dns.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAQI1AQd1bmljYXN0mGDUfnd27qEre3pdWIt_RB6bbpiyg-IhtMAglr6nAY046GV7",
+                include_str!("released/0.7.0-port.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAQcLZXhhbXBsZS5vcmcBB3VuaWNhc3Scws92w-TWlMBX7a82uLMPfhc-nl_zauYucCuJb78eN3oROO4",
+                include_str!("released/0.7.0-zone.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAwQCuwMGAQd1bmljYXN0AXQm-ejLVmQYl6hpJRLUzxUJtj561MdQ7IXoobYRC1cpNvt7",
+                include_str!("released/0.7.0-services.yaml"),
             ),
         ];
         for (token, file) in released {

@@ -183,13 +183,7 @@ fn remaining_traffic(status: &Status) -> Vec<String> {
         .services
         .iter()
         .find(|service| service.incidental && service.mode != ServiceMode::Off);
-    let hosts = catch_all.map_or(Vec::new(), |service| active_hosts(status, service));
-    if !hosts.is_empty() {
-        lines.push(format!(
-            "Ping and all other ports go to {}, without a health check.",
-            join_with_and(&hosts)
-        ));
-    }
+    lines.extend(catch_all.and_then(|default| other_ports(status, default)));
 
     let off: Vec<&String> = status
         .services
@@ -204,6 +198,34 @@ fn remaining_traffic(status: &Status) -> Vec<String> {
         ));
     }
     lines
+}
+
+/// Says which hosts get the traffic of `default`, and what makes it move.
+fn other_ports(status: &Status, default: &Service) -> Option<String> {
+    let hosts = active_hosts(status, default);
+    if hosts.is_empty() {
+        return None;
+    }
+    let hosts = join_with_and(&hosts);
+
+    let linked: Vec<&String> = main_services(status)
+        .filter(|service| leader(service) == leader(default))
+        .map(|service| &service.name)
+        .collect();
+    if linked.is_empty() {
+        return Some(format!(
+            "Ping and all other ports go to {hosts}, without a health check."
+        ));
+    }
+
+    let linked = join_with_and(&linked);
+    Some(format!(
+        "Ping and all other ports go to {hosts}, and fail over together with {linked}."
+    ))
+}
+
+fn leader(service: &Service) -> &str {
+    service.follows.as_ref().unwrap_or(&service.name)
 }
 
 /// Renders the table of real servers for services in director mode.

@@ -68,6 +68,19 @@ fn verdict(change: impl FnOnce(&mut Status)) -> String {
 }
 
 #[test]
+fn other_ports_fail_over_with_a_linked_service() {
+    for (follower, leader) in [(1, "dns"), (0, "default")] {
+        let mut status = healthy();
+        status.services[follower].follows = Some(leader.into());
+        let text = text(&status, None, false);
+        assert!(
+            text.contains("a and b, and fail over together with dns."),
+            "{text}"
+        );
+    }
+}
+
+#[test]
 fn healthy_cluster_shows_no_internals() {
     let expected = "\
 OK: clients are served by a and b
