@@ -48,6 +48,10 @@ fn add_candidates(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "host" | "alive" => arg.add(ArgValueCandidates::new(|| candidates(names().hosts))),
         "service" => arg.add(ArgValueCandidates::new(|| candidates(names().services))),
+        "host_or_service" => arg.add(ArgValueCandidates::new(|| {
+            let Names { hosts, services } = names();
+            candidates([hosts, services].concat())
+        })),
         "code" => arg.add(ArgValueCandidates::new(code_candidates)),
         _ => arg,
     }

@@ -27,6 +27,10 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
                 "Share all ports of a VIP with one other host",
             ),
             (
+                "onemac init --vip 192.0.2.80 --peer 192.0.2.12 --site www.example.org",
+                "Set up a web cluster that checks a site and its certificate",
+            ),
+            (
                 "onemac init --vip 192.0.2.80 --peer web2=192.0.2.12%ens18 --service web \
                  --service 25",
                 "Check two services, with a peer whose interface has another name",
@@ -159,14 +163,14 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
                 "Drain this host for maintenance that includes a reboot",
             ),
             (
-                "onemac drain --host ns2 --service dns",
+                "onemac drain ns2 --service dns",
                 "Drain only the dns service on ns2",
             ),
         ],
     ),
     (
         "resume",
-        &[("onemac resume --host ns2", "Put ns2 back in service")],
+        &[("onemac resume ns2", "Put ns2 back in service")],
     ),
     (
         "switchover",
@@ -246,10 +250,16 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     ),
     (
         "apply",
-        &[(
-            "onemac apply",
-            "Distribute this host's edited config file to all running hosts",
-        )],
+        &[
+            (
+                "onemac apply",
+                "Distribute this host's edited config file to all running hosts",
+            ),
+            (
+                "onemac apply --dry-run new.yaml",
+                "Show what a file would change, and whether it would be refused",
+            ),
+        ],
     ),
     (
         "restart",

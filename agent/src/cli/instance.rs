@@ -10,14 +10,16 @@ use crate::config::instance;
 /// Parses the command line and selects the instance for this process. `defaults` holds the config
 /// file and run directory of the unnamed instance.
 pub fn matches(command: Command, defaults: [&str; 2]) -> Result<ArgMatches, clap::Error> {
+    let words = super::spelling::normalise(&command, std::env::args_os().collect());
+
     // The defaults depend on the instance, so the command line is parsed twice.
-    let first_pass = command.clone().try_get_matches()?;
+    let first_pass = command.clone().try_get_matches_from(&words)?;
     let name = first_pass.get_one::<String>("instance").cloned();
     let mut command = match &name {
         Some(name) => with_defaults(command, defaults, name),
         None => command,
     };
-    let matches = command.try_get_matches_from_mut(std::env::args_os())?;
+    let matches = command.try_get_matches_from_mut(words)?;
 
     let levels = std::iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
     let run_dir = levels

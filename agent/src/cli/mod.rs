@@ -21,6 +21,7 @@ mod groups;
 mod instance;
 mod plan;
 mod since;
+mod spelling;
 
 /// Highly available, active-active virtual IP for Linux.
 ///
@@ -150,7 +151,7 @@ pub enum Command {
     },
     /// Validate a config file and print all errors.
     Check {
-        /// The config file.
+        /// The config file; `--config FILE` works too.
         #[arg(default_value = DEFAULT_CONFIG)]
         file: PathBuf,
     },
@@ -159,7 +160,7 @@ pub enum Command {
     /// Show the nftables rules, interfaces and sysctls that the agent would set up. Does not need
     /// root.
     Plan {
-        /// The config file.
+        /// The config file; `--config FILE` works too.
         #[arg(default_value = DEFAULT_CONFIG)]
         file: PathBuf,
         /// The host to show the plan for.
@@ -252,7 +253,7 @@ pub enum Command {
     /// could start and serve with that configuration. It changes nothing. The exit code is 1 if a
     /// check fails, and 3 if no agent is running.
     Doctor {
-        /// A config file to check before the agent's first start.
+        /// A config file to check before the agent's first start; `--config FILE` works too.
         file: Option<PathBuf>,
         /// This host's name in the configuration; defaults to the hostname.
         #[arg(long, value_name = "NAME", requires = "file")]
@@ -339,12 +340,9 @@ pub enum Command {
     /// The host stays drained until `onemac resume` or a reboot, even if the agent restarts. With
     /// --persist, it also stays drained after a reboot.
     Drain {
-        /// The host; defaults to this one.
-        #[arg(long, value_name = "NAME")]
-        host: Option<String>,
-        /// The service; defaults to all.
-        #[arg(long, value_name = "NAME")]
-        service: Option<String>,
+        /// Selects the host and the service.
+        #[command(flatten)]
+        scope: commands::scope::ScopeArgs,
         /// Stay drained after a reboot, until `onemac resume`.
         ///
         /// The drained host records this next to its config file, by default in
@@ -355,24 +353,16 @@ pub enum Command {
         /// the host closes the rest, and this prints their number.
         #[arg(long)]
         wait: bool,
-        /// A bare name, accepted only to tell the user to choose --host or --service.
-        #[arg(hide = true)]
-        name: Option<String>,
         /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
     },
     /// Put a drained host back in service, or cancel its graceful shutdown.
+    #[command(alias = "undrain")]
     Resume {
-        /// The host; defaults to this one.
-        #[arg(long, value_name = "NAME")]
-        host: Option<String>,
-        /// The service; defaults to all.
-        #[arg(long, value_name = "NAME")]
-        service: Option<String>,
-        /// A bare name, accepted only to tell the user to choose --host or --service.
-        #[arg(hide = true)]
-        name: Option<String>,
+        /// Selects the host and the service.
+        #[command(flatten)]
+        scope: commands::scope::ScopeArgs,
         /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
@@ -416,11 +406,12 @@ pub enum Command {
     /// Reload the config file on this host.
     ///
     /// The new configuration becomes active once every running host has loaded it. An invalid file
-    /// changes nothing, and a configuration that would leave no host serving is rejected. Hosts,
+    /// changes nothing, and neither does one that fails a safety check (see --force). Hosts,
     /// VIPs, services, weights, the drain timeout and the secret (see `onemac keygen`) can be
     /// changed this way. Sending SIGHUP to the agent has the same effect.
     Reload {
-        /// Accept the configuration even if no host would be serving with it.
+        /// Accept the configuration even if it adds a VIP that is already in use, leaves a service
+        /// without a running host, or gives a quorum to hosts that have no majority now.
         #[arg(long)]
         force: bool,
         /// Wait until all running hosts have loaded the configuration and it is active.
@@ -436,12 +427,19 @@ pub enum Command {
     /// the others roll back. The secret is not distributed. Other hosts reject a file that adds a
     /// hook or an `exec` check; copy such a file manually and run `onemac reload`.
     Apply {
-        /// The config file.
+        /// The config file; `--config FILE` works too.
         #[arg(default_value = DEFAULT_CONFIG)]
         file: PathBuf,
-        /// Accept the configuration even if no host would be serving with it.
+        /// Accept the configuration even if it adds a VIP that is already in use, leaves a service
+        /// without a running host, or gives a quorum to hosts that have no majority now.
         #[arg(long)]
         force: bool,
+        /// Show the changes, notes and refusals, and change nothing.
+        ///
+        /// The exit code is 1 if the file would be refused. No host receives the file, so this
+        /// misses a full disk, or `addresses` that do not fit a host's interfaces.
+        #[arg(long)]
+        dry_run: bool,
         /// Selects the agent.
         #[command(flatten)]
         run_dir: RunDir,
@@ -566,6 +564,7 @@ pub enum Backend {
         of: BackendServiceArgs,
     },
     /// Undo the drain of a real server, restoring the weight that it had.
+    #[command(alias = "undrain")]
     Resume {
         /// The server's name, its address (with its port if it has its own), or `local`.
         server: String,
@@ -648,7 +647,7 @@ pub enum Realserver {
 /// A service in a config file.
 #[derive(Args, Debug)]
 pub struct RealserverServiceArgs {
-    /// The config file.
+    /// The config file; `--config FILE` works too.
     #[arg(default_value = DEFAULT_CONFIG)]
     pub file: PathBuf,
     /// The service.

@@ -2,9 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use onemac_config::{ClusterConfig, Mode};
+use onemac_config::{ClusterConfig, Host, Mode};
 
 use crate::core_config::{affinity, services};
+
+/// Returns an error if a host takes no config from other hosts.
+pub fn ensure_accepts_apply(host: &Host) -> Result<(), String> {
+    if host.accept_apply {
+        return Ok(());
+    }
+    Err(format!(
+        "{} has `accept_apply: false`, so it accepts no configuration from other hosts; copy the \
+         file to every host and run `onemac reload` on each",
+        host.name
+    ))
+}
 
 /// Returns an error if a service that is currently served would be left without a running host.
 pub fn ensure_served(
@@ -22,7 +34,7 @@ pub fn ensure_served(
 
     Err(format!(
         "no host would serve {service}: the new file assigns it to {}, where no agent is running; \
-         nothing was changed. Start one of those hosts first, or run `onemac reload --force` to \
+         nothing was changed. Start one of those hosts first, or use --force to \
          accept the outage",
         hosts.join(", ")
     ))
@@ -48,7 +60,7 @@ pub fn ensure_majority(
     Err(format!(
         "of {} hosts, only {} can be reached, and the new file would give them a quorum. If the \
          others are running behind a network partition, both sides would serve (split brain); \
-         nothing was changed. Restore connectivity first, or run `onemac reload --force` if the \
+         nothing was changed. Restore connectivity first, or use --force if the \
          other hosts are switched off",
         before.len(),
         running.join(", ")

@@ -9,6 +9,7 @@ mod history;
 mod id_scheme;
 mod keys;
 mod local_access;
+mod preview;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,6 +29,7 @@ pub use self::history::History;
 pub use self::id_scheme::HashedConfig;
 use self::id_scheme::IdScheme;
 pub use self::keys::differing_keys;
+pub use self::preview::Preview;
 use crate::core_config;
 use crate::refusal::Refusal;
 
@@ -273,14 +275,7 @@ impl Configs {
     /// Returns an error if this host takes no config from other hosts. Check this before parsing
     /// one.
     pub(crate) fn ensure_accepts_apply(&self) -> Result<(), String> {
-        if self.me.accept_apply {
-            return Ok(());
-        }
-        Err(format!(
-            "{} has `accept_apply: false`, so it accepts no configuration from other hosts; copy \
-             the file to every host and run `onemac reload` on each",
-            self.me.name
-        ))
+        admission::ensure_accepts_apply(&self.me)
     }
 
     /// Returns the hosts that have come back and need the applied config.

@@ -6,14 +6,17 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use onemac_config::ClusterConfig;
 use onemac_core::compat::Capability;
 
 use super::inspect;
 use super::progress::Progress;
+use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{
     AdminCommand, CommandRequest, CommandResponse, GivenUpCount, Host, MovingSlice, Status,
 };
+use crate::kernel::frames::added_vips;
 use crate::util::error::{Failure, Result};
 use crate::util::names::{NAMED_CONNECTIONS, format_age, format_clients, pluralize};
 use crate::util::runtime::runtime;
@@ -35,14 +38,6 @@ pub fn send_admin_command(
     command: AdminCommand,
 ) -> Result<()> {
     post(run_dir, "/order", &CommandRequest { host, command })
-}
-
-/// Returns the usage error for a name that could refer to either a host or a service.
-pub fn ambiguous_name_error(command: &str, name: &str) -> Failure {
-    usage!(
-        "specify whether `{name}` is a host or a service: `onemac {command} --host {name}` or \
-         `onemac {command} --service {name}`"
-    )
 }
 
 /// Implements `onemac drain`.
@@ -91,11 +86,27 @@ fn require_persistent_drain(run_dir: &Path) -> Result<()> {
 
 /// Implements `onemac reload`.
 pub fn reload(run_dir: &Path, force: bool, wait: bool) -> Result<()> {
-    let url_path = if force { "/reload/force" } else { "/reload" };
-    post(run_dir, url_path, &())?;
+    if force {
+        post(run_dir, "/reload/force", &())?;
+    } else {
+        let status = inspect::status(run_dir)?;
+        // The agent reports what is wrong with a file that cannot be loaded.
+        if let Ok(config) = setup::load_config(&status.process.config) {
+            ensure_added_vips_unused(&status, &config)?;
+        }
+        post(run_dir, "/reload", &())?;
+    }
 
     if wait {
         wait_until_config_active(run_dir)?;
+    }
+    Ok(())
+}
+
+/// Fails if `new` adds a VIP that is in use, and prints a note if that cannot be tested.
+pub(super) fn ensure_added_vips_unused(status: &Status, new: &ClusterConfig) -> Result<()> {
+    if let Some(note) = added_vips::ensure_unused(status, new)? {
+        println!("note: {note}");
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ mod replay;
 mod report;
 mod run;
 mod running_agent;
+pub mod scope;
 mod slices;
 mod status;
 mod switchover;
@@ -32,6 +33,7 @@ use std::time::Duration;
 use onemac_config::ClusterConfig;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::scope::Scope;
 use crate::cli::plan;
 use crate::cli::{Command, complete};
 use crate::config::instance::{names, other_instances_exist};
@@ -148,25 +150,18 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Metrics { run_dir } => print_metrics(&run_dir),
 
         Command::Drain {
-            name: Some(name), ..
-        } => Err(admin::ambiguous_name_error("drain", &name)),
-        Command::Resume {
-            name: Some(name), ..
-        } => Err(admin::ambiguous_name_error("resume", &name)),
-        Command::Drain {
-            host,
-            service,
+            scope,
             wait,
             persist,
             run_dir,
-            ..
-        } => admin::drain(&run_dir, host, service, wait, persist),
-        Command::Resume {
-            host,
-            service,
-            run_dir,
-            ..
-        } => admin::send_admin_command(&run_dir, host, AdminCommand::Resume { service }),
+        } => {
+            let Scope { host, service } = scope.resolve(&run_dir)?;
+            admin::drain(&run_dir, host, service, wait, persist)
+        }
+        Command::Resume { scope, run_dir } => {
+            let Scope { host, service } = scope.resolve(&run_dir)?;
+            admin::send_admin_command(&run_dir, host, AdminCommand::Resume { service })
+        }
         Command::Switchover {
             host,
             service,
@@ -187,7 +182,14 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Apply {
             file,
             force,
+            dry_run: true,
             run_dir,
+        } => apply::dry_run(&run_dir, &file, force),
+        Command::Apply {
+            file,
+            force,
+            run_dir,
+            ..
         } => apply::apply(&run_dir, &file, force),
         Command::Restart { run_dir } => admin::restart(&run_dir),
 

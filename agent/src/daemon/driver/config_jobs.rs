@@ -17,7 +17,9 @@ use super::Driver;
 use super::activation::Ordered;
 use crate::config::secret::Secrets;
 use crate::config::setup;
+use crate::control::messages::Status;
 use crate::control::server::ReplySender;
+use crate::kernel::frames::added_vips;
 use crate::kernel::service_addresses::{conflicts, look_up_interfaces};
 use crate::storage::applied::{self, Previous};
 use crate::util::durable;
@@ -232,6 +234,12 @@ impl Driver {
         let file = self.context.file.clone();
         let secret = self.context.secret_path();
         match job {
+            Job::Reload { reply: None, .. } => {
+                let status = self.snapshot().status();
+                self.requests
+                    .config
+                    .spawn(move || DiskResult::Read(read_and_probe(&file, &secret, &status)));
+            }
             Job::Reload { .. } => {
                 self.requests
                     .config
@@ -388,6 +396,14 @@ fn read(file: &Path, secret: &Path) -> Result<Files> {
         secrets,
         warnings: [file, secret].into_iter().filter_map(sync).collect(),
     })
+}
+
+/// Reads the files for a reload that no command has checked for address conflicts.
+fn read_and_probe(file: &Path, secret: &Path, status: &Status) -> Result<Files> {
+    let mut files = read(file, secret)?;
+    let note = added_vips::ensure_unused(status, &files.config)?;
+    files.warnings.extend(note);
+    Ok(files)
 }
 
 fn replace(

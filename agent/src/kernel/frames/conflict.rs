@@ -42,9 +42,18 @@ pub async fn ensure_no_address_conflict(wanted: &DesiredState) -> Result<Option<
     holders.ensure_no_conflict(wanted)
 }
 
+/// The addresses to probe, and how to recognise the cluster's own replies.
+pub(super) struct Targets {
+    pub interface: String,
+    pub interface_mac: MacAddr,
+    pub vips: Vec<IpAddr>,
+    /// `None` if any reply may come from the cluster.
+    pub cluster_mac: Option<MacAddr>,
+}
+
 /// When the VIPs are probed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Occasion {
+pub(super) enum Occasion {
     Startup,
     Other,
 }
@@ -64,8 +73,15 @@ pub async fn holders(wanted: &DesiredState) -> Result<Holders> {
 }
 
 async fn probe(wanted: &DesiredState, occasion: Occasion) -> Result<Holders> {
-    let desired = wanted.clone();
-    let holders = run_blocking(move || probe_vips(&desired, occasion)).await;
+    let targets = Targets {
+        interface: wanted.interface.clone(),
+        interface_mac: wanted.interface_mac,
+        vips: wanted.vips.clone(),
+        // In relay mode, a cluster host replies with its own MAC address, like any other machine.
+        // The core keeps this host from serving unless it hears from a serving peer.
+        cluster_mac: (!wanted.is_relay_mode()).then_some(wanted.cluster_mac),
+    };
+    let holders = run_blocking(move || probe_vips(&targets, occasion)).await;
 
     holders.map_err(|error| {
         let device = &wanted.interface;
@@ -170,21 +186,21 @@ fn send_announcements(wanted: &DesiredState, arp_limit: usize) -> io::Result<()>
 }
 
 /// Sends the probes and blocks while collecting the replies.
-fn probe_vips(wanted: &DesiredState, occasion: Occasion) -> io::Result<Holders> {
+pub(super) fn probe_vips(targets: &Targets, occasion: Occasion) -> io::Result<Holders> {
     let limit = match occasion {
         Occasion::Startup => arp_budget::BACKGROUND,
         Occasion::Other => arp_budget::SERIES,
     };
-    let socket = open(if_nametoindex(wanted.interface.as_str())?)?;
+    let socket = open(if_nametoindex(targets.interface.as_str())?)?;
     // Nothing is read while the probes wait for the ARP budget.
     socket.set_buffers(4 << 20);
 
     let mut found = Holders::default();
     let mut is_cluster_running = false;
-    let first_ipv4_vip = wanted.vips.iter().find(|vip| vip.is_ipv4());
+    let first_ipv4_vip = targets.vips.iter().find(|vip| vip.is_ipv4());
 
     for round in 0..PROBES {
-        for vip in &wanted.vips {
+        for vip in &targets.vips {
             if vip.is_ipv4() {
                 if is_cluster_running {
                     continue;
@@ -196,14 +212,14 @@ fn probe_vips(wanted: &DesiredState, occasion: Occasion) -> io::Result<Holders> 
                     continue;
                 }
             }
-            socket.send(&address_probe(wanted.interface_mac, *vip).unwrap_or_default())?;
+            socket.send(&address_probe(targets.interface_mac, *vip).unwrap_or_default())?;
 
             if occasion == Occasion::Startup && round == 0 && first_ipv4_vip == Some(vip) {
-                listen(&socket, wanted, FIRST_WAIT, &mut found)?;
+                listen(&socket, targets, FIRST_WAIT, &mut found)?;
                 is_cluster_running = found.with_cluster_mac.is_some();
             }
         }
-        listen(&socket, wanted, WAIT, &mut found)?;
+        listen(&socket, targets, WAIT, &mut found)?;
     }
     Ok(found)
 }
@@ -218,7 +234,7 @@ fn open(index: u32) -> io::Result<PacketSocket> {
 
 fn listen(
     socket: &PacketSocket,
-    wanted: &DesiredState,
+    targets: &Targets,
     time: Duration,
     found: &mut Holders,
 ) -> io::Result<()> {
@@ -237,13 +253,11 @@ fn listen(
         let Some((vip, mac)) = parse_reply(&buffer[..len]) else {
             continue;
         };
-        if !wanted.vips.contains(&vip) {
+        if !targets.vips.contains(&vip) {
             continue;
         }
 
-        // In relay mode, a cluster host replies with its own MAC address, like any other machine.
-        // The core keeps this host from serving unless it hears from a serving peer.
-        if mac == wanted.cluster_mac || wanted.is_relay_mode() {
+        if targets.cluster_mac.is_none_or(|own| own == mac) {
             let ethernet_source = buffer[6..].first_chunk().copied();
             found.with_cluster_mac = ethernet_source.map(MacAddr);
         } else {

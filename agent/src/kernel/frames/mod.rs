@@ -1,5 +1,6 @@
 //! The Ethernet frames that the agent itself sends and receives.
 
+pub mod added_vips;
 pub mod arp_budget;
 pub mod arp_ndp;
 pub mod conflict;

@@ -374,7 +374,7 @@ fn added_vip_that_is_in_use_is_reported_and_not_announced() -> Result<()> {
     fs::write(&file, config.to_string())?;
     let applied = lab
         .host(1)
-        .onemac(&["apply", &file.display().to_string()])?;
+        .onemac(&["apply", "--force", &file.display().to_string()])?;
     ensure!(applied.code == 0, "{applied:?}");
     let count_arp = |sender: Ipv4Addr| {
         capture.count(|frame| {

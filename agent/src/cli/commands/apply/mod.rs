@@ -1,6 +1,7 @@
 //! `onemac apply`: distributes a configuration to all hosts.
 
 mod concurrent;
+mod dry_run;
 mod error;
 
 use std::path::Path;
@@ -12,6 +13,7 @@ use onemac_core::compat::Capability;
 use onemac_decisions::configs::{RUN_RELOAD, describe};
 
 use self::concurrent::Transition;
+pub use self::dry_run::dry_run;
 use self::error::{ApplyError, ApplyResult};
 use super::admin;
 use super::inspect::query;
@@ -30,31 +32,20 @@ const NEW_HOST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Sends a configuration to every other live host and then to this one. It takes effect once all of
 /// them have it. If any host fails to confirm it, all hosts are rolled back.
 ///
-/// With `force`, the hosts accept a configuration even if it would cause an outage or risk a split
-/// brain. All other checks still apply.
+/// With `force`, the hosts accept a configuration even if it would cause an outage, risk a split
+/// brain or take another machine's address. All other checks still apply.
 pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     // This comes first, so that any change after the start of this command counts as concurrent.
     let active = concurrent::active(run_dir);
 
-    let text = setup::read_text(file)?;
-    let config = setup::load_config_text(file, &text)?;
-    if text.len() > MAX_CONFIG_BYTES {
-        return Err(failed!(
-            "{} is too large to distribute (over {MAX_CONFIG_BYTES} bytes); copy it to every host \
-             and run `onemac reload` on each",
-            file.display()
-        ));
-    }
-
+    let (text, config) = load(file)?;
     let status: Status = query(run_dir, "/status")?;
     require_apply_support(&status)?;
 
     let active = active?;
-    for change in describe(&active, &config) {
-        println!("{change}");
-    }
-    for note in crate::config::combinations::added_notes(&active, &config) {
-        println!("note: {note}");
+    print_changes(&active, &config);
+    if !force {
+        admin::ensure_added_vips_unused(&status, &config)?;
     }
 
     let hosts = recipients(&status);
@@ -77,6 +68,30 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
 
     report_down_and_added_hosts(run_dir, &config, &status, &hosts);
     Ok(())
+}
+
+/// Returns the text of a file that can be distributed, and its configuration.
+fn load(file: &Path) -> Result<(String, ClusterConfig)> {
+    let text = setup::read_text(file)?;
+    let config = setup::load_config_text(file, &text)?;
+    if text.len() > MAX_CONFIG_BYTES {
+        return Err(failed!(
+            "{} is too large to distribute (over {MAX_CONFIG_BYTES} bytes); copy it to every host \
+             and run `onemac reload` on each",
+            file.display()
+        ));
+    }
+
+    Ok((text, config))
+}
+
+fn print_changes(active: &ClusterConfig, new: &ClusterConfig) {
+    for change in describe(active, new) {
+        println!("{change}");
+    }
+    for note in crate::config::combinations::added_notes(active, new) {
+        println!("note: {note}");
+    }
 }
 
 /// Distributes the configuration, and rolls it back if another change keeps it from taking effect.
