@@ -11,7 +11,7 @@ mod dnsmasq;
 mod files;
 mod firewall;
 mod guests;
-mod keepalived;
+pub mod keepalived;
 mod listeners;
 mod machine;
 pub mod platform;

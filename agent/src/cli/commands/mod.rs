@@ -26,6 +26,7 @@ mod status;
 mod switchover;
 mod top;
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,9 +43,11 @@ use crate::config::setup;
 use crate::control::messages::AdminCommand;
 use crate::daemon::{self, Lock};
 use crate::director::initial_state;
+use crate::doctor::keepalived;
 use crate::kernel;
 use crate::observe::metrics;
 use crate::observe::warnings::Warnings;
+use crate::util::addresses;
 use crate::util::error::{Failure, Result};
 use crate::util::names::pluralize;
 use crate::util::runtime::runtime;
@@ -303,7 +306,10 @@ fn clean_leftovers(run_dir: &Path) -> Result<()> {
         return Ok(());
     };
 
-    if has_grace_passed {
+    // After a rollback, keepalived needs longer than the grace period to add the VIPs. Their
+    // connections then carry on.
+    let vips: Vec<IpAddr> = addresses::list(Some(&names().vip_interface)).collect();
+    if has_grace_passed && !keepalived::manages(&vips) {
         daemon::close_remaining_sockets(run_dir);
     }
     runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
