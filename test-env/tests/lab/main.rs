@@ -17,6 +17,7 @@ mod long_lived;
 mod migration;
 mod network;
 mod operation;
+mod quick_start;
 mod relay;
 mod released;
 mod roles;

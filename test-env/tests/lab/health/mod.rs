@@ -1,6 +1,6 @@
 //! Tests services with health checks. A host loses only those services that are unhealthy on it.
 
-mod certificates;
+pub mod certificates;
 mod check_load;
 mod cluster;
 mod dashboard;
