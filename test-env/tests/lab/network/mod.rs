@@ -10,4 +10,5 @@ mod router;
 mod second_interface;
 mod segments;
 mod small_mtu;
+mod stopped_clock;
 mod switch;
