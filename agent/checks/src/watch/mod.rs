@@ -100,6 +100,11 @@ impl Watch {
 
     /// Adds the progress of the retry to an attempt.
     fn report_retry(&mut self, attempt: &mut Attempt) {
+        // A retry that still waits for a stopped server would delay the first one of its successor.
+        if attempt.ending == Ending::Refused {
+            self.retry.abort_all();
+        }
+
         let Some(joined) = self.retry.try_join_next() else {
             let elapsed = self.tcp_retry_started_at.map(|at| at.elapsed());
             attempt.tcp_retry = elapsed.map(TcpRetry::Running);

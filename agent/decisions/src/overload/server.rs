@@ -83,7 +83,8 @@ impl LocalServer {
     pub(super) fn accept_retry(&mut self, index: usize, is_held_down: bool) -> Option<Check> {
         let history = self.checks.get(index)?;
         let has_timed_out = history.last_ending == Some(Ending::TimedOut);
-        let is_held_down_for_errors = is_held_down && history.has_hard_failure();
+        // A single restart must not enforce a long hold-down that earlier timeouts have built up.
+        let is_held_down_for_errors = is_held_down && history.has_repeated_hard_failures();
         if !has_timed_out || is_held_down_for_errors || !self.tolerates_timeouts() {
             return None;
         }

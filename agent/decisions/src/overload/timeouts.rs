@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use onemac_config::Check;
 use onemac_core::attempt::{Activity, Attempt, Ending, SEVERAL, TcpRetry};
+use onemac_core::health::MAX_HOLD_DOWN;
 use onemac_core::time::Time;
 
 use super::{AFTERMATH, READING_INTERVAL};
@@ -17,6 +18,9 @@ const MEMORY: Duration = Duration::from_secs(5);
 
 /// While a queue grows, a retry may take this many times as long as the one before.
 const RETRY_GROWTH: u32 = 4;
+
+/// A server that breaks down twice within this time is flapping, rather than being restarted.
+const RELAPSE_WINDOW: Duration = MAX_HOLD_DOWN.saturating_mul(2);
 
 /// The kinds of failure, ordered by how unlikely it is that load has caused them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +42,9 @@ pub(super) struct CheckHistory {
     pub(super) retry_time: Option<Duration>,
     /// The worst of the latest series of failures.
     worst_failure: FailureKind,
+    /// Whether the latest series with a hard failure began soon after the one before.
+    is_relapse: bool,
+    relapse_window_end: Time,
     /// The time of the latest excusable timeout, unless the server has failed otherwise since.
     last_busy_at: Option<Time>,
     /// Until when a retry that passed vouches for the server.
@@ -50,7 +57,7 @@ pub(super) struct CheckHistory {
 impl CheckHistory {
     /// Records an attempt that was made while the service was healthy, or was not.
     pub(super) fn record(&mut self, at: Time, check: &Check, attempt: Attempt, is_healthy: bool) {
-        self.record_ending(attempt.ending);
+        self.record_ending(at, attempt.ending);
         self.record_retry_time(attempt);
         self.is_excusable = self.record_evidence(at, check, attempt);
 
@@ -66,6 +73,11 @@ impl CheckHistory {
     /// Returns whether the latest series of failures includes one that load does not explain.
     pub(super) fn has_hard_failure(&self) -> bool {
         self.worst_failure == FailureKind::Hard
+    }
+
+    /// Returns whether there is such a failure, and an earlier series has recently had one too.
+    pub(super) fn has_repeated_hard_failures(&self) -> bool {
+        self.has_hard_failure() && self.is_relapse
     }
 
     /// Lets timeouts be excused again after refusals or wrong answers.
@@ -147,7 +159,7 @@ impl CheckHistory {
         };
     }
 
-    fn record_ending(&mut self, ending: Ending) {
+    fn record_ending(&mut self, at: Time, ending: Ending) {
         self.last_ending = Some(ending);
         let kind = match ending {
             Ending::TimedOut => FailureKind::Timeout,
@@ -161,6 +173,10 @@ impl CheckHistory {
 
         if self.failures_in_a_row == 0 || kind > self.worst_failure {
             self.worst_failure = kind;
+            if kind == FailureKind::Hard {
+                self.is_relapse = at < self.relapse_window_end;
+                self.relapse_window_end = at + RELAPSE_WINDOW;
+            }
         }
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
     }

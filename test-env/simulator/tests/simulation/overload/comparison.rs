@@ -11,12 +11,10 @@ use super::site::{FALL, RISE, Site};
 
 const PAGE_TIME: Duration = Duration::from_secs(1);
 const QUEUE_TIME: Duration = Duration::from_secs(4);
-/// Longer than the hold-down after one early failure.
-const RESTART_SECONDS: u64 = FALL + 2 * RISE + 2;
 const LAST_PROTOCOL_WITHOUT_RETRY_TIMES: u8 = 13;
 
-/// Makes all servers slow, and stops the second one for this long.
-fn restart_while_slow(mut site: Site, seconds: u64) -> Site {
+/// Makes all servers slow, and restarts the second one.
+fn restart_while_slow(mut site: Site) -> Site {
     site.set_load(50);
     for server in &mut site.servers {
         server.state = State::VerySlow;
@@ -24,7 +22,7 @@ fn restart_while_slow(mut site: Site, seconds: u64) -> Site {
     }
 
     site.servers[1].state = State::Stopped;
-    site.run(seconds);
+    site.run(FALL);
     assert!(!site.serves(1));
 
     site.servers[1].state = State::VerySlow;
@@ -33,7 +31,7 @@ fn restart_while_slow(mut site: Site, seconds: u64) -> Site {
 }
 
 fn restarted(hosts: usize) -> Site {
-    restart_while_slow(Site::start(hosts, Excess::Queued), RESTART_SECONDS)
+    restart_while_slow(Site::start(hosts, Excess::Queued))
 }
 
 #[test]
@@ -63,11 +61,19 @@ fn host_stays_out_unless_a_tcp_retry_passes_clearly_sooner() {
 }
 
 #[test]
-fn hold_down_for_errors_is_not_cut_short() {
-    let mut site = restart_while_slow(Site::start(2, Excess::Queued), FALL);
-    assert_eq!(site.run(RISE).seconds_out, RISE);
+fn hold_down_is_enforced_only_after_repeated_errors() {
+    let mut site = restarted(2);
+    site.run(1);
+    assert!(site.all_serve());
 
-    site.run(RISE + 1);
+    let second_hold_down = 4 * RISE;
+    let mut site = restart_while_slow(site);
+    assert_eq!(
+        site.run(second_hold_down - 2).seconds_out,
+        second_hold_down - 2
+    );
+
+    site.run(4);
     assert!(site.all_serve());
 }
 
@@ -91,7 +97,7 @@ fn host_stays_out_beside_a_release_without_retry_times() {
         |_| {},
     );
 
-    let mut site = restart_while_slow(site, RESTART_SECONDS);
+    let mut site = restart_while_slow(site);
     assert_eq!(site.run(5).seconds_out, 5);
 }
 
