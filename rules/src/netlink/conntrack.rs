@@ -37,11 +37,33 @@ pub struct Connection {
     pub reply_dst: (IpAddr, u16),
     /// TCP state according to conntrack, or `TcpState::None` for a UDP session.
     pub state: TcpState,
+    /// The end that sent the first FIN, if one has.
+    pub closed_first: Option<Side>,
     /// Whether this host has replied.
     pub replied: bool,
     /// Time since conntrack first saw the connection, or `None` if timestamps are disabled
     /// (`net.netfilter.nf_conntrack_timestamp`).
     pub age: Option<Duration>,
+    /// Time until conntrack forgets the connection unless it sees another packet, in whole seconds.
+    pub expires_in: Option<Duration>,
+}
+
+/// One end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// The client.
+    Client,
+    /// The server at the VIP.
+    Server,
+}
+
+impl Side {
+    fn opposite(self) -> Self {
+        match self {
+            Self::Client => Self::Server,
+            Self::Server => Self::Client,
+        }
+    }
 }
 
 impl Connection {
@@ -60,6 +82,7 @@ impl Connection {
             port,
             server: (self.client, self.client_port),
             reply_dst: (self.vip, self.port),
+            closed_first: self.closed_first.map(Side::opposite),
             ..self
         })
     }
@@ -118,6 +141,7 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
+const CTA_TIMEOUT: u16 = 7;
 const CTA_TIMESTAMP: u16 = 20;
 const CTA_LABELS: u16 = 22;
 /// Attributes nested inside the ones above.
@@ -132,9 +156,13 @@ const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
+const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
 const CTA_TIMESTAMP_START: u16 = 1;
 /// IPS_SEEN_REPLY from linux/netfilter/nf_conntrack_common.h.
 const SEEN_REPLY: u32 = 1 << 1;
+/// IP_CT_TCP_FLAG_CLOSE_INIT from linux/netfilter/nf_conntrack_tcp.h.
+const CLOSE_INIT: u8 = 1 << 2;
 
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
@@ -267,9 +295,11 @@ fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
         server: source(reply)?,
         reply_dst: destination(reply)?,
         state: tcp_state(attributes).unwrap_or(TcpState::None),
+        closed_first: closed_first(attributes),
         replied: has_seen_reply(attributes)?,
         // The age is zero if the clock has since been set back.
         age: start_time(attributes).map(|started| now.saturating_sub(started)),
+        expires_in: remaining_timeout(attributes),
     })
 }
 
@@ -287,10 +317,29 @@ fn has_seen_reply(attributes: &[u8]) -> Option<bool> {
 }
 
 fn tcp_state(attributes: &[u8]) -> Option<TcpState> {
+    tcp_info(attributes, CTA_PROTOINFO_TCP_STATE).map(TcpState::from)
+}
+
+fn closed_first(attributes: &[u8]) -> Option<Side> {
+    if tcp_info(attributes, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL)? & CLOSE_INIT != 0 {
+        return Some(Side::Client);
+    }
+
+    let reply_flags = tcp_info(attributes, CTA_PROTOINFO_TCP_FLAGS_REPLY)?;
+    (reply_flags & CLOSE_INIT != 0).then_some(Side::Server)
+}
+
+/// Returns the first byte of one of an entry's TCP attributes.
+fn tcp_info(attributes: &[u8], kind: u16) -> Option<u8> {
     let info = attribute(attributes, CTA_PROTOINFO)?;
     let tcp = attribute(info, CTA_PROTOINFO_TCP)?;
-    let state = attribute(tcp, CTA_PROTOINFO_TCP_STATE)?;
-    state.first().copied().map(TcpState::from)
+    attribute(tcp, kind)?.first().copied()
+}
+
+fn remaining_timeout(attributes: &[u8]) -> Option<Duration> {
+    let timeout = attribute(attributes, CTA_TIMEOUT)?;
+    let timeout_s = u32::from_be_bytes(timeout.try_into().ok()?);
+    Some(Duration::from_secs(timeout_s.into()))
 }
 
 /// Returns when conntrack first saw a connection, as the time since the Unix epoch.
@@ -383,8 +432,10 @@ mod tests {
             server: ("192.0.2.53".parse().unwrap(), 7),
             reply_dst: ("192.0.2.101".parse().unwrap(), 38727),
             state: TcpState::Established,
+            closed_first: None,
             replied: true,
             age: Some(NOW - START),
+            expires_in: Some(Duration::from_secs(431_999)),
         };
         assert!(established.is_live());
         assert_eq!(connection(&bytes(ESTABLISHED4), NOW), Some(established));
@@ -398,6 +449,7 @@ mod tests {
             ("2001:db8::53".parse().unwrap(), 7)
         );
         assert_eq!(waiting.state, TcpState::TimeWait);
+        assert_eq!(waiting.closed_first, Some(Side::Client));
         assert!(!waiting.is_live());
     }
 
@@ -414,6 +466,7 @@ mod tests {
             port: 4000,
             server: (client, 4000),
             reply_dst: (vip, 80),
+            closed_first: Some(Side::Client),
             ..plain
         };
         assert_eq!(seen.clone().oriented_to_vip(&[server]), None);
@@ -423,6 +476,7 @@ mod tests {
             (client, 4000, vip, 80)
         );
         assert_eq!(turned.server, (server, 8080));
+        assert_eq!(turned.closed_first, Some(Side::Server));
     }
 
     #[test]

@@ -25,7 +25,7 @@ use nix::net::if_::if_nametoindex;
 
 pub use self::{
     commits::Commits,
-    conntrack::{Connection, TcpState},
+    conntrack::{Connection, Side, TcpState},
     difference::Difference,
     error::Error,
     frames::Renewed,

@@ -1,6 +1,7 @@
 //! Conntrack scans. All tracked connections are listed periodically for as long as handed-over
 //! slices may still have connections on this host.
 
+mod half_closed;
 pub(super) mod replication;
 mod stranded;
 
@@ -17,6 +18,7 @@ use onemac_rules::Protocol;
 use onemac_rules::netlink::{Connection, Error as NetlinkError, Netfilter as Rules};
 use tokio::sync::mpsc;
 
+use self::half_closed::{IdleHalfClosed, Timeouts};
 use self::stranded::Stranded;
 use super::context::Context;
 use crate::config::setup;
@@ -76,6 +78,9 @@ pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 
 /// What a scan has found. Clients are included only if they were requested.
 type Findings = (LiveConnectionsBySlice, Option<(ConfigId, Clients)>);
+
+/// The local and the remote endpoint of a connection.
+type Endpoints = ((IpAddr, u16), (IpAddr, u16));
 
 struct ScanResult {
     started_at: Time,
@@ -257,16 +262,18 @@ pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
 /// transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
     let mut socket = None;
+    let mut half_closed = IdleHalfClosed::default();
     while let Ok(scan) = inbox.recv() {
         let started_at = clock::now();
         let cpu_time_before = clock::thread_cpu_time();
-        let findings = match crate::util::panics::recover(|| scan.run(&mut socket)) {
-            Some(outcome) => outcome.inspect_err(|error| tracing::debug!("{error}")).ok(),
-            None => {
-                socket = None;
-                None
-            }
-        };
+        let findings =
+            match crate::util::panics::recover(|| scan.run(&mut socket, &mut half_closed)) {
+                Some(outcome) => outcome.inspect_err(|error| tracing::debug!("{error}")).ok(),
+                None => {
+                    socket = None;
+                    None
+                }
+            };
 
         let result = ScanResult {
             started_at,
@@ -281,7 +288,11 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
 
 impl Scan {
     /// Runs the scan, opening the socket if necessary. If the listing fails, the socket is closed.
-    fn run(&self, socket: &mut Option<Rules>) -> std::result::Result<Findings, NetlinkError> {
+    fn run(
+        &self,
+        socket: &mut Option<Rules>,
+        half_closed: &mut IdleHalfClosed,
+    ) -> std::result::Result<Findings, NetlinkError> {
         let config = &self.config;
         let mut rules = socket.take().map_or_else(Rules::open, Ok)?;
         let mut connections = rules.connections(&config.vips, config.router)?;
@@ -298,6 +309,9 @@ impl Scan {
         let clients = self
             .with_clients
             .then(|| (self.id, clients(&connections, slice_of)));
+
+        half_closed.update(clock::now(), &Timeouts::read(), &connections);
+        connections.retain(|connection| !half_closed.contains(connection));
         Ok((live(&connections, slice_of), clients))
     }
 
@@ -419,6 +433,13 @@ fn clients(connections: &[Connection], slice_of: impl Fn(&Connection) -> (String
             .push((connection.client, connection.client_port));
     }
     clients
+}
+
+fn endpoints(connection: &Connection) -> Endpoints {
+    (
+        (connection.vip, connection.port),
+        (connection.client, connection.client_port),
+    )
 }
 
 fn service_of<'a>(config: &'a ClusterConfig, connection: &Connection) -> &'a str {

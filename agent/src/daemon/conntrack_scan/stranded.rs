@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use onemac_core::node::Node;
 use onemac_rules::netlink::{Connection, Netfilter as Rules};
 
+use super::endpoints;
 use crate::kernel::connection_reset;
 
 /// Describes the connections that no longer get their clients' packets.
@@ -92,12 +93,4 @@ impl Stranded {
             .peekable();
         next_hops.peek().is_some() && next_hops.all(|vip| self.vips.contains(vip))
     }
-}
-
-/// Returns the local and the remote endpoint of a connection.
-fn endpoints(connection: &Connection) -> ((IpAddr, u16), (IpAddr, u16)) {
-    (
-        (connection.vip, connection.port),
-        (connection.client, connection.client_port),
-    )
 }
