@@ -55,6 +55,8 @@ pub struct States(u32);
 impl States {
     /// TCP listeners.
     pub const LISTENING: Self = Self(1 << 10);
+    /// Outgoing connections that have had no reply yet.
+    pub const SYN_SENT: Self = Self(1 << 2);
     /// `TCP_CLOSE`, which is also the state of a UDP socket without a fixed peer.
     pub const UNCONNECTED: Self = Self(1 << 7);
     /// `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, in which this end can still send.

@@ -147,7 +147,7 @@ impl Housekeeping {
         warn_of_panics(&context.warnings);
         self.event_log
             .report_hold_down(node.grade_of(&context.host.name).is_held_down);
-        self.local_checks.tick(now, context, kernel);
+        self.local_checks.tick(now, context, kernel, node);
 
         let is_serving = node.state() == HostState::Serving;
         let scope = announcement_scope(context, node);

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use onemac_core::node::Node;
 use onemac_core::time::Time;
 
 use super::context::Context;
+use super::from_vip::FromVipWatch;
 use super::restart::ensure_local_address;
 use crate::doctor::{self, Site};
 use crate::kernel::Kernel;
@@ -33,6 +35,7 @@ pub struct LocalChecks {
     last: Time,
     /// Whether a check is still running.
     running: Arc<AtomicBool>,
+    from_vip: FromVipWatch,
 }
 
 impl LocalChecks {
@@ -41,11 +44,14 @@ impl LocalChecks {
             due: now + FIRST,
             last: now,
             running: Arc::default(),
+            from_vip: FromVipWatch::new(now),
         }
     }
 
-    /// Checks the gossip address, and starts a full check if one is due. Never blocks.
-    pub fn tick(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>) {
+    /// Runs the frequent checks, and starts a full check if one is due. Never blocks.
+    pub fn tick(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>, node: &Node) {
+        self.from_vip.tick(now, context, kernel, node);
+
         let address = context.host.gossip.ip();
         let missing = ensure_local_address(address)
             .is_err()

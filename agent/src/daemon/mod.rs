@@ -11,6 +11,7 @@ mod drain_file;
 mod driver;
 mod event_counts;
 pub mod event_log;
+mod from_vip;
 mod housekeeping;
 mod leaving;
 mod link_watch;

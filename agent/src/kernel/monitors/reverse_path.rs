@@ -2,7 +2,6 @@
 //! remote clients leave through an interface other than the service interface, this host drops
 //! their requests, even though delivery probes from its neighbours get through.
 
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -122,31 +121,5 @@ fn is_strict(interface: &str) -> bool {
 }
 
 fn read_drop_counter() -> Option<u64> {
-    dropped(&fs::read_to_string("/proc/net/netstat").ok()?)
-}
-
-/// Parses the number of packets dropped since boot from `/proc/net/netstat`, which has a line of
-/// names followed by a line of values.
-fn dropped(netstat: &str) -> Option<u64> {
-    let mut lines = netstat.lines().filter(|line| line.starts_with("TcpExt:"));
-    let names = lines.next()?.split_whitespace();
-    let values = lines.next()?.split_whitespace();
-
-    let (_, value) = names
-        .zip(values)
-        .find(|(name, _)| *name == "IPReversePathFilter")?;
-    value.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_drop_counter() {
-        let text = "TcpExt: SyncookiesSent IPReversePathFilter TCPSACKReneging\nTcpExt: 3 17 5\nIpExt: InNoRoutes\nIpExt: 0\n";
-        assert_eq!(dropped(text), Some(17));
-        assert_eq!(dropped("TcpExt: SyncookiesSent\nTcpExt: 3\n"), None);
-        assert!(fs::read_to_string("/proc/net/netstat").is_ok_and(|text| dropped(&text).is_some()));
-    }
+    super::netstat::counter("IPReversePathFilter")
 }

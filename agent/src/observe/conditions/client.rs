@@ -4,7 +4,7 @@
 //! change the fields of a released one. Their text must not depend on the host that formats it.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use onemac_decisions::delivery::relay::Cause;
 use onemac_decisions::delivery::return_path::Missing;
@@ -21,9 +21,9 @@ use crate::util::addresses::IPV6_MTU;
 
 const LOSS_CAUSES: &str =
     "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";
-const CONNTRACK_ADVICE: &str = "raise the sysctl net.netfilter.nf_conntrack_max, or set `track: \
-                                never` for busy services; until then, `onemac drain` sends new \
-                                clients to the other hosts (`conntrack -S` counts the drops)";
+const CONNTRACK_ADVICE: &str = "raise the sysctl net.netfilter.nf_conntrack_max, or shorten \
+                                net.netfilter.nf_conntrack_tcp_timeout_time_wait; `onemac explain \
+                                conntrack-full` says how to keep that after a reboot";
 
 /// A fault that affects this host's clients or soon will. It is critical, and every host shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +91,11 @@ pub enum ClientFault {
     LargePacketsLost {
         hosts: Vec<String>,
     },
+    ConnectsFromVip {
+        vip: IpAddr,
+        /// One of the destinations that cannot be reached.
+        remote: SocketAddr,
+    },
 }
 
 /// The reason why an interface cannot use IPv6.
@@ -128,6 +133,7 @@ impl ClientFault {
             Self::ReversePathFilter { .. } => &network::REVERSE_PATH_FILTER,
             Self::ServiceAddress(_) => &service::SERVICE_ADDRESS_FAILED,
             Self::ServiceRoute { .. } => &service::SERVICE_ROUTE_FAILED,
+            Self::ConnectsFromVip { .. } => &service::CONNECTIONS_FROM_VIP,
             Self::VipConflict(_) => &network::VIP_CONFLICT,
             Self::ReturnPathLost { .. } => &network::RETURN_PATH_LOST,
             Self::RoleHookFailed { .. } => &service::ROLE_HOOK_FAILED,
@@ -225,6 +231,7 @@ impl ClientFault {
                 "correct the service's `routes` or the interface; the agent keeps retrying, and \
                  `onemac drain` moves the service to another host",
             ),
+            Self::ConnectsFromVip { vip, remote } => super::server::from_vip_text(*vip, *remote),
             Self::VipConflict(conflict) => Text::new(
                 conflict.to_string(),
                 "remove the VIP from that interface, because it draws clients away from the \

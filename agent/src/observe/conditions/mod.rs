@@ -288,6 +288,7 @@ impl Condition {
                 failover: Failover::Moved,
                 ..
             }
+            | Self::Client(ClientFault::ConnectsFromVip { .. })
             | Self::Client(ClientFault::Misdirected {
                 is_relayed: true, ..
             }) => Severity::Warning,

@@ -166,7 +166,7 @@ mod tests {
             hosts: vec![name()],
             services: Vec::new(),
         };
-        let cases: [(ClientFault, &[u8]); 26] = [
+        let cases: [(ClientFault, &[u8]); _] = [
             (
                 Ipv6Unavailable(Ipv6Fault::SmallMtu {
                     interface: name(),
@@ -273,6 +273,13 @@ mod tests {
                     hosts: vec![name()],
                 },
                 b"\x10\x01\x01e",
+            ),
+            (
+                ConnectsFromVip {
+                    vip,
+                    remote: (vip, 25).into(),
+                },
+                b"\x11\0\xc0\0\x02\x01\0\xc0\0\x02\x01\x19",
             ),
         ];
         for (fault, bytes) in cases {

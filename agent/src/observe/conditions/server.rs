@@ -1,6 +1,6 @@
 //! Settings of the servers on this host that cause problems for VIP clients, and their messages.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use onemac_config::Protocol;
 
@@ -40,6 +40,9 @@ pub enum ServerFault {
 }
 
 impl ServerFault {
+    /// The name of the process that holds Postfix's listening sockets.
+    pub const POSTFIX: &str = "master";
+
     pub fn text(&self) -> Text {
         match self {
             Self::NotOnVip {
@@ -96,6 +99,18 @@ impl ServerFault {
     }
 }
 
+pub(super) fn from_vip_text(vip: IpAddr, remote: SocketAddr) -> Text {
+    Text::new(
+        format!(
+            "outgoing connections from the VIP {vip} fail, such as those to {remote}, because \
+             another host gets their replies"
+        ),
+        "find the program with `ss -tnp state syn-sent`, and let it connect from the host's own \
+         address (Postfix: `smtp_bind_address = 0.0.0.0`; HAProxy: remove `source`); if it needs \
+         the VIP, give the service `mode: single`, and let `default` follow it",
+    )
+}
+
 fn not_on_vip_text(
     program: &str,
     vip: IpAddr,
@@ -117,11 +132,18 @@ fn not_on_vip_text(
             addresses.join(" and "),
             ports.join(", ")
         ),
-        format!(
-            "configure it to listen on the wildcard address; or name {vip} in its configuration, \
-             {}",
-            nonlocal_bind_advice(vip)
-        ),
+        not_on_vip_advice(program, vip),
+    )
+}
+
+fn not_on_vip_advice(program: &str, vip: IpAddr) -> String {
+    if program == ServerFault::POSTFIX {
+        return "set `inet_interfaces = all` in main.cf, and restart Postfix".to_owned();
+    }
+
+    format!(
+        "configure it to listen on the wildcard address; or name {vip} in its configuration, {}",
+        nonlocal_bind_advice(vip)
     )
 }
 

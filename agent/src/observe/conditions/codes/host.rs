@@ -60,10 +60,15 @@ codes! {
 
     CONNTRACK_FULL "conntrack-full" ["conntrack"]
         "The conntrack table is full or nearly full"
-        "When the table is full, the kernel drops new connections."
-        "Raise `net.netfilter.nf_conntrack_max`. `onemac drain` moves new clients to the other \
-         hosts in the meantime. A service with `track: never` needs no entries, but its TCP \
-         connections break in every drain, and NAT and published ports do not work for it.";
+        "When the table is full, the kernel drops new connections, also those to the host's own \
+         addresses. A closed connection keeps its entry for two minutes by default."
+        "On every host, raise `net.netfilter.nf_conntrack_max`, or set \
+         `net.netfilter.nf_conntrack_tcp_timeout_time_wait` to 30. To keep the setting after a \
+         reboot, put it in a .conf file in /etc/sysctl.d, and the line `nf_conntrack` in one in \
+         /etc/modules-load.d. Do not drain the host, because its clients would fill the other \
+         hosts' tables. With `track: never` on a service and on those linked to it by `follows`, \
+         it needs no entries, but its TCP connections break in every drain, and NAT and published \
+         ports do not work for it.";
 
     XDP_UNAVAILABLE "xdp-unavailable" ["xdp"]
         "The XDP program is not in use"

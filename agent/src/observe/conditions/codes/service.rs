@@ -76,6 +76,18 @@ codes! {
          address, or a conntrack timeout is too short for idle connections to survive a handover."
         "Change the setting that the note names. `onemac doctor` runs the same checks.";
 
+    CONNECTIONS_FROM_VIP "connections-from-vip" ["connections-from-vip"]
+        "Outgoing connections from a VIP fail"
+        "A program on a host keeps opening TCP connections with a VIP as their source address. \
+         The replies go to the host that owns the remote address, so the connections time out on \
+         every other host. The warning ends two minutes after the last such attempt was seen. UDP \
+         and SNAT to a VIP have the same problem, but are not detected."
+        "Find the program with `ss -tnp state syn-sent`, and let it connect from the host's own \
+         address. For Postfix, set `inet_interfaces = all` and `smtp_bind_address = 0.0.0.0`. For \
+         HAProxy, remove `source`. If the remote end needs the VIP as the source, make the whole \
+         address active/standby: give the service `mode: single`, and list `{ name: default, \
+         follows: SERVICE }` unless the file has it already.";
+
     REAL_SERVER_UNHEALTHY "real-server-unhealthy" ["ill"]
         "A real server is unhealthy"
         "In director mode, a real server's health check is failing on this director. New \

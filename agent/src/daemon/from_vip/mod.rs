@@ -1,0 +1,103 @@
+//! Warns about local programs that connect from a VIP, as is usual with keepalived. The replies go
+//! to the host that owns the remote address, so on every other host the handshake never completes.
+
+mod evidence;
+mod scan;
+
+use std::sync::mpsc::{Receiver, TryRecvError};
+
+use onemac_config::{ClusterConfig, Host, Mode, Protocol};
+use onemac_core::node::Node;
+use onemac_core::report::HostState;
+use onemac_core::time::Time;
+
+use self::evidence::Evidence;
+use self::scan::{Attempt, ScanResult};
+use super::context::Context;
+use crate::config::setup;
+use crate::kernel::Kernel;
+use crate::kernel::monitors::netstat;
+use crate::observe::conditions::ClientFault;
+use crate::observe::conditions::codes::service::CONNECTIONS_FROM_VIP;
+
+pub struct FromVipWatch {
+    evidence: Evidence,
+    running_scan: Option<Receiver<ScanResult>>,
+}
+
+impl FromVipWatch {
+    pub fn new(now: Time) -> Self {
+        FromVipWatch {
+            evidence: Evidence::new(now),
+            running_scan: None,
+        }
+    }
+
+    /// Updates the warning, and starts a scan if one is needed. Never blocks.
+    pub fn tick(&mut self, now: Time, context: &Context, kernel: &Kernel, node: &Node) {
+        self.collect_result(now, context, node);
+
+        let fault = self
+            .evidence
+            .confirmed()
+            .map(|attempt| ClientFault::ConnectsFromVip {
+                vip: attempt.local.ip(),
+                remote: attempt.remote,
+            });
+        context.warnings.set(&CONNECTIONS_FROM_VIP, fault);
+
+        if self.running_scan.is_some() || !self.evidence.is_due(now) {
+            return;
+        }
+        let syn_retransmits = netstat::counter("TCPSynRetrans").unwrap_or(0);
+        if self.evidence.poll(now, syn_retransmits) {
+            let guest_networks = kernel.guest_networks.borrow().clone();
+            self.running_scan = Some(scan::start(context.config.vips.clone(), guest_networks));
+        }
+    }
+
+    fn collect_result(&mut self, now: Time, context: &Context, node: &Node) {
+        let result = match self.running_scan.as_ref().map(Receiver::try_recv) {
+            None | Some(Err(TryRecvError::Empty)) => return,
+            Some(result) => result.unwrap_or_default(),
+        };
+        self.running_scan = None;
+
+        let mut attempts = result.attempts.into_iter();
+        let failing = attempts.find(|attempt| loses_replies_to_peer(attempt, context, node));
+        self.evidence.record_scan(now, failing, result.cpu_time);
+    }
+}
+
+/// Whether another host gets the replies, although this one is meant to be serving.
+fn loses_replies_to_peer(attempt: &Attempt, context: &Context, node: &Node) -> bool {
+    let Attempt { local, remote } = attempt;
+    let service = setup::service_at(&context.config, local.ip(), Protocol::Tcp, local.port());
+    if node.state() != HostState::Serving || !shares(&context.config, &context.host, service) {
+        return false;
+    }
+
+    // A host still accepts the replies in a slice that it is handing over.
+    let slice = context.slice_of(service, remote.ip(), Some(remote.port()));
+    let moving = node.moving_slices().get(service);
+    if moving.is_some_and(|slices| slices.contains_key(&slice)) {
+        return false;
+    }
+
+    let owner = node.table(service).and_then(|table| table.owner(slice));
+    owner.is_some_and(|owner| owner != context.host.name)
+}
+
+/// Whether a host is configured to serve a share of the clients, as opposed to all or none. A
+/// standby's connections fail with keepalived too, and work once it is active.
+fn shares(config: &ClusterConfig, host: &Host, service: &str) -> bool {
+    let service = config.service(service);
+    let leader = service.and_then(|service| config.service(service.follows.as_deref()?));
+    let Some(service) = leader.or(service) else {
+        return host.weight > 0;
+    };
+
+    let entry = service.hosts.iter().find(|entry| entry.name == host.name);
+    let weight = entry.and_then(|entry| entry.weight).unwrap_or(host.weight);
+    service.mode == Mode::Shared && service.allows_host(&host.name) && weight > 0
+}
