@@ -8,6 +8,7 @@
 //! creates and repairs all of this.
 
 pub mod connection_reset;
+pub mod conntrack_limit;
 pub mod frames;
 pub mod interfaces;
 pub mod lock;

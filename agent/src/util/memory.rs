@@ -1,5 +1,5 @@
 //! Locks the agent's memory, because paging it back in from a slow disk could make the lease
-//! expire.
+//! expire. Also reports the size of the machine's memory.
 
 use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
@@ -32,6 +32,15 @@ pub fn check_lock_allowed() -> Result<(), String> {
         return Err(format!("the memlock limit is {} KiB", limit / 1024));
     }
     Ok(())
+}
+
+/// Returns this machine's total memory in KiB, or 0 if the kernel does not report it.
+pub fn total_kib() -> u64 {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    total
+        .and_then(|total| total.trim().strip_suffix(" kB")?.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Whether this process has CAP_IPC_LOCK.

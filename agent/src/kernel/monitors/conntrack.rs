@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::kernel::{conntrack_limit, sysctl};
 use crate::observe::conditions::codes::host::{CONNTRACK_FULL, RULES_SAVED_FOR_BOOT};
 use crate::observe::conditions::{ClientFault, KernelFault};
 use crate::observe::status::Conntrack;
@@ -26,8 +27,8 @@ const BOOT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.co
 /// Reads the current and maximum number of tracked connections. Returns `None` if the kernel has no
 /// conntrack.
 pub fn table() -> Option<Conntrack> {
-    let count = crate::kernel::sysctl::read("net/netfilter/nf_conntrack_count").ok()?;
-    let max = crate::kernel::sysctl::read("net/netfilter/nf_conntrack_max").ok()?;
+    let count = sysctl::read("net/netfilter/nf_conntrack_count").ok()?;
+    let max = sysctl::read(conntrack_limit::LIMIT).ok()?;
     Some(Conntrack {
         count: count.into(),
         max: max.into(),

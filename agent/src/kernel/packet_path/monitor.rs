@@ -8,9 +8,9 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::{PacketPath, PathState};
 use crate::config::instance::names;
-use crate::kernel::Kernel;
 use crate::kernel::interfaces::link::Events;
 use crate::kernel::monitors::conntrack;
+use crate::kernel::{Kernel, conntrack_limit};
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::network::DATA_PATH_DOWN;
 use crate::observe::events::{Kind, NewEvent};
@@ -112,6 +112,7 @@ impl Kernel {
         }
 
         self.reverse_path.check(&self.warnings);
+        conntrack_limit::raise_once(&path.wanted.services);
         conntrack::check_usage(conntrack::table(), &self.warnings);
 
         match &outcome {
