@@ -10,7 +10,9 @@ use onemac_rules::DesiredState;
 
 use super::site::Site;
 use super::unit::Unit;
-use super::{Report, commands, files, firewall, keepalived, machine, rehearsal};
+use super::{
+    Report, commands, conntrack, files, firewall, keepalived, listeners, machine, rehearsal,
+};
 use crate::config::instance::names;
 use crate::config::secret::Secrets;
 use crate::config::setup;
@@ -116,7 +118,11 @@ impl Site<'_> {
             self.check_packet_path(report, &links, &interface).await;
         }
 
+        // This comes after the test of the kernel's features, which loads conntrack.
+        conntrack::check(report, self);
+
         self.check_local_servers(report);
+        listeners::notes::check(report, self);
         for note in self.config.missing_return_paths() {
             let why = "clients discard a reply that comes from a real server's own address";
             report.bad(note.what, why, note.advice);

@@ -1,4 +1,4 @@
-//! Checks the machine's kernel, resource limits, clock and conntrack table.
+//! Checks the machine's kernel, resource limits and clock.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,6 @@ use crate::config::secret::Secrets;
 use crate::control::messages::Status;
 use crate::director::initial_state;
 use crate::kernel::connection_reset;
-use crate::kernel::monitors::conntrack;
 use crate::kernel::trial::{self, Trial};
 use crate::util::container::{self, Environment};
 use crate::util::memory;
@@ -23,17 +22,6 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
         check_memory_lock(report);
     }
     check_clock(report);
-
-    // A full table is already covered by the agent's own warning earlier in the report.
-    if let Some(table) = conntrack::table() {
-        report.good(
-            format!(
-                "the conntrack table has {} of {} entries",
-                table.count, table.max
-            ),
-            "the kernel drops new connections when the table is full",
-        );
-    }
 }
 
 fn check_memory_lock(report: &mut Report) {

@@ -7,6 +7,7 @@
 mod cluster;
 mod commands;
 mod config;
+mod conntrack;
 mod dnsmasq;
 mod files;
 mod firewall;

@@ -164,6 +164,22 @@ impl Firewall {
         None
     }
 
+    /// Returns a chain with a SYNPROXY rule that might match this packet.
+    pub fn syn_proxy_chain(&self, packet: &Packet) -> Option<String> {
+        for table in self.tables.iter().filter(|table| table.sees(packet)) {
+            for (name, chain) in &table.chains {
+                let mut proxies = chain
+                    .rules
+                    .iter()
+                    .filter(|rule| rule.contains(&Step::SynProxy));
+                if proxies.any(|rule| table.evaluate_rule(rule, packet).0 != Match::No) {
+                    return Some(format!("{} {name}", table.name));
+                }
+            }
+        }
+        None
+    }
+
     /// Returns the numbers in the NAT rules that might be ports. The result can include false
     /// positives.
     pub fn translated_ports(&self) -> BTreeSet<u16> {

@@ -212,7 +212,8 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
                 &data(sys::NFTNL_EXPR_TG_INFO),
             ),
 
-            "queue" | "synproxy" | "tproxy" => Step::Decide(Verdict::Unknown),
+            "synproxy" => Step::SynProxy,
+            "queue" | "tproxy" => Step::Decide(Verdict::Unknown),
             "notrack" => Step::NoTrack,
             "counter" | "log" | "last" | "objref" | "meta" | "ct" | "payload" => Step::Neutral,
             _ => Step::Unknown,
@@ -225,6 +226,7 @@ fn iptables_target(name: &str, parameters: &[u8]) -> Step {
         "REJECT" => Step::Decide(Verdict::Drop),
         "DNAT" | "REDIRECT" => Step::Decide(Verdict::Translate),
         "CLASSIFY" => Step::Classify,
+        "SYNPROXY" => Step::SynProxy,
         "NOTRACK" => Step::NoTrack,
         "CT" if has_notrack_flag(parameters) => Step::NoTrack,
         "LOG" | "NFLOG" | "MARK" | "CONNMARK" | "CT" | "TCPMSS" => Step::Neutral,

@@ -46,6 +46,8 @@ pub(super) enum Step {
     Classify,
     /// Exempts the packet from conntrack.
     NoTrack,
+    /// Completes the TCP handshake on behalf of the server.
+    SynProxy,
     Unknown,
 }
 
@@ -161,6 +163,10 @@ impl Table {
 
                 Step::Decide(decided) => {
                     verdict = Some(decided.clone());
+                    Match::Yes
+                }
+                Step::SynProxy => {
+                    verdict = Some(Verdict::Unknown);
                     Match::Yes
                 }
                 Step::Extension(name, parameters) => extension(name, parameters, packet),

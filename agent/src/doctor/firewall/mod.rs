@@ -2,6 +2,7 @@
 //! NAT rules see the packets they are meant to translate.
 
 pub mod client;
+mod interception;
 mod notrack;
 mod vip_source;
 
@@ -98,6 +99,10 @@ pub async fn check(
     check_packet_priority(report, &firewall, &requests);
     check_published(report, site, &interface, &firewall);
     vip_source::check(report, site, &interface, &firewall);
+    // The agent's periodic check has no use for notes, and must not open connections.
+    if ports == Ports::All {
+        interception::check(report, site, &interface, &firewall);
+    }
 
     for fault in notrack::check(site, &interface, &firewall) {
         let text = fault.text();

@@ -5,6 +5,7 @@
 //! the kernel replies from the host's own address.
 
 mod docker_proxy;
+pub mod notes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -1,0 +1,140 @@
+//! Finds rules that handle clients' connections before the server does: a port redirect, which
+//! health checks bypass, and a SYN proxy, which does not work during a handover.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, TcpStream};
+use std::time::Duration;
+
+use onemac_config::{Check, CheckKind, Service};
+use onemac_rules::Protocol;
+use onemac_rules::firewall::{Firewall, Packet};
+
+use super::{Interface, MAX_PORTS_IN_USE, client_address, uses_input_chain};
+use crate::config::setup;
+use crate::doctor::listeners::Listening;
+use crate::doctor::{Report, Site};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+
+pub(super) fn check(
+    report: &mut Report,
+    site: &Site<'_>,
+    interface: &Interface,
+    firewall: &Firewall,
+) {
+    let search = Search {
+        site,
+        interface,
+        firewall,
+        listening: Listening::read(),
+    };
+
+    for &vip in &site.config.vips {
+        search.note_syn_proxy(report, vip);
+        for service in &site.config.services {
+            search.note_bypassed_redirect(report, service, vip);
+        }
+    }
+}
+
+struct Search<'a> {
+    site: &'a Site<'a>,
+    interface: &'a Interface,
+    firewall: &'a Firewall,
+    listening: Listening,
+}
+
+impl Search<'_> {
+    fn note_syn_proxy(&self, report: &mut Report, vip: IpAddr) {
+        let config = self.site.config;
+        let tracked = setup::connection_tracking(config).services;
+        let ports = self.listening.ports(onemac_config::Protocol::Tcp, vip);
+
+        for port in ports.into_iter().take(MAX_PORTS_IN_USE) {
+            let service = setup::service_at(config, vip, onemac_config::Protocol::Tcp, port);
+            let syn = Packet {
+                tracked: false,
+                ..self.request(vip, port)
+            };
+
+            if tracked.contains(service)
+                && let Some(chain) = self.firewall.syn_proxy_chain(&syn)
+            {
+                report.note(
+                    format!(
+                        "the SYNPROXY rule in chain `{chain}` locks out new clients while their \
+                         slice moves, as in a drain"
+                    ),
+                    "during a handover, a host accepts only connections that conntrack knows",
+                    "exclude the VIPs from the SYNPROXY rule and its NOTRACK rule; or set `track: \
+                     never` on every service, including `default`, and accept that a drain breaks \
+                     connections",
+                );
+            }
+        }
+    }
+
+    fn note_bypassed_redirect(&self, report: &mut Report, service: &Service, vip: IpAddr) {
+        let has_vip = service.vips.is_empty() || service.vips.contains(&vip);
+        if !has_vip || !uses_input_chain(service, &self.site.host.name) {
+            return;
+        }
+
+        for port in service
+            .check
+            .iter()
+            .filter_map(|check| tcp_port(service, check))
+        {
+            if self.firewall.translates(&self.request(vip, port)) && self.is_closed(vip, port) {
+                report.note(
+                    format!(
+                        "a NAT rule redirects the clients of port {port}, but not the health \
+                         check of service {}",
+                        service.name
+                    ),
+                    "a check starts on this host, so PREROUTING rules do not apply to it",
+                    "set the check's `port` to the port on which the server listens",
+                );
+            }
+        }
+    }
+
+    /// Whether a local connection is refused. An OUTPUT rule may redirect it too.
+    fn is_closed(&self, vip: IpAddr, port: u16) -> bool {
+        if self
+            .listening
+            .ports(onemac_config::Protocol::Tcp, vip)
+            .contains(&port)
+        {
+            return false;
+        }
+
+        // The VIP is not on this host until the agent runs.
+        let address = match self.site.agent {
+            Some(_) => vip,
+            None => self.site.host.gossip.ip(),
+        };
+        let outcome = TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT);
+        outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    }
+
+    fn request(&self, vip: IpAddr, port: u16) -> Packet {
+        Packet {
+            is_reply: false,
+            interface: self.interface.clone(),
+            from: Some(client_address(vip)),
+            to: vip,
+            protocol: Protocol::Tcp,
+            port,
+            tracked: true,
+        }
+    }
+}
+
+/// Returns the port of a check that always uses TCP.
+fn tcp_port(service: &Service, check: &Check) -> Option<u16> {
+    match check.kind {
+        CheckKind::Udp { .. } | CheckKind::Dns { .. } | CheckKind::Exec { .. } => None,
+        _ => check.port.or(service.probe_port(None)),
+    }
+}

@@ -1,0 +1,91 @@
+//! Notes about servers that work now, but will fail when a certificate expires or the host boots.
+
+use std::collections::BTreeSet;
+
+use onemac_config::{CheckKind, ClusterConfig, Protocol};
+
+use super::{Listener, is_served_locally, read};
+use crate::config::setup;
+use crate::doctor::{Report, Site, process};
+use crate::observe::conditions::ServerFault;
+
+const HTTPS: u16 = 443;
+
+pub fn check(report: &mut Report, site: &Site<'_>) {
+    let mut listeners = read(site.agent.map(|agent| agent.process.pid));
+    listeners.retain(|listener| listener.protocol == Protocol::Tcp);
+
+    note_unchecked_https(report, site, &listeners);
+    note_postfix_on_vip(report, site, &listeners);
+}
+
+fn note_unchecked_https(report: &mut Report, site: &Site<'_>, listeners: &[Listener]) {
+    let config = site.config;
+    for &vip in &config.vips {
+        let name = setup::service_at(config, vip, Protocol::Tcp, HTTPS);
+        let is_local = config
+            .service(name)
+            .is_none_or(|service| is_served_locally(service, site.host));
+        let has_server = listeners
+            .iter()
+            .any(|listener| listener.port == HTTPS && listener.accepts(vip));
+
+        let leader = leader_of(config, name);
+        if is_local && has_server && !may_check_https(config, leader) {
+            report.note(
+                format!("port {HTTPS} is served, but service {leader} does not check it"),
+                "a host whose certificate is missing or has expired keeps its clients, and the \
+                 status stays OK",
+                format!(
+                    "give service {leader} the check `{{ type: https, port: {HTTPS}, host: NAME \
+                     }}` with the name of your site, as `onemac init --site NAME` does"
+                ),
+            );
+        }
+    }
+}
+
+/// Returns the service that this one follows, or else the service itself.
+fn leader_of<'a>(config: &'a ClusterConfig, name: &'a str) -> &'a str {
+    let leader = config
+        .service(name)
+        .and_then(|service| service.follows.as_deref());
+    leader.unwrap_or(name)
+}
+
+/// Whether a service or one of its followers checks port 443, or runs a command that might.
+fn may_check_https(config: &ClusterConfig, leader: &str) -> bool {
+    let services = config.services.iter();
+    let mut linked = services.filter(|service| leader_of(config, &service.name) == leader);
+
+    linked.any(|service| {
+        service.check.iter().any(|check| {
+            let port = check.port.or(service.probe_port(None));
+            port == Some(HTTPS) || matches!(check.kind, CheckKind::Exec { .. })
+        })
+    })
+}
+
+fn note_postfix_on_vip(report: &mut Report, site: &Site<'_>, listeners: &[Listener]) {
+    let on_vip: BTreeSet<u64> = listeners
+        .iter()
+        .filter(|listener| site.config.vips.contains(&listener.address))
+        .map(|listener| listener.inode)
+        .collect();
+    if on_vip.is_empty() {
+        return;
+    }
+
+    let owners = process::owners(&on_vip);
+    if owners
+        .values()
+        .any(|owner| owner.program == ServerFault::POSTFIX)
+    {
+        report.note(
+            "Postfix has a VIP as its listening address",
+            "with the VIP in `inet_interfaces`, it does not start at boot, even with \
+             ip_nonlocal_bind, and may use the VIP as the source of its deliveries",
+            "set `inet_interfaces = all` in main.cf, and restart Postfix",
+        );
+    }
+}
