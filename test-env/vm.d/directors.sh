@@ -89,13 +89,14 @@ END
 # prepare MACHINE SERVICE: as an operator prepares a real server
 prepare() { in_ "$1" "$onemac" realserver apply "$dir/cluster.yaml" --service "$2" --run-dir "$dir/$1"; }
 serving() { in_ "$1" "$onemac" status --check --run-dir "$dir/$1"; }
+start_agent() { # start_agent HOST
+    mkdir -p "$dir/$1"
+    ip netns exec "$p$1" "$onemac" run --config "$dir/cluster.yaml" --host "$1" --run-dir "$dir/$1" 2>>"$dir/$1.log" &
+    agent[$1]=$!
+}
 direct() { # direct HOST...: starts these agents, and waits until they serve
     local n
-    for n; do
-        mkdir -p "$dir/$n"
-        ip netns exec "$p$n" "$onemac" run --config "$dir/cluster.yaml" --host "$n" --run-dir "$dir/$n" 2>>"$dir/$n.log" &
-        agent[$n]=$!
-    done
+    for n; do start_agent "$n"; done
     for n; do point "$n serves" until_ 90 serving "$n"; done
 }
 ended() { # ended HOST: its agent leaves in order
