@@ -43,4 +43,5 @@ pub use desired::{
 pub use model::{MacAddr, Protocol, TABLE};
 pub use running::{
     ForwardedConnections, PacketCounts, PersistentClient, ProbeArrivals, ReadBack, Renewal,
+    SharedEdit, SharedKey, SharedMap, SharedValue, StoredConnection,
 };

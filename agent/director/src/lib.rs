@@ -5,10 +5,9 @@
 //! clients to servers by those weights. [`ramp`] scales them during slow start, and [`flows`]
 //! decides which existing clients must move.
 //!
-//! Directors send each other the runtime [`changes`] that operators make with a [`command`], the
-//! [`pinned`] connections that the slots do not predict, their [`shares`] of each server's traffic,
-//! and the [`remaining`] clients and [`open_connections`] of drained servers. A joining director
-//! waits for a [`briefing`].
+//! Directors send each other the runtime [`changes`] that operators make with a [`command`], their
+//! [`shares`] of each server's traffic, and the [`remaining`] clients and [`open_connections`] of
+//! drained servers. [`replication`] shares the connections that the slots do not predict.
 //!
 //! `agent/src/director` runs the checks and installs the result in the kernel.
 #![forbid(unsafe_code)]
@@ -23,7 +22,6 @@
 )]
 
 pub mod advice;
-pub mod briefing;
 pub mod changes;
 pub mod client_probe;
 pub mod command;
@@ -37,10 +35,10 @@ pub mod meters;
 pub mod names;
 pub mod open_connections;
 pub mod overflow;
-pub mod pinned;
 pub mod pool;
 pub mod ramp;
 pub mod remaining;
+pub mod replication;
 pub mod selector;
 mod server_health;
 pub mod shares;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::pinned::Endpoint;
 use crate::remaining::ServerId;
+use crate::replication::Endpoint;
 use crate::shares::REPORT_TTL;
 use crate::status::{Backend, Servers};
 

@@ -73,6 +73,11 @@ impl Server {
         (service.name.clone(), self.text())
     }
 
+    /// Returns the server's [ID](server_id).
+    pub fn id(&self) -> u32 {
+        server_id(self.address, self.port)
+    }
+
     pub(crate) fn is_at(&self, address: ServerAddress, port: Option<u16>) -> bool {
         self.address == address && self.port == port
     }
@@ -128,6 +133,17 @@ pub fn format_server(address: ServerAddress, port: Option<u16>) -> String {
         (ServerAddress::Ip(ip), None) => ip.to_string(),
         (ServerAddress::Ip(ip), Some(port)) => SocketAddr::new(ip, port).to_string(),
     }
+}
+
+/// Returns the ID that connections use to refer to a server. It is stable across restarts and
+/// ranges from 1 to 2^31 - 1.
+pub fn server_id(address: ServerAddress, port: Option<u16>) -> u32 {
+    let digest = blake3::hash(format_server(address, port).as_bytes());
+    digest
+        .as_bytes()
+        .first_chunk()
+        .map_or(1, |bytes| u32::from_le_bytes(*bytes) >> 1)
+        .max(1)
 }
 
 /// A server and its current share of new clients.

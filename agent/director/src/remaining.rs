@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::shares::REPORT_TTL;
+use crate::shares::{INTERVAL, REPORT_TTL};
 use crate::status::{Backend, Servers};
 
 /// Maximum number of addresses in a list, which keeps messages and the status small.
@@ -106,6 +106,15 @@ impl PeerReports {
         self.0.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
         self.0
             .insert((from.to_owned(), report.server), (now, report.clients));
+    }
+
+    /// Returns whether a director has recently reported on a server, which it does only while it
+    /// has drained that server.
+    pub fn confirms_drain(&self, now: Time, host: &str, service: &str, server: &Backend) -> bool {
+        let key = (host.to_owned(), ServerId::new(service, server));
+        self.0
+            .get(&key)
+            .is_some_and(|(at, _)| now.since(*at) < INTERVAL * 3)
     }
 
     /// Returns a server's clients on this director and on `hosts`, or `None` until all of them have

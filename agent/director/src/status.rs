@@ -96,6 +96,9 @@ pub struct Backend {
     /// The most recently used TCP connections of a drained server.
     #[serde(default, skip_serializing_if = "OpenConnections::is_empty")]
     pub open_connections: OpenConnections,
+    /// The other directors that may still send new clients to a drained server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drain_unconfirmed_by: Vec<String>,
 }
 
 /// Connections and traffic of a real server, summed over all hosts in the cluster.

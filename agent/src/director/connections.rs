@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
 use onemac_director::open_connections::{OpenConnection, OpenConnections};
-use onemac_director::pinned::Entry;
 use onemac_director::remaining::RemainingClients;
+use onemac_director::replication::{Endpoint, Reading};
 use onemac_rules::netlink::{Connection, Error, Netfilter};
 use onemac_rules::{Forward, ForwardedConnection, Protocol};
 
 use super::ipvs::ServerUsage;
 use super::moved_slices::MovedSlices;
-use super::pinned::{Slots, client_entry, connection_entry};
 use super::pool::{Key, Server};
+use super::replication::reading::Collector;
+use super::replication::slots::Slots;
 use super::snat_ports::PortUsage;
-use super::{forwards, nat_flows};
+use super::{nat_flows, replication};
 use crate::observe::status::Traffic;
 
 /// Connections and traffic, by server.
@@ -34,9 +35,8 @@ pub struct ConnectionCounts {
     pub traffic: BTreeMap<Key, Traffic>,
     /// Utilisation of the kernel's connection maps, as a percentage.
     pub full_percent: u64,
-    /// Connections and clients that other directors would forward to a different server, by
-    /// service.
-    pub pinned: Vec<(String, Entry)>,
+    /// The entries for replication, unless they could not be read.
+    pub reading: Option<Reading>,
 }
 
 /// Returns the traffic that nftables has forwarded to each server.
@@ -50,7 +50,7 @@ pub fn forwarded_traffic(
             .iter()
             .filter(|(service, _)| service.name == name)
             .flat_map(|(_, servers)| servers)
-            .find(|server| id_of(server) == id);
+            .find(|server| server.id() == id);
         let Some(server) = server else { continue };
 
         let server_traffic = Traffic {
@@ -64,8 +64,8 @@ pub fn forwarded_traffic(
     Ok(traffic)
 }
 
-/// Counts the live TCP connections per server for services forwarded by nftables, and finds those
-/// that other directors would forward to a different server. `tracked` holds conntrack's entries.
+/// Counts the live TCP connections per server for services forwarded by nftables, and collects
+/// their entries for replication. `tracked` holds conntrack's entries.
 pub fn count(
     config: &ClusterConfig,
     services: &[(Service, Vec<Server>)],
@@ -86,6 +86,7 @@ pub fn count(
     }
     counter.find_persistent_clients(&mut rules)?;
 
+    counter.counts.reading = Some(counter.collector.reading);
     Ok(counter.counts)
 }
 
@@ -93,7 +94,7 @@ pub fn count(
 struct Counter<'a> {
     services: &'a [(Service, Vec<Server>)],
     slots: &'a Slots<'a>,
-    moved: &'a MovedSlices<'a>,
+    collector: Collector<'a>,
     counts: ConnectionCounts,
 }
 
@@ -127,27 +128,28 @@ impl<'a> Counter<'a> {
         Counter {
             services,
             slots,
-            moved,
+            collector: Collector::new(slots, moved, services.len()),
             counts,
         }
     }
 
     /// Counts the connections of method `direct`, which are in the rules' connection maps.
     fn count_direct(&mut self, rules: &mut Netfilter) -> Result<(), Error> {
+        let read_at = replication::now();
         let forwarded = rules.forwarded_connections()?;
         self.counts.full_percent = forwarded.full_percent;
 
-        for (connection, idle) in &forwarded.connections {
-            if let Some((service, server)) = self.direct_server(connection) {
-                self.count_live(service, server, connection, *idle);
-            }
-        }
+        for stored in &forwarded.connections {
+            let Some((service, server)) = self.direct_server(&stored.connection) else {
+                continue;
+            };
 
-        // Other directors also need to know about closing connections, because their servers may
-        // still be sending.
-        for connection in &forwarded.ending {
-            if let Some((service, server)) = self.direct_server(connection) {
-                self.record_if_pinned(service, server, connection);
+            self.collector.add_direct(read_at, service, server, stored);
+            if !stored.is_closing {
+                let idle = stored
+                    .timeout
+                    .map(|timeout| timeout.saturating_sub(stored.left));
+                self.count_live(service, server, stored.connection.client, idle);
             }
         }
         Ok(())
@@ -167,13 +169,17 @@ impl<'a> Counter<'a> {
             {
                 remaining.udp.insert(connection.client);
             }
-        } else if connection.is_live() {
-            let forwarded = ForwardedConnection {
-                client: (connection.client, connection.client_port),
-                at: (connection.vip, connection.port),
-                server: id_of(server),
-            };
-            self.count_live(service, server, &forwarded, None);
+            return;
+        }
+
+        self.collector.add_nat(service, server, connection);
+        if connection.is_live() {
+            self.count_live(
+                service,
+                server,
+                (connection.client, connection.client_port),
+                None,
+            );
         }
     }
 
@@ -181,15 +187,14 @@ impl<'a> Counter<'a> {
         &mut self,
         service: &Service,
         server: &Server,
-        connection: &ForwardedConnection,
+        client: Endpoint,
         idle: Option<Duration>,
     ) {
         *self.counts.live.entry(server.key(service)).or_default() += 1;
-        self.record_if_pinned(service, server, connection);
 
         if server.weight == 0 {
             let open = self.counts.open.entry(server.key(service)).or_default();
-            open.insert(OpenConnection::new(connection.client, idle));
+            open.insert(OpenConnection::new(client, idle));
         }
     }
 
@@ -204,8 +209,7 @@ impl<'a> Counter<'a> {
         self.counts.remaining.get_mut(&server.key(service))
     }
 
-    /// Records the persistent clients of drained servers, and those that other directors would
-    /// forward to a different server.
+    /// Records the persistent clients of drained servers, and collects all for replication.
     fn find_persistent_clients(&mut self, rules: &mut Netfilter) -> Result<(), Error> {
         for (service, servers) in self.services {
             let forward = self
@@ -213,14 +217,14 @@ impl<'a> Counter<'a> {
                 .forwards
                 .iter()
                 .find(|forward| forward.service == service.name);
-            let Some(forward) = forward.filter(|forward| forward.persistence.is_some()) else {
+            let Some(forward) = forward else { continue };
+            let Some(persistence) = &forward.persistence else {
                 continue;
             };
 
-            let by_id: BTreeMap<u32, &Server> = servers
-                .iter()
-                .map(|server| (id_of(server), server))
-                .collect();
+            let by_id: BTreeMap<u32, &Server> =
+                servers.iter().map(|server| (server.id(), server)).collect();
+            let read_at = replication::now();
             for client in rules.persistent_clients(forward)? {
                 if let Some(server) = by_id.get(&client.server) {
                     // The rules replace this entry when the client next connects.
@@ -232,10 +236,8 @@ impl<'a> Counter<'a> {
                     }
                 }
 
-                if self.slots.misdirects_client(service, &client) {
-                    let entry = client_entry(&client);
-                    self.counts.pinned.push((service.name.clone(), entry));
-                }
+                self.collector
+                    .add_client(read_at, service, persistence.time, &client);
             }
         }
         Ok(())
@@ -251,44 +253,9 @@ impl<'a> Counter<'a> {
         by_port.chain(catch_all).find_map(|(service, servers)| {
             let server = servers
                 .iter()
-                .find(|server| id_of(server) == connection.server)?;
+                .find(|server| server.id() == connection.server)?;
             Some((service, server))
         })
-    }
-
-    /// Records a connection if other directors would forward it to a different server.
-    fn record_if_pinned(
-        &mut self,
-        service: &Service,
-        server: &Server,
-        connection: &ForwardedConnection,
-    ) {
-        let Some(backends) = &service.backends else {
-            return;
-        };
-        let is_direct = backends.method == Method::Direct;
-        let is_misdirected = || self.slots.misdirects_connection(service, connection);
-
-        let is_pinned = if server.address == ServerAddress::Local {
-            // The slice's next owner must not forward it. Once the slice has moved, a report after
-            // a change of the slots would come too late.
-            is_direct && (is_misdirected() || self.may_have_moved(service, connection))
-        } else {
-            // Only these connections can be continued through another director.
-            (is_direct || backends.gateway.is_some()) && is_misdirected()
-        };
-
-        if is_pinned {
-            let entry = connection_entry(connection);
-            self.counts.pinned.push((service.name.clone(), entry));
-        }
-    }
-
-    fn may_have_moved(&self, service: &Service, connection: &ForwardedConnection) -> bool {
-        // The connection maps hold too little of an IPv6 address to compute its slice.
-        let (client, _) = connection.client;
-        self.moved.has_connections_left(&service.name)
-            && (client.is_ipv6() || self.moved.is_elsewhere(&service.name, connection.client))
     }
 }
 
@@ -317,10 +284,6 @@ fn with_method(
             .as_ref()
             .is_some_and(|backends| backends.method == method)
     })
-}
-
-fn id_of(server: &Server) -> u32 {
-    forwards::server_id(server.address, server.port)
 }
 
 /// Adds the connections of services forwarded by IPVS. One service may consist of several IPVS

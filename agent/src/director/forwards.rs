@@ -11,7 +11,7 @@ use onemac_rules::{
     Affinity, FORWARD_SLOTS, Forward, Forwarding, MacAddr, Persistence, RealServer, ServerLocation,
 };
 
-use super::pool::{self, Server, Target};
+use super::pool::{self, Server, Target, server_id};
 
 const _: () = assert!(FORWARD_SLOTS == slots::SLOTS);
 
@@ -240,17 +240,6 @@ fn indices(targets: &[Target], is_selected: fn(&Target) -> bool) -> Vec<u16> {
         .filter(|(_, target)| is_selected(target))
         .map(|(index, _)| index)
         .collect()
-}
-
-/// Returns the ID that connections use to refer to a server. It is stable across restarts and
-/// ranges from 1 to 2^31 - 1.
-pub fn server_id(address: ServerAddress, port: Option<u16>) -> u32 {
-    let digest = blake3::hash(pool::format_server(address, port).as_bytes());
-    digest
-        .as_bytes()
-        .first_chunk()
-        .map_or(1, |bytes| u32::from_le_bytes(*bytes) >> 1)
-        .max(1)
 }
 
 #[cfg(test)]

@@ -7,12 +7,14 @@
 //! would get a reply.
 //!
 //! [`forwards`] turns the chosen servers into nftables rules, and [`virtual_services`] turns them
-//! into IPVS entries. [`saved`] holds the state that the next agent needs.
+//! into IPVS entries. [`saved`] holds the state that the next agent needs, and [`replication`]
+//! shares connections with the other directors.
 
 pub mod change_events;
 mod checks;
 pub mod client_probe;
 mod connections;
+mod count_job;
 #[cfg(test)]
 #[path = "../../director/src/example.rs"]
 pub mod example;
@@ -25,7 +27,7 @@ mod moved_slices;
 mod nat_flows;
 pub mod neighbours;
 mod overflow;
-mod pinned;
+pub mod replication;
 pub mod saved;
 mod segment;
 mod snat_ports;

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_config::ClusterConfig;
-use onemac_director::pinned::Endpoint;
+use onemac_director::replication::Endpoint;
 use onemac_rules::SliceState;
 
 use crate::config::{instance, setup};

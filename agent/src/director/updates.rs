@@ -1,16 +1,17 @@
 //! Messages to and from the real server worker thread.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use onemac_config::ClusterConfig;
 use onemac_director::names;
-use onemac_director::pinned::PinnedConnections;
+use onemac_director::replication::Actions;
 use onemac_director::status::ChangedServer;
 pub use onemac_director::status::{HealthChange, Servers};
 
 use super::changes::Changes;
 use super::forwards::Hosts;
+use super::pool::Key;
 use crate::observe::conditions::Unhealthy;
 use crate::observe::events::{self, Kind, Level};
 
@@ -25,18 +26,20 @@ pub enum Instruction {
         interface: String,
         seed: u32,
     },
-    /// Another director has pinned connections, whose servers cannot be derived from the slots.
-    Pinned(PinnedConnections),
-    /// A director has arrived, which does not know this one's pinned connections.
-    RepeatPinned,
     /// Operators have made runtime changes to the servers.
     Changes(Changes),
     /// Whether all running directors can scale weights during slow start.
     ScaleRamps(bool),
 }
 
-/// A message from the worker thread.
-pub struct Update {
+/// A message to the event loop.
+pub enum Update {
+    Servers(ServerUpdate),
+    Replication(Actions),
+}
+
+/// The state of the servers, from the worker thread.
+pub struct ServerUpdate {
     /// All real servers, by service.
     pub servers: BTreeMap<String, Servers>,
     /// For each service, the reason why this host cannot forward it to any server, or `None` if it
@@ -44,8 +47,8 @@ pub struct Update {
     pub unhealthy: BTreeMap<String, Option<String>>,
     /// Servers that have become healthy or unhealthy.
     pub health_changes: Vec<HealthChange>,
-    /// Reports of pinned connections for the other directors.
-    pub pinned: Vec<PinnedConnections>,
+    /// The removed servers that still have connections.
+    pub removed_in_use: BTreeSet<Key>,
 }
 
 /// Converts a change into an operator event.

@@ -4,8 +4,7 @@
 //! It runs at normal priority and no other thread waits for it. The rules keep working with the
 //! last state that it installed.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,29 +12,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_checks::{Outcome, Runner};
-use onemac_config::{ClusterConfig, Service};
+use onemac_config::ClusterConfig;
 use onemac_core::time::Time;
-use onemac_director::pinned::{PinnedConnections, ReportSchedule};
 use onemac_director::selector::{Machines, Selection, Selector};
-use onemac_rules::netlink::Error as NetlinkError;
-use onemac_rules::{Forward, ForwardedConnection, MacAddr, PersistentClient};
+use onemac_rules::{Forward, MacAddr};
 use tokio::sync::mpsc::{
     Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
 };
 
-use super::connections::ConnectionCounts;
+use super::count_job::{CountJob, CountResult, CountSchedule};
 use super::ipvs::{self, Table};
-use super::moved_slices::MovedSlices;
-use super::nat_flows::{self, SharedFates};
+use super::nat_flows::SharedFates;
 use super::neighbours::{NeighbourMonitor, WatchedServers};
 use super::overflow::OverflowReader;
-use super::pinned::{self, Slots};
-use super::pool::{self, Key, Server, health_check_for};
+use super::pool::{self, Key, health_check_for};
+use super::replication::{self, Input, Replication};
 use super::saved::SavedState;
 use super::snat_ports::PortUsage;
-use super::updates::{HealthChange, Instruction, Servers, Update};
+use super::updates::{HealthChange, Instruction, ServerUpdate, Servers, Update};
 use super::virtual_services::{self, VirtualService};
-use super::{changes, checks, client_probe, connections, forwards, ipvs_clients};
+use super::{changes, checks, client_probe, forwards};
 use crate::config::setup;
 use crate::util::clock;
 use crate::util::error::Result;
@@ -53,14 +49,6 @@ const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a round of client probes that has delivered no results is given up.
 const PROBE_ROUND_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Minimum interval between regular connection counts.
-const COUNT_INTERVAL: Duration = Duration::from_secs(2);
-/// Pause after counting connections, as a multiple of the CPU time that it took. The second value
-/// applies if servers have changed since the last count.
-const COUNT_PAUSE: u32 = 20;
-const COUNT_PAUSE_URGENT: u32 = 2;
-/// How long connections that predate a slot change are assumed to last.
-const MAX_CONNECTION_AGE: Duration = Duration::from_secs(3600);
 /// Interval at which an unchanged state is reported again. The event loop passes the counts on to
 /// the other directors, where they would otherwise expire.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,12 +91,9 @@ struct Worker {
     /// The forwarding state last sent to the rules.
     forwarded: Vec<Forward>,
     seed: u32,
-    /// Time of each service's last slot change, if it was recent.
+    /// Time of each service's last slot change, on the replica's clock.
     slots_changed: BTreeMap<String, Time>,
-    /// Schedule of the pinned connection reports sent to other directors, and the reports still to
-    /// be sent.
-    pinned_reports: ReportSchedule,
-    outbox: Vec<PinnedConnections>,
+    replication: Replication,
 
     saved: Option<SavedState>,
     update_rules: Box<dyn Fn(Vec<Forward>) + Send>,
@@ -139,6 +124,13 @@ struct ReportedState {
     unhealthy: BTreeMap<String, Option<String>>,
 }
 
+/// The event loop's ends of the channels.
+pub struct Handle {
+    pub instructions: UnboundedSender<Instruction>,
+    pub updates: Receiver<Update>,
+    pub replication: Replication,
+}
+
 /// Starts the worker thread. `forwarded` is the initial forwarding state of the rules, and
 /// `update_rules` is called to update it.
 /// The worker has no services until it gets [`Instruction::Reconfigure`].
@@ -148,7 +140,7 @@ pub fn start(
     forwarded: Vec<Forward>,
     update_rules: Box<dyn Fn(Vec<Forward>) + Send>,
     table: Table,
-) -> Result<(UnboundedSender<Instruction>, Receiver<Update>)> {
+) -> Result<Handle> {
     let runtime = crate::util::runtime::runtime()?;
     let seed = u64::from_le_bytes(random::bytes()?);
     let (runner, outcomes) = Runner::start(Vec::new(), seed, clock::now)
@@ -157,6 +149,13 @@ pub fn start(
         let _inside = runtime.enter();
         NeighbourMonitor::open(saved.neighbours())?
     };
+
+    let (updates, update_receiver) = channel(UPDATES);
+    let replication = Replication::start(
+        forwarded.clone(),
+        updates.downgrade(),
+        table.warnings.clone(),
+    )?;
 
     let worker = Worker {
         run_dir,
@@ -184,8 +183,7 @@ pub fn start(
         forwarded,
         seed: 0,
         slots_changed: BTreeMap::new(),
-        pinned_reports: ReportSchedule::default(),
-        outbox: Vec::new(),
+        replication: replication.clone(),
         saved: None,
         update_rules,
         table,
@@ -195,11 +193,14 @@ pub fn start(
     };
 
     let (instructions, instruction_receiver) = unbounded_channel();
-    let (updates, update_receiver) = channel(UPDATES);
     crate::util::runtime::thread("director", move || {
         runtime.block_on(worker.serve(instruction_receiver, outcomes, updates));
     })?;
-    Ok((instructions, update_receiver))
+    Ok(Handle {
+        instructions,
+        updates: update_receiver,
+        replication,
+    })
 }
 
 impl Worker {
@@ -254,6 +255,7 @@ impl Worker {
 
             self.evaluate_servers(now);
 
+            self.count_schedule.is_urgent |= self.replication.take_reading_request();
             if self.selector.services.is_empty() {
                 // No further count will run, so clear any warning about exhausted SNAT ports.
                 PortUsage::default().report(&self.table.warnings);
@@ -289,13 +291,16 @@ impl Worker {
         self.warn_of_full_maps();
         counts.snat_ports.report(&self.table.warnings);
 
-        let reports = self.pinned_reports.messages(clock::now(), counts.pinned);
-        self.outbox.extend(reports);
-
         self.count_schedule.finish(clock::now(), result.cpu_time);
         self.selector.connections = counts.live;
         self.selector.remaining = counts.remaining;
         self.selector.open_connections = counts.open;
+
+        if let Some(reading) = counts.reading {
+            self.replication.send(Input::Reading(reading));
+            self.selector
+                .record_usage(result.started_at, &self.replication.servers_in_use());
+        }
     }
 
     fn record_probes(&mut self, results: &[(Key, bool)]) {
@@ -354,7 +359,7 @@ impl Worker {
             .as_ref()
             .filter(|last| clock::now() < last.at + REPORT_INTERVAL)
             .is_some_and(|last| last.servers == *servers && last.unhealthy == *unhealthy);
-        if is_reported && self.health_changes.is_empty() && self.outbox.is_empty() {
+        if is_reported && self.health_changes.is_empty() {
             return;
         }
         let Ok(permit) = updates.try_reserve() else {
@@ -366,12 +371,12 @@ impl Worker {
             servers: servers.clone(),
             unhealthy: unhealthy.clone(),
         });
-        permit.send(Update {
+        permit.send(Update::Servers(ServerUpdate {
             servers: servers.clone(),
             unhealthy: unhealthy.clone(),
             health_changes: take(&mut self.health_changes),
-            pinned: take(&mut self.outbox),
-        });
+            removed_in_use: self.selector.removed_in_use().clone(),
+        }));
     }
 
     /// Decides which servers get new clients, and updates the rules.
@@ -393,7 +398,7 @@ impl Worker {
 
         let (forwards, virtual_services) = self.forwarding_for_selection();
         self.virtual_services = virtual_services;
-        let have_slots_changed = self.install_forwards(now, forwards);
+        let have_slots_changed = self.install_forwards(forwards);
         self.save_state();
 
         // Neither the clients connecting to a failed server nor the directors that would take over
@@ -430,19 +435,18 @@ impl Worker {
     }
 
     /// Updates the rules if they differ from `forwards`. Returns whether any slots have changed.
-    fn install_forwards(&mut self, now: Time, forwards: Vec<Forward>) -> bool {
-        self.slots_changed
-            .retain(|_, at| now.since(*at) < MAX_CONNECTION_AGE);
+    fn install_forwards(&mut self, forwards: Vec<Forward>) -> bool {
         if forwards == self.forwarded {
             return false;
         }
 
         (self.update_rules)(forwards.clone());
+        self.replication.send(Input::Forwards(forwards.clone()));
 
         let changed = forwards::services_with_changed_slots(&self.forwarded, &forwards);
         let have_slots_changed = !changed.is_empty();
         for service in changed {
-            self.slots_changed.insert(service, now);
+            self.slots_changed.insert(service, replication::now());
         }
         self.forwarded = forwards;
         have_slots_changed
@@ -504,15 +508,6 @@ impl Worker {
         match instruction {
             Instruction::ScaleRamps(is_supported) => {
                 self.selector.scales_ramps = is_supported;
-                return;
-            }
-            Instruction::Pinned(report) => {
-                self.import_pinned(report);
-                return;
-            }
-            Instruction::RepeatPinned => {
-                self.pinned_reports = ReportSchedule::default();
-                self.count_schedule.is_urgent = true;
                 return;
             }
             Instruction::Reconfigure {
@@ -594,32 +589,6 @@ impl Worker {
         });
     }
 
-    /// Adds another director's pinned connections to the rules, because this director may take over
-    /// their slices. Runs on another thread.
-    fn import_pinned(&self, report: PinnedConnections) {
-        let service = self
-            .selector
-            .services
-            .iter()
-            .find(|service| service.name == report.service);
-        let persistence = service.and_then(|service| service.backends.as_ref()?.persistence);
-
-        let forward = self
-            .forwarded
-            .iter()
-            .find(|forward| forward.service == report.service);
-        let Some(forward) = forward.cloned() else {
-            return;
-        };
-
-        let (connections, clients) = pinned::split_entries(&report, persistence);
-        tokio::task::spawn_blocking(move || {
-            if let Err(error) = import_into_rules(&forward, &connections, &clients) {
-                tracing::debug!("cannot import another director's connections: {error}");
-            }
-        });
-    }
-
     /// Counts each server's connections on another thread.
     fn start_count(&mut self, done: UnboundedSender<CountResult>) {
         let Some(config) = self.config.clone() else {
@@ -640,7 +609,7 @@ impl Worker {
             virtual_services: self.virtual_services.clone(),
             forwarded: self.forwarded.clone(),
             seed: self.seed,
-            slots_changed: self.slots_changed.keys().cloned().collect(),
+            slots_changed: self.slots_changed.clone(),
             previous_counts: self.selector.connections.clone(),
         };
 
@@ -648,16 +617,6 @@ impl Worker {
             let _ = done.send(job.run());
         });
     }
-}
-
-fn import_into_rules(
-    forward: &Forward,
-    connections: &[ForwardedConnection],
-    clients: &[PersistentClient],
-) -> std::result::Result<(), NetlinkError> {
-    let mut rules = crate::config::instance::open_netfilter()?;
-    rules.import_connections(forward, connections)?;
-    rules.import_clients(forward, clients)
 }
 
 /// State of the latest round of client probes. The next one waits for its results.
@@ -674,137 +633,4 @@ impl ProbeRound {
         };
         now >= end + client_probe::INTERVAL
     }
-}
-
-/// Spaces the connection counts according to their cost.
-#[derive(Default)]
-struct CountSchedule {
-    is_running: bool,
-    /// Whether servers or slots have changed since the last count started.
-    is_urgent: bool,
-    /// When the last count finished, and how much CPU time it took.
-    finished_at: Time,
-    cpu_time: Duration,
-}
-
-impl CountSchedule {
-    fn is_due(&self, now: Time) -> bool {
-        !self.is_running && now >= self.finished_at + self.pause()
-    }
-
-    fn pause(&self) -> Duration {
-        let regular_pause = self.cpu_time * COUNT_PAUSE;
-        if !self.is_urgent {
-            regular_pause.max(COUNT_INTERVAL)
-        } else if regular_pause <= COUNT_INTERVAL {
-            // Skip the pause if counting is cheap, because even a short pause would last until the
-            // next tick.
-            Duration::ZERO
-        } else {
-            self.cpu_time * COUNT_PAUSE_URGENT
-        }
-    }
-
-    fn start(&mut self) {
-        self.is_running = true;
-        self.is_urgent = false;
-    }
-
-    fn finish(&mut self, now: Time, cpu_time: Duration) {
-        self.is_running = false;
-        self.finished_at = now;
-        self.cpu_time = cpu_time;
-    }
-}
-
-/// A copy of the worker's state, for counting connections on another thread.
-struct CountJob {
-    config: Arc<ClusterConfig>,
-    services: Vec<Service>,
-    servers: Vec<(Service, Vec<Server>)>,
-    fates: SharedFates,
-    table: Table,
-    virtual_services: Vec<VirtualService>,
-    forwarded: Vec<Forward>,
-    seed: u32,
-    slots_changed: BTreeSet<String>,
-    /// Servers whose connections cannot be counted keep their previous counts.
-    previous_counts: BTreeMap<Key, u32>,
-}
-
-struct CountResult {
-    counts: ConnectionCounts,
-    started_at: Time,
-    cpu_time: Duration,
-}
-
-impl CountJob {
-    /// Moves the flows that are on the wrong server, and then counts the connections.
-    fn run(&self) -> CountResult {
-        let started_at = clock::now();
-        let cpu_time_before = clock::thread_cpu_time();
-
-        let mut counts = self.count_nftables();
-        self.add_ipvs_counts(&mut counts);
-
-        CountResult {
-            counts,
-            started_at,
-            cpu_time: clock::thread_cpu_time().saturating_sub(cpu_time_before),
-        }
-    }
-
-    fn count_nftables(&self) -> ConnectionCounts {
-        let projected: Vec<Forward> = self
-            .servers
-            .iter()
-            .filter_map(|(service, servers)| forwards::projected(&self.services, service, servers))
-            .collect();
-        let slots = Slots {
-            seed: self.seed,
-            forwards: &self.forwarded,
-            coming: &projected,
-            changed: &self.slots_changed,
-        };
-
-        let moved = MovedSlices::new(&self.config, self.seed);
-        let mut counts = nat_flows::sweep(&self.config, &self.fates, &moved)
-            .and_then(|tracked| {
-                connections::count(&self.config, &self.servers, &tracked, &slots, &moved)
-            })
-            .inspect_err(log_count_error)
-            .unwrap_or_else(|_| ConnectionCounts {
-                live: self.previous_counts.clone(),
-                ..ConnectionCounts::default()
-            });
-
-        counts.traffic = connections::forwarded_traffic(&self.servers, &self.forwarded)
-            .inspect_err(log_count_error)
-            .unwrap_or_default();
-        counts
-    }
-
-    fn add_ipvs_counts(&self, counts: &mut ConnectionCounts) {
-        if let Err(error) =
-            ipvs_clients::find_remaining(counts, &self.servers, &self.virtual_services, &self.table)
-        {
-            log_count_error(&error);
-            counts.remaining.clear();
-        }
-
-        match self.table.connections(&self.virtual_services) {
-            Ok(usages) => connections::add_ipvs_usage(counts, &self.servers, &usages),
-            Err(error) => {
-                log_count_error(&error);
-                for (server, &previous) in &self.previous_counts {
-                    let count = counts.live.entry(server.clone()).or_default();
-                    *count = previous.max(*count);
-                }
-            }
-        }
-    }
-}
-
-fn log_count_error(error: &impl Display) {
-    tracing::debug!("cannot count the connections to real servers: {error}");
 }

@@ -9,8 +9,8 @@ use onemac_decisions::commands::AdminCommand;
 use onemac_decisions::message::VERSION;
 use onemac_director::changes::{Changes, Drains};
 use onemac_director::open_connections::OpenReport;
-use onemac_director::pinned::PinnedConnections;
 use onemac_director::remaining::RemainingReport;
+use onemac_director::replication::{self, older::PinnedConnections};
 use onemac_director::shares::Share;
 use serde::{Deserialize, Serialize};
 
@@ -78,6 +78,8 @@ pub enum PeerMessage {
     /// Like `PinnedConnections`, for those that end on the sender itself. Requires protocol version
     /// 13, because the rules of earlier releases would reset them.
     LocalConnections(PinnedConnections),
+    /// Replaces `PinnedConnections` and `LocalConnections` between hosts with protocol version 14.
+    Replication(replication::Message),
 }
 
 impl PeerMessage {

@@ -36,7 +36,7 @@ use std::{
 };
 
 pub use self::director::direct::ForwardedConnection;
-pub(crate) use self::director::direct::{connection, connection_key, idle_time};
+pub(crate) use self::director::direct::{CLOSING, connection, connection_key, timeout_of};
 pub use self::director::forward::{
     FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLocation, ServerTraffic,
 };

@@ -244,18 +244,25 @@ impl Netfilter {
         })
     }
 
-    /// Adds raw elements to the maps of a table in a single transaction.
-    pub(crate) fn add(
+    /// Removes the `old` elements from a map and adds the `new` ones, in a single transaction. It
+    /// fails if a key has other data than expected, but not if an old element has expired.
+    pub(crate) fn swap_elements(
         &mut self,
         what: &str,
         table_id: TableId<'_>,
-        elements: &[(&String, Vec<RawElement>)],
+        map: &str,
+        mut old: Vec<RawElement>,
+        new: &[RawElement],
     ) -> Result<(), Error> {
         self.commit(what, |transaction| {
-            for (map, elements) in elements {
-                transaction.add_raw(table_id, map, elements)?;
+            // Adding an element first compares its data, and makes sure that it can be removed.
+            transaction.add_raw(table_id, map, &old)?;
+            for element in &mut old {
+                element.data = None;
             }
-            Ok(())
+            transaction.remove_raw(table_id, map, &old)?;
+
+            transaction.add_raw(table_id, map, new)
         })
     }
 

@@ -5,6 +5,7 @@ use std::{
     ffi::{CStr, c_char},
     ptr::NonNull,
     slice,
+    time::{Duration, Instant},
 };
 
 use nftnl::nftnl_sys::{self as sys, libc};
@@ -243,6 +244,47 @@ pub(crate) fn elements(
         let (key, value) = unsafe { copy_element(element) };
         found.insert(key, value);
     })?;
+    Ok(found)
+}
+
+/// An element of a map that packets fill with marks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpiringMark {
+    pub value: u32,
+    /// The remaining lifetime at `read_at`.
+    pub left: Duration,
+    read_at: Instant,
+}
+
+impl ExpiringMark {
+    /// Returns the time from `earlier` until the element expires.
+    pub(crate) fn left_at(&self, earlier: Instant) -> Duration {
+        self.left + self.read_at.duration_since(earlier)
+    }
+}
+
+/// Reads a map that packets fill with marks. They change it during the listing in any case, so a
+/// concurrent transaction is no reason to fail.
+pub(crate) fn expiring_marks(
+    socket: &mut Socket,
+    table_id: TableId<'_>,
+    map: &str,
+) -> Result<BTreeMap<Vec<u8>, ExpiringMark>, Error> {
+    let mut found = BTreeMap::new();
+    let listing = each_element(socket, table_id, map, &mut |element| {
+        // SAFETY: the element is valid until this returns; strings and data are copied.
+        let (key, element) = unsafe { copy_element(element) };
+        if let Some(bytes) = element.data.as_deref().and_then(|data| data.first_chunk()) {
+            let mark = ExpiringMark {
+                value: u32::from_ne_bytes(*bytes),
+                left: Duration::from_millis(element.left_ms.unwrap_or(0)),
+                read_at: Instant::now(),
+            };
+            found.insert(key, mark);
+        }
+    });
+
+    super::none_if_interrupted(listing)?;
     Ok(found)
 }
 

@@ -11,12 +11,14 @@ mod readback;
 mod renewal;
 mod server_lookup;
 mod server_traffic;
+mod shared_maps;
 
 pub use self::counters::PacketCounts;
-pub use self::persistence::{ForwardedConnections, PersistentClient};
+pub use self::persistence::{ForwardedConnections, PersistentClient, StoredConnection};
 pub use self::probes::ProbeArrivals;
 pub use self::readback::ReadBack;
 pub use self::renewal::Renewal;
+pub use self::shared_maps::{SharedEdit, SharedKey, SharedMap, SharedValue};
 use crate::{
     desired::{self, DesiredState},
     model::{ChainEdit, Edit, Family},

@@ -60,6 +60,8 @@ pub enum Capability {
     RetryTimes,
     /// Sends the state of its [default routers](crate::probe_results::DefaultRouter).
     DefaultRouters,
+    /// Acknowledges, corrects and renews the entries that directors share.
+    Replication,
 }
 
 impl Capability {
@@ -84,7 +86,7 @@ impl Capability {
             | Self::HeldDownKeepsRole
             | Self::RealServerDeploys => 12,
             Self::RealServerConnections => 13,
-            Self::RetryTimes | Self::DefaultRouters => 14,
+            Self::RetryTimes | Self::DefaultRouters | Self::Replication => 14,
         };
         protocol >= first
     }

@@ -23,7 +23,7 @@ impl From<Drains> for Changes {
         let mut changes = Changes::default();
         for (key, mut entry, drain) in drains.0 {
             entry.drain = Some(drain);
-            changes.0.insert(key, entry);
+            changes.entries.insert(key, entry);
         }
         changes
     }
@@ -33,7 +33,7 @@ impl Changes {
     /// Returns what serialising the changes leaves out. [Merging](Self::merge) it restores that.
     pub fn drains(&self) -> Drains {
         let drains = self
-            .0
+            .entries
             .iter()
             .filter_map(|(key, entry)| Some((key.clone(), entry.clone(), entry.drain?)));
         Drains(drains.collect())
@@ -46,7 +46,7 @@ impl Changes {
         }
 
         match self
-            .0
+            .entries
             .get(&server.key(service))
             .and_then(|entry| entry.drain)
         {

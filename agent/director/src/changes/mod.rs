@@ -18,21 +18,30 @@ use super::pool::{self, Key, Server};
 /// Maximum number of changes to keep, so that they fit in one datagram. Larger sets of changes
 /// belong in the config file.
 const MAX: usize = 256;
+/// Limit for merging. Hosts that fill their last places at the same time must still converge.
+const MAX_MERGED: usize = MAX + 64;
 
 /// All changes, by service and server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(Key, Entry)>", into = "Vec<(Key, Entry)>")]
-pub struct Changes(BTreeMap<Key, Entry>);
+pub struct Changes {
+    entries: BTreeMap<Key, Entry>,
+    /// The removed servers that still have connections. Each host finds them for itself.
+    in_use: BTreeSet<Key>,
+}
 
 impl From<Vec<(Key, Entry)>> for Changes {
     fn from(entries: Vec<(Key, Entry)>) -> Self {
-        Changes(entries.into_iter().collect())
+        Changes {
+            entries: entries.into_iter().collect(),
+            in_use: BTreeSet::new(),
+        }
     }
 }
 
 impl From<Changes> for Vec<(Key, Entry)> {
     fn from(changes: Changes) -> Self {
-        changes.0.into_iter().collect()
+        changes.entries.into_iter().collect()
     }
 }
 
@@ -73,6 +82,14 @@ impl Entry {
             to,
             over: defined.or(Some(0)),
             drain: None,
+        }
+    }
+
+    /// Returns whether new clients would be forwarded differently without this entry.
+    fn has_effect(&self) -> bool {
+        match self.to {
+            Change::Weight(weight) => self.over != Some(weight) || self.drain.is_some(),
+            Change::Removed => self.over.is_some(),
         }
     }
 
@@ -145,38 +162,46 @@ fn configured_weight(service: &Service, server: &str) -> Option<u16> {
 impl Changes {
     /// Merges the changes known to another host, and returns whether any of them were new.
     pub fn merge(&mut self, others: Changes) -> bool {
-        let mut has_changed = false;
-        for (key, entry) in others.0 {
-            let is_accepted = match self.0.get(&key) {
-                Some(known) => *known < entry,
-                None => self.0.len() < MAX,
-            };
-            if is_accepted {
-                self.0.insert(key, entry);
-                has_changed = true;
+        let before = self.entries.clone();
+        for (key, entry) in others.entries {
+            if self.entries.get(&key).is_none_or(|known| *known < entry) {
+                self.entries.insert(key, entry);
             }
         }
-        has_changed
+
+        self.evict_down_to(MAX);
+        if self.entries.len() > MAX_MERGED {
+            self.entries.retain(|key, _| before.contains_key(key));
+        }
+        self.entries != before
+    }
+
+    /// Records which removed servers still have connections, so that their entries are kept.
+    pub fn set_in_use(&mut self, servers: BTreeSet<Key>) {
+        self.in_use = servers;
     }
 
     /// Returns whether no change has been recorded.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.entries.is_empty()
     }
 
     /// Returns the host on which a server was last changed.
     pub fn author(&self, server: &Key) -> Option<&str> {
-        self.0.get(server).map(|entry| entry.by.as_str())
+        self.entries.get(server).map(|entry| entry.by.as_str())
     }
 
     fn next_version(&self) -> u64 {
-        let latest = self.0.values().map(|entry| entry.version).max();
+        let latest = self.entries.values().map(|entry| entry.version).max();
         latest.unwrap_or(0) + 1
     }
 
     /// Describes for operators how the servers differ from the configuration.
     pub fn deviations(&self, service: &Service) -> Vec<String> {
-        let of_service = self.0.iter().filter(|((name, _), _)| *name == service.name);
+        let of_service = self
+            .entries
+            .iter()
+            .filter(|((name, _), _)| *name == service.name);
         of_service
             .filter_map(|((_, server), entry)| {
                 entry.deviation(server, configured_weight(service, server))
@@ -191,7 +216,7 @@ impl Changes {
         let version = self.next_version();
         let mut has_cancelled = false;
 
-        for ((name, server), entry) in &mut self.0 {
+        for ((name, server), entry) in &mut self.entries {
             let service = services.iter().find(|service| service.name == *name);
             let weight = service.and_then(|service| configured_weight(service, server));
             let matches_config = *entry == Entry::matching_config(entry.version, &entry.by, weight);
@@ -211,7 +236,7 @@ impl Changes {
         let version = self.next_version();
         let undone = self.deviations(service);
 
-        for ((name, server), entry) in &mut self.0 {
+        for ((name, server), entry) in &mut self.entries {
             if *name != service.name {
                 continue;
             }
@@ -231,19 +256,19 @@ impl Changes {
         )
     }
 
-    /// If the table is full, evicts the oldest change that matches the configuration.
-    fn make_room(&mut self) {
-        if self.0.len() < MAX {
-            return;
-        }
-
-        let oldest = self
-            .0
+    /// Evicts the oldest entries that have no effect, until at most `limit` entries are left.
+    fn evict_down_to(&mut self, limit: usize) {
+        let excess = self.entries.len().saturating_sub(limit);
+        let mut candidates: Vec<(u64, Key)> = self
+            .entries
             .iter()
-            .filter(|(_, entry)| matches!(entry.to, Change::Weight(to) if Some(to) == entry.over))
-            .min_by_key(|(_, entry)| entry.version);
-        if let Some(key) = oldest.map(|(key, _)| key.clone()) {
-            self.0.remove(&key);
+            .filter(|(key, entry)| !entry.has_effect() && !self.in_use.contains(*key))
+            .map(|(key, entry)| (entry.version, key.clone()))
+            .collect();
+        candidates.sort();
+
+        for (_, key) in candidates.iter().take(excess) {
+            self.entries.remove(key);
         }
     }
 
@@ -258,11 +283,12 @@ impl Changes {
     ) -> Result<(), Refusal> {
         let over = configured_weight(service, &server);
         let key = (service.name.clone(), server);
+        let version = self.next_version();
 
-        if !self.0.contains_key(&key) {
-            self.make_room();
+        if !self.entries.contains_key(&key) {
+            self.evict_down_to(MAX - 1);
         }
-        if self.0.len() >= MAX && !self.0.contains_key(&key) {
+        if self.entries.len() >= MAX && !self.entries.contains_key(&key) {
             return Err(Refusal::Failed(format!(
                 "the limit of {MAX} runtime changes to real servers has been reached; add the \
                  changes to the config file and reload it"
@@ -270,13 +296,13 @@ impl Changes {
         }
 
         let entry = Entry {
-            version: self.next_version(),
+            version,
             by: me.into(),
             to,
             over,
             drain,
         };
-        self.0.insert(key, entry);
+        self.entries.insert(key, entry);
         Ok(())
     }
 
@@ -288,7 +314,10 @@ impl Changes {
         };
 
         let mut servers = pool::configured(backends);
-        let of_service = self.0.iter().filter(|((name, _), _)| *name == service.name);
+        let of_service = self
+            .entries
+            .iter()
+            .filter(|((name, _), _)| *name == service.name);
         for ((_, server), entry) in of_service {
             if let Some((address, port)) = parse(server) {
                 entry.apply(&mut servers, address, port);
@@ -445,6 +474,37 @@ pub(super) mod tests {
         assert!(
             !changes.cancel_conflicting("a", &[service(5)]),
             "once is enough"
+        );
+    }
+
+    #[test]
+    fn full_list_forgets_only_what_has_no_effect() {
+        let web = service(5);
+        let busy = ("web".to_owned(), "10.0.0.9:1".to_owned());
+        let mut author = Changes::default();
+        author.set_in_use([busy.clone()].into());
+        let mut peer = author.clone();
+
+        let mut run = |server: &str, command| {
+            author.run_command("a", &web, server, command).unwrap();
+            let outdated = peer.clone();
+            assert!(peer.merge(author.clone()));
+            assert!(!author.merge(outdated), "an evicted entry has returned");
+        };
+        run("10.0.0.3", BackendCommand::Add(1));
+        run("10.0.0.2", BackendCommand::Remove);
+        for port in 1..=MAX + 10 {
+            run(&format!("10.0.0.9:{port}"), BackendCommand::Add(1));
+            run(&format!("10.0.0.9:{port}"), BackendCommand::Remove);
+        }
+        run("10.0.0.1:8080", BackendCommand::Drain);
+
+        assert_eq!(peer, author);
+        assert_eq!(peer.entries.len(), MAX);
+        assert!(peer.entries.contains_key(&busy));
+        assert_eq!(
+            weights(&peer, &web),
+            [("10.0.0.1:8080".into(), 0), ("10.0.0.3".into(), 1)]
         );
     }
 

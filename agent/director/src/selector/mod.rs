@@ -1,11 +1,11 @@
 //! Decides which real servers get clients, based on their known state and the current time.
 
+mod removed;
 mod timeouts;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
 
 use onemac_config::{AllFailed, Backends, Check, Engine, Method, ServerAddress, Service};
 use onemac_core::health::{Change, Health, Rules, State};
@@ -23,10 +23,6 @@ use super::remaining::RemainingClients;
 use super::server_health::{ServerHealth, round_to_tens, slow_start_progress};
 use super::status::{Backend, ChangedServer, ClusterShare, HealthChange, Servers};
 use super::{client_probe, names, ramp};
-
-/// Minimum time to keep a server that a reload has removed, so that its connections have been
-/// counted before it is forgotten.
-const REMOVED_SERVER_GRACE: Duration = Duration::from_secs(60);
 
 /// This host's view of the real servers of all services.
 #[derive(Default)]
@@ -54,6 +50,7 @@ pub struct Selector {
     /// Servers that have been removed from the configuration, by service. They keep their existing
     /// connections.
     pub former: BTreeSet<Key>,
+    removed: removed::RemovedServers,
     /// Time at which the current configuration became active.
     configured_at: Time,
     /// Number of live TCP connections per server.
@@ -138,15 +135,9 @@ impl Selector {
 
     /// Returns the servers of a service, including removed ones that may still have connections.
     pub fn servers(&self, service: &Service) -> Vec<Server> {
-        self.changes.servers_and_former(service, &self.former)
-    }
-
-    /// Forgets servers that a reload has removed, once they have no connections left.
-    fn forget_former(&mut self, now: Time) {
-        if now.since(self.configured_at) >= REMOVED_SERVER_GRACE {
-            self.former
-                .retain(|server| self.connections.get(server).is_some_and(|count| *count > 0));
-        }
+        let mut servers = self.changes.servers_and_former(service, &self.former);
+        servers.retain(|server| !self.is_retired(service, server));
+        servers
     }
 
     /// Updates the health state to match the current set of servers, and returns the health checks
@@ -315,6 +306,7 @@ impl Selector {
             per_second: meter.per_second,
             // The event loop adds the counts reported by the other hosts.
             cluster: ClusterShare::default(),
+            drain_unconfirmed_by: Vec::new(),
             open_connections: self.open_connections.get(&key).cloned().unwrap_or_default(),
             remaining_clients: self
                 .remaining
@@ -636,6 +628,8 @@ fn with_effective_quorum<'a>(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::example;
 

@@ -258,10 +258,7 @@ impl Driver {
 
     fn update_forwarding_failures(&mut self) {
         let now = self.now();
-        let failures = self
-            .real_servers
-            .forwarding_failures(&self.context.config, &self.agent);
-        for (service, failure) in failures {
+        for (service, failure) in self.real_servers.forwarding_failures() {
             self.agent.set_forwarding_failure(now, service, failure);
         }
     }

@@ -91,6 +91,7 @@ impl Driver {
                 PeerMessage::OpenConnections(_) | PeerMessage::LocalConnections(_) => {
                     self.agent.supports(host, Capability::RealServerConnections)
                 }
+                PeerMessage::Replication(_) => self.agent.supports(host, Capability::Replication),
                 _ => self.agent.supports(host, Capability::RealServerMessages),
             };
             if is_readable {
@@ -191,22 +192,17 @@ impl Driver {
         }
     }
 
-    /// Sends the real server changes and the pinned connections to directors that are joining, or
-    /// waits for them if this one is.
+    /// Decides whether this director waits for a briefing, and sends the messages of replication.
     pub(super) fn run_briefing(&mut self) {
-        let arrivals = self
+        if self
             .real_servers
-            .take_arrivals(&self.context.config, &self.agent);
-        for host in &arrivals {
-            self.send_to_director(host, &self.real_servers.change_messages());
-        }
-        if !arrivals.is_empty() {
-            self.real_servers.repeat_pinned();
+            .follow_cluster(&self.context.config, &self.agent)
+        {
+            self.update_forwarding_failures();
         }
 
-        // After the wait, the worker's next update puts the services into service.
-        if self.real_servers.awaits_briefing() {
-            self.update_forwarding_failures();
+        for (host, message) in self.real_servers.take_unicasts() {
+            self.send_to_director(&host, &[message]);
         }
     }
 
@@ -247,7 +243,11 @@ impl Driver {
                 }
             }
             PeerMessage::PinnedConnections(pinned) | PeerMessage::LocalConnections(pinned) => {
-                self.real_servers.record_pinned(pinned);
+                self.real_servers
+                    .record_pinned(&self.context.config, pinned);
+            }
+            PeerMessage::Replication(message) => {
+                self.real_servers.record_replication(from, message)
             }
             PeerMessage::OpenConnections(report) => self.real_servers.record_open(&from, report),
             PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),

@@ -82,6 +82,7 @@ pub enum LocalFault {
         error: String,
     },
     ConnectionTableFull,
+    ReplicationFull,
     SnatPortsExhausted {
         server: String,
         ports: u64,
@@ -120,6 +121,7 @@ impl LocalFault {
             Self::IpvsTimeoutsNotSet { .. } => &service::IPVS_TIMEOUTS_NOT_SET,
             Self::IpvsSyncFailed { .. } => &service::IPVS_SYNC_FAILED,
             Self::ConnectionTableFull => &service::CONNECTION_TABLE_FULL,
+            Self::ReplicationFull => &service::REPLICATION_FULL,
             Self::SnatPortsExhausted { .. } => &service::SNAT_PORTS_EXHAUSTED,
         }
     }
@@ -268,6 +270,11 @@ impl LocalFault {
                      break if this host fails: {error}"
                 ),
                 "check the `sync` section of the configuration; the agent keeps retrying",
+            ),
+            Self::ReplicationFull => Text::new(
+                "too many connections and persistent clients predate a change of the real servers \
+                 to share them all; some would break if they moved to another director",
+                "do not drain or stop a director until this warning clears",
             ),
             Self::SnatPortsExhausted { server, ports } => Text::new(
                 format!(

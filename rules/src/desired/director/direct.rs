@@ -47,7 +47,7 @@ const CONNECTIONS: u32 = 131_072;
 /// the slots.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Flag set in the stored server ID of a closing connection.
-const CLOSING: u32 = 1 << 31;
+pub(crate) const CLOSING: u32 = 1 << 31;
 /// Timeout for closing connections, and for those that have sent only one packet, because anyone
 /// can send many such packets.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,10 +91,13 @@ pub(crate) fn connection(key: &[u8], number: &[u8]) -> Option<(ForwardedConnecti
     Some((connection, is_closing))
 }
 
-/// Returns the time since the last packet of an open connection. It is unknown in the entry's last
-/// minute, in which a long idle connection looks like one that has sent only one packet.
-pub(crate) fn idle_time(expires_in: Duration) -> Option<Duration> {
-    (expires_in > SHORT_TIMEOUT).then(|| IDLE_TIMEOUT.saturating_sub(expires_in))
+/// Returns the timeout that a connection's last packet has set. It is unknown in an open entry's
+/// last minute, in which a long idle connection looks like one that has sent only one packet.
+pub(crate) fn timeout_of(expires_in: Duration, is_closing: bool) -> Option<Duration> {
+    if is_closing {
+        return Some(SHORT_TIMEOUT);
+    }
+    (expires_in > SHORT_TIMEOUT).then_some(IDLE_TIMEOUT)
 }
 
 /// Encodes a connection as a key for the connection maps. Returns `None` if its endpoints have

@@ -118,6 +118,14 @@ impl<'a> Entries<'a> {
             return Outcome::Waiting(format!("{server} is not listed as drained"));
         }
 
+        let unconfirmed = self.unconfirmed_hosts().join(", ");
+        if !unconfirmed.is_empty() && elapsed >= COUNT_DELAY {
+            return Outcome::Waiting(format!(
+                "{server} may still get new clients through {unconfirmed}, where the drain is not \
+                 confirmed (see `onemac backend list` there)"
+            ));
+        }
+
         let connections: Option<u32> = self
             .backends
             .iter()
@@ -158,6 +166,15 @@ impl<'a> Entries<'a> {
             text += &format!("\nnote: connections through {hosts} could not be counted");
         }
         Outcome::Done(text)
+    }
+
+    fn unconfirmed_hosts(&self) -> Vec<&str> {
+        let hosts = self
+            .backends
+            .iter()
+            .flat_map(|backend| &backend.drain_unconfirmed_by);
+        let distinct: BTreeSet<&str> = hosts.map(String::as_str).collect();
+        distinct.into_iter().collect()
     }
 
     /// Returns the lines that name the remaining connections, each after a line break.

@@ -116,6 +116,14 @@ codes! {
         "Check the `sync` section of the configuration, and stop any sync daemon that another \
          program has started. The agent keeps retrying.";
 
+    REPLICATION_FULL "replication-full" ["shared connections"]
+        "The directors cannot share all connections with each other"
+        "After a change of the real servers, the directors tell each other about the connections \
+         and persistent clients that stay on their former server. There are more of these than \
+         fit. They keep working, but some would break if their director failed or was drained."
+        "Do not drain or stop a director until the warning clears, which it does once enough of \
+         these connections have closed. In future, change fewer real servers at a time.";
+
     SNAT_PORTS_EXHAUSTED "snat-ports-exhausted" ["snat ports"]
         "The director is running out of source ports for a real server"
         "With `snat`, every flow to a real server needs one of the director's source ports, and a \

@@ -1,14 +1,16 @@
-//! Tracks pinned connections and persistent clients, whose real server differs from the one that
-//! their slot maps to. This happens if they started before the servers or weights changed, or if
-//! the mapping will change once all servers are healthy. They are reported to the other directors,
-//! so that a director that takes over their slices forwards them to the correct server.
+//! The reports of directors before protocol 14. They list exceptions without times, and are not
+//! acknowledged. Their receiver adds the keys that it lacks, and changes no others.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
+
+use super::IDLE_TIMEOUT;
+use super::kernel::{Element, Endpoint, Key, Kind, Map, Prediction, Reading, State};
+use super::record::Record;
 
 /// Maximum number of connections per message. An IPv4 connection takes about 20 bytes.
 const MAX_PER_MESSAGE: usize = 500;
@@ -19,9 +21,6 @@ const MAX: usize = 50_000;
 /// in case a datagram is lost.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const IMMEDIATE_REPORTS: u8 = 2;
-
-/// An address and a port.
-pub type Endpoint = (IpAddr, u16);
 
 /// A client endpoint, a VIP endpoint and a server ID. An entry with client port 0 represents a
 /// persistent client.
@@ -49,6 +48,81 @@ impl PinnedConnections {
             connections: taken.collect(),
         }
     }
+}
+
+/// A received report, with what the configuration says about its service.
+#[derive(Clone, Debug)]
+pub struct OlderReport {
+    /// The report.
+    pub pinned: PinnedConnections,
+    /// Where the service's connections belong.
+    pub kind: Kind,
+    /// The service's `persistence`.
+    pub persistence: Option<Duration>,
+}
+
+impl OlderReport {
+    pub(super) fn records(&self, now: Time) -> Vec<(Map, Key, Record)> {
+        let mut records = Vec::new();
+        for &(client @ (address, port), vip, server) in &self.pinned.connections {
+            let (kind, key, lifetime) = match self.persistence {
+                _ if port != 0 => (
+                    self.kind.clone(),
+                    Key::of_connection(client, vip),
+                    IDLE_TIMEOUT,
+                ),
+                Some(persistence) => {
+                    let kind = Kind::Clients(self.pinned.service.clone());
+                    (kind, Key::of_client(address), persistence)
+                }
+                None => continue,
+            };
+
+            let map = Map {
+                kind,
+                is_ipv6: address.is_ipv6(),
+            };
+            let element = Element {
+                server,
+                expires_at: now + lifetime,
+            };
+            records.push((map, key, Record::undated(element)));
+        }
+        records
+    }
+}
+
+/// Lists the exceptions in a reading by service, with the closing connections last.
+pub fn exceptions(reading: &Reading) -> Vec<(String, Entry)> {
+    let mut open = Vec::new();
+    let mut closing = Vec::new();
+    let is_exception = |entry: &&super::Entry| entry.prediction == Prediction::Wrong;
+
+    for service in &reading.services {
+        let is_ipv6 = service.map.is_ipv6;
+        for entry in service.connections.iter().filter(is_exception) {
+            let (client, vip) = entry.key.endpoints(is_ipv6);
+            let list = if entry.state == State::Open {
+                &mut open
+            } else {
+                &mut closing
+            };
+            list.push((service.name.clone(), (client, vip, entry.server)));
+        }
+
+        let no_vip: IpAddr = if is_ipv6 {
+            Ipv6Addr::UNSPECIFIED.into()
+        } else {
+            Ipv4Addr::UNSPECIFIED.into()
+        };
+        for entry in service.clients.iter().filter(is_exception) {
+            let client = (entry.key.client(is_ipv6), 0);
+            open.push((service.name.clone(), (client, (no_vip, 0), entry.server)));
+        }
+    }
+
+    open.append(&mut closing);
+    open
 }
 
 /// How many times each connection has been reported, and when it was last reported.

@@ -2,23 +2,23 @@
 //! thread that manages them, and handles operators' runtime changes, which every host replicates to
 //! the others.
 
+mod replication;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Method, ServerAddress, Service};
-use onemac_core::node::Node;
 use onemac_core::time::Time;
-use onemac_core::unhealthy::Unhealthy;
 use onemac_decisions::core_config::check_service;
-use onemac_director::briefing::Briefing;
 use onemac_director::open_connections::{self, OpenReport, PeerConnections};
-use onemac_director::pinned::PinnedConnections;
 use onemac_director::remaining::{self, PeerReports, RemainingReport};
+use onemac_director::replication::Peer;
+use onemac_director::replication::briefing::Briefing;
 use onemac_director::shares::{self, PeerShares, Share};
+use onemac_director::status::Backend;
 use onemac_rules::Forward;
-use tokio::sync::mpsc::{Receiver, UnboundedSender};
 
 use super::context::Context;
 use crate::control::messages::BackendRequest;
@@ -26,10 +26,10 @@ use crate::director::change_events;
 use crate::director::changes::{self, Changes};
 use crate::director::command::BackendCommand;
 use crate::director::engine;
-use crate::director::forwards::{Hosts, server_id};
+use crate::director::forwards::Hosts;
 use crate::director::ipvs::Table;
 use crate::director::saved::SavedState;
-use crate::director::updates::{Instruction, Servers, Update, health_event};
+use crate::director::updates::{Instruction, ServerUpdate, Servers, Update, health_event};
 use crate::director::worker;
 use crate::gossip::peer_message::PeerMessage;
 use crate::kernel::Kernel;
@@ -48,7 +48,7 @@ pub struct RealServers {
     table: Table,
     changes: Changes,
     /// Channels to the worker thread, or `None` until a configuration defines real servers.
-    worker: Option<(UnboundedSender<Instruction>, Receiver<Update>)>,
+    worker: Option<worker::Handle>,
     /// Most recently reported servers, by service.
     reported: BTreeMap<String, Servers>,
     due: Time,
@@ -56,6 +56,10 @@ pub struct RealServers {
     turn: usize,
     /// Queued messages for the other directors that run this release.
     outbox: Vec<PeerMessage>,
+    /// Queued messages for single directors.
+    unicasts: Vec<(String, PeerMessage)>,
+    /// The other directors that are alive.
+    peers: BTreeMap<String, Peer>,
     /// The servers' connections and traffic through other directors, and when this director last
     /// reported its own counts.
     peer_shares: PeerShares,
@@ -84,6 +88,8 @@ impl RealServers {
             due: clock::now(),
             turn: 0,
             outbox: Vec::new(),
+            unicasts: Vec::new(),
+            peers: BTreeMap::new(),
             peer_shares: PeerShares::default(),
             shares_sent_at: Time::default(),
             peer_clients: PeerReports::default(),
@@ -107,10 +113,6 @@ impl RealServers {
         let config = &context.config;
         self.reported
             .retain(|name, _| config.service(name).is_some_and(is_forwarded));
-
-        if continued {
-            self.briefing.record_serving();
-        }
 
         let had_conflicts = self
             .changes
@@ -160,57 +162,9 @@ impl RealServers {
         }
     }
 
-    /// Returns the peers that have appeared or changed their state since the last call.
-    pub fn take_arrivals(&mut self, config: &ClusterConfig, node: &Node) -> Vec<String> {
-        let mut arrivals = Vec::new();
-        if self.worker.is_some() {
-            let now = clock::now();
-            for host in &config.hosts {
-                let report = node.live_report(&host.name);
-                let presence = report.map(|report| (report.stamp.incarnation, report.state));
-                if self.briefing.record_peer(now, &host.name, presence) {
-                    arrivals.push(host.name.clone());
-                }
-            }
-        }
-
-        if node.state().is_serving() {
-            self.briefing.record_serving();
-        }
-        arrivals
-    }
-
-    pub fn awaits_briefing(&self) -> bool {
-        self.briefing.is_waiting(clock::now())
-    }
-
-    /// Returns each service along with the reason, if any, why this host cannot forward it.
-    pub fn forwarding_failures(
-        &self,
-        config: &ClusterConfig,
-        node: &Node,
-    ) -> BTreeMap<String, Option<String>> {
-        let mut failures = self.failures.clone();
-        if !self.awaits_briefing() {
-            return failures;
-        }
-
-        for (name, failure) in &mut failures {
-            if config.service(name).is_some_and(needs_briefing) && node.peer_can_serve(name) {
-                failure.get_or_insert_with(|| Unhealthy::Pending.encode());
-            }
-        }
-        failures
-    }
-
-    /// Reports all pinned connections to the other directors again, without the usual delay.
-    pub fn repeat_pinned(&self) {
-        self.instruct(Instruction::RepeatPinned);
-    }
-
     fn instruct(&self, instruction: Instruction) {
-        if let Some((instructions, _)) = &self.worker {
-            let _ = instructions.send(instruction);
+        if let Some(worker) = &self.worker {
+            let _ = worker.instructions.send(instruction);
         }
     }
 
@@ -218,7 +172,7 @@ impl RealServers {
     /// servers.
     pub async fn next_update(&mut self) -> Option<Update> {
         match &mut self.worker {
-            Some((_, update)) => update.recv().await,
+            Some(worker) => worker.updates.recv().await,
             None => std::future::pending().await,
         }
     }
@@ -229,15 +183,21 @@ impl RealServers {
             Failure::failed("the real server monitoring thread exited unexpectedly")
         })?;
 
+        match update {
+            Update::Servers(update) => self.handle_server_update(update, events),
+            Update::Replication(actions) => self.handle_replication(actions),
+        }
+        Ok(())
+    }
+
+    fn handle_server_update(&mut self, update: ServerUpdate, events: &Events) {
         for change in update.health_changes {
             events.emit(health_event(change));
         }
         self.reported = update.servers;
         self.failures = update.unhealthy;
+        self.changes.set_in_use(update.removed_in_use);
 
-        for report in update.pinned {
-            self.queue_pinned(report);
-        }
         if clock::now() >= self.shares_sent_at + shares::INTERVAL {
             self.shares_sent_at = clock::now();
             for batch in shares::local_shares(&self.reported) {
@@ -249,18 +209,6 @@ impl RealServers {
             for report in open_connections::local_reports(&self.reported) {
                 self.outbox.push(PeerMessage::OpenConnections(report));
             }
-        }
-
-        Ok(())
-    }
-
-    fn queue_pinned(&mut self, mut report: PinnedConnections) {
-        let local = report.take_connections_of(server_id(ServerAddress::Local, None));
-        if !local.connections.is_empty() {
-            self.outbox.push(PeerMessage::LocalConnections(local));
-        }
-        if !report.connections.is_empty() {
-            self.outbox.push(PeerMessage::PinnedConnections(report));
         }
     }
 
@@ -282,9 +230,23 @@ impl RealServers {
             server.cluster = self.peer_shares.sum(now, service, server, hosts);
             server.remaining_clients = self.peer_clients.total(now, service, server, hosts);
             self.peer_connections.add_to(server, now, service, hosts);
+            if server.weight == 0 {
+                server.drain_unconfirmed_by = self.hosts_without_drain(now, service, server);
+            }
         }
         let uncounted = self.peer_shares.missing_hosts(now, hosts.iter().copied());
         (servers, uncounted)
+    }
+
+    /// Returns the serving directors that could confirm the drain of a server, but have not.
+    fn hosts_without_drain(&self, now: Time, service: &str, server: &Backend) -> Vec<String> {
+        let older_hosts = self.older_hosts.as_deref().unwrap_or_default();
+        self.peers
+            .iter()
+            .filter(|(host, peer)| peer.state.is_serving() && !older_hosts.contains(*host))
+            .filter(|(host, _)| !self.peer_clients.confirms_drain(now, host, service, server))
+            .map(|(host, _)| host.clone())
+            .collect()
     }
 
     /// Records the counts reported by another director.
@@ -388,12 +350,6 @@ impl RealServers {
         }
     }
 
-    /// Records another director's pinned connections, whose servers cannot be derived from the
-    /// slots.
-    pub fn record_pinned(&self, report: PinnedConnections) {
-        self.instruct(Instruction::Pinned(report));
-    }
-
     /// Takes the queued messages, to be sent to the directors whose protocol version supports them.
     pub fn take_messages(&mut self) -> Vec<PeerMessage> {
         std::mem::take(&mut self.outbox)
@@ -428,14 +384,6 @@ impl RealServers {
 
 fn is_forwarded(service: &Service) -> bool {
     service.backends.is_some()
-}
-
-/// With `nat`, connections stay on their director in a handover.
-fn needs_briefing(service: &Service) -> bool {
-    service
-        .backends
-        .iter()
-        .any(|backends| backends.method != Method::Nat)
 }
 
 /// Returns the service with its VIPs spelled out, so that a command knows its IP versions.
