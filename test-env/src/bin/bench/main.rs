@@ -23,6 +23,7 @@ mod queries;
 mod reject;
 mod relay;
 mod reload;
+mod replication;
 mod round_trip;
 mod scale;
 mod size;
@@ -61,6 +62,7 @@ enum Command {
     Reject(reject::Options),
     Relay(relay::Options),
     Reload(reload::Options),
+    Replication(replication::Options),
     RoundTrip(round_trip::Options),
     Scale(scale::Options),
     Size(size::Options),
@@ -99,6 +101,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Reject(options) => reject::run(options).map(success),
         Command::Relay(options) => relay::run(options).map(success),
         Command::Reload(options) => reload::run(options).map(success),
+        Command::Replication(options) => replication::run(&options).map(success),
         Command::RoundTrip(options) => round_trip::run(&options).map(success),
         Command::Scale(options) => scale::run(options).map(success),
         Command::Size(options) => size::run(options).map(success),

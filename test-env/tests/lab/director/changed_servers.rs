@@ -17,18 +17,18 @@ use onemac_test_env::{
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
 use socket2::SockRef;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const PORT: u16 = 5300;
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const PORT: u16 = 5300;
 /// Addresses of the first two real servers, when on the service network and when behind the
 /// directors.
-const ON_LAN: [&str; 2] = ["192.0.2.151", "192.0.2.152"];
+pub(super) const ON_LAN: [&str; 2] = ["192.0.2.151", "192.0.2.152"];
 const BEHIND: [&str; 2] = ["10.77.0.151", "10.77.0.152"];
 
 /// A connection on which the server has already sent its name.
-struct Reader {
-    client: IpAddr,
-    server: String,
-    connection: BufReader<TcpStream>,
+pub(super) struct Reader {
+    pub client: IpAddr,
+    pub server: String,
+    pub connection: BufReader<TcpStream>,
 }
 
 impl Reader {
@@ -55,7 +55,7 @@ impl Reader {
     }
 }
 
-fn fetch_all(readers: &mut [Reader], bytes: usize) -> Result<()> {
+pub(super) fn fetch_all(readers: &mut [Reader], bytes: usize) -> Result<()> {
     for reader in readers {
         let fetched = reader.fetch(bytes);
         fetched.with_context(|| {
@@ -70,7 +70,7 @@ fn fetch_all(readers: &mut [Reader], bytes: usize) -> Result<()> {
 
 /// Returns the config for a service with fast health checks, the given `backends` keys and the
 /// given real servers.
-fn service(port: u16, keys: &str, servers: &[&str]) -> String {
+pub(super) fn service(port: u16, keys: &str, servers: &[&str]) -> String {
     let servers: String = servers
         .iter()
         .map(|address| format!("{{ address: \"{address}\" }}, "))
@@ -83,7 +83,7 @@ fn service(port: u16, keys: &str, servers: &[&str]) -> String {
 
 /// Starts directors for the given services, and real servers that listen on [`PORT`] and the next
 /// port.
-fn start(
+pub(super) fn start(
     plan: Plan,
     services: &[String],
     machines: u8,
@@ -132,7 +132,12 @@ fn start_with(
 }
 
 /// Connects the clients, retrying until their connections are spread over `servers` real servers.
-fn connect(lab: &Lab, clients: &[IpAddr], port: u16, servers: usize) -> Result<Vec<Reader>> {
+pub(super) fn connect(
+    lab: &Lab,
+    clients: &[IpAddr],
+    port: u16,
+    servers: usize,
+) -> Result<Vec<Reader>> {
     let mut readers: Vec<Reader> = Vec::new();
     lab.wait_until("every server to have clients", PATIENCE, || {
         readers = lab.clients().within(|| {

@@ -7,4 +7,5 @@ mod gateway;
 mod mutual_directors;
 mod persistence;
 mod realserver;
+mod replication;
 mod unhealthy_servers;

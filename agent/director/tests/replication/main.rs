@@ -1,0 +1,11 @@
+//! Simulates the replication between directors, packet by packet. See
+//! docs/internals/replication.md.
+
+mod director;
+mod kernel;
+mod nat;
+mod previous;
+mod promises;
+mod random;
+mod scenarios;
+mod world;
