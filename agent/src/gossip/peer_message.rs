@@ -102,6 +102,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn replication_keeps_its_encoding() {
+        // One batch with one open connection, its acknowledgement, a query and the reply.
+        let messages: [&[u8]; 4] = [
+            &[0, 9, 0, 0, 1, 80, 7, 3, 1, 20, 100, 2],
+            &[1, 9],
+            &[2, 5, 6],
+            &[3, 6, 1, 42],
+        ];
+        for body in messages {
+            let bytes = [&[VERSION, 12], body].concat();
+            let message = PeerMessage::decode(&bytes).unwrap();
+            assert!(matches!(message, PeerMessage::Replication(_)));
+            assert_eq!(message.encode(), bytes);
+        }
+    }
+
+    #[test]
     fn message_round_trips() {
         let command = PeerMessage::Command {
             id: 7,
