@@ -33,6 +33,7 @@ fn cases_that_have_found_faults() -> Result<()> {
 fn returning_host_harms_no_client() -> Result<()> {
     run(&[
         "only=power a.backends=direct",
+        "only=power a.protocols=tcp a.backends=gateway a.persistence=on",
         "only=power link=relay hosts=3 containers=on weights=zero a.mode=single a.track=sessions \
          a.hosts=two a.cut_connections=on",
     ])

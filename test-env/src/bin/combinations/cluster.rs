@@ -65,6 +65,11 @@ impl<'a> Cluster<'a> {
         self.live_numbers().into_iter().map(host).collect()
     }
 
+    pub fn is_down(&self, machine: &str) -> bool {
+        matches!(self.impairment, Impairment::PoweredOff | Impairment::Hung)
+            && machine == self.subject().name()
+    }
+
     pub fn fails_check(&self, name: &str, checked: &Service) -> bool {
         let Impairment::FailedCheck { machine, service } = &self.impairment else {
             return false;

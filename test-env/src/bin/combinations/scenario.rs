@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::thread::sleep;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
@@ -12,6 +13,9 @@ use crate::cluster::{Cluster, EVENTUALLY, Impairment};
 use crate::judge::{Harm, Judge, Report};
 use crate::site::kernel_state::KernelState;
 use crate::site::{Site, real_servers};
+
+/// The time that the manual gives the directors for sharing a connection.
+const SHARING_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
@@ -24,6 +28,7 @@ pub enum Step {
     Restart,
     FailedCheck,
     Recovery,
+    WeightBeforeCut,
     PowerCut,
     MissedServerWeight,
     Return,
@@ -39,7 +44,9 @@ impl Step {
             Self::Reload | Self::ReloadBack => "reload",
             Self::ServerWeight | Self::Drain | Self::Resume | Self::Restart => "maintenance",
             Self::FailedCheck | Self::Recovery => "check",
-            Self::PowerCut | Self::MissedServerWeight | Self::Return => "power",
+            Self::WeightBeforeCut | Self::PowerCut | Self::MissedServerWeight | Self::Return => {
+                "power"
+            }
             Self::Hang => "hang",
         }
     }
@@ -91,7 +98,7 @@ impl<'a> Scenario<'a, '_> {
         self.judge.expect_healthy(&self.cluster)?;
 
         if includes("power") {
-            self.power_cut()?;
+            self.power_cuts()?;
         }
         if includes("hang") {
             self.hang()?;
@@ -159,11 +166,13 @@ impl<'a> Scenario<'a, '_> {
     fn maintenance(&mut self) -> Result<()> {
         self.set_server_weight(Step::ServerWeight, "8")?;
         self.refusable_step(Step::Drain, Cluster::drain)?;
+        self.judge.let_flows_idle(&self.cluster);
         self.step(Step::Resume, |cluster| {
             cluster.impairment = Impairment::None;
             cluster.command(&["resume"])
         })?;
-        self.step(Step::Restart, |cluster| cluster.command(&["restart"]))
+        self.step(Step::Restart, |cluster| cluster.command(&["restart"]))?;
+        self.judge.expect_idle_flows_alive(&self.cluster)
     }
 
     /// Afterwards, some connections are on another real server than the hash selects.
@@ -202,14 +211,36 @@ impl<'a> Scenario<'a, '_> {
         })
     }
 
-    fn power_cut(&mut self) -> Result<()> {
+    fn power_cuts(&mut self) -> Result<()> {
+        // Idle connections get a cut of their own, because a later change of weights may break them.
+        if self
+            .cluster
+            .setup
+            .services()
+            .any(|service| !real_servers(service).is_empty())
+        {
+            self.set_server_weight(Step::WeightBeforeCut, "20")?;
+            sleep(SHARING_TIME);
+            self.judge.let_flows_idle(&self.cluster);
+            self.power_off()?;
+            self.boot()?;
+        }
+
+        self.power_off()?;
+        self.set_server_weight(Step::MissedServerWeight, "3")?;
+        self.boot()
+    }
+
+    fn power_off(&mut self) -> Result<()> {
         let number = self.cluster.subject_number();
         self.step(Step::PowerCut, |cluster| {
             cluster.impairment = Impairment::PoweredOff;
             cluster.site.power_off(number)
-        })?;
-        self.set_server_weight(Step::MissedServerWeight, "3")?;
+        })
+    }
 
+    fn boot(&mut self) -> Result<()> {
+        let number = self.cluster.subject_number();
         self.judge
             .observe(Step::Return, &mut self.cluster, |cluster| {
                 cluster.site.boot(number)?;
@@ -219,6 +250,7 @@ impl<'a> Scenario<'a, '_> {
                 cluster.impairment = Impairment::None;
                 cluster.subject().start_agent()
             })?;
+        self.judge.expect_idle_flows_alive(&self.cluster)?;
         self.judge.expect_healthy(&self.cluster)
     }
 

@@ -1,13 +1,13 @@
-//! Who should serve a new client.
+//! Who should serve a new client, and which connections should survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use onemac_config::{Affinity, Service};
+use onemac_config::{Affinity, Method, Service, Track};
 
 use crate::cluster::{Cluster, Shares};
 use crate::site::real_servers;
-use crate::traffic::{Flow, Place};
+use crate::traffic::{Flow, Kind, Place};
 
 /// Returns the host that should accept each flow, by source port. A flow without an entry should
 /// get no reply.
@@ -67,6 +67,36 @@ pub fn is_served_by(
             }
             _ => server == owner && serves_locally(cluster, service),
         })
+}
+
+/// Returns whether a flow is a connection that every planned move should keep.
+pub fn survives_moves(cluster: &Cluster, flow: &Flow) -> bool {
+    let service = flow.client.service(cluster.setup);
+    let is_tracked =
+        service.name != "default" && service.track != Track::Never && !service.cut_connections;
+    flow.client.kind == Kind::Tcp && flow.client.is_external() && is_tracked
+}
+
+/// Returns whether a flow is a connection that does not depend on the subject.
+pub fn survives_power_cut(cluster: &Cluster, flow: &Flow) -> bool {
+    let subject = cluster.subject().name();
+    let mut backends = flow.client.service(cluster.setup).backends.iter();
+    let can_change_director =
+        backends.any(|backends| backends.method == Method::Direct || backends.gateway.is_some());
+    let needs_subject = flow.owner.as_ref() == Some(&subject) && !can_change_director;
+
+    survives_moves(cluster, flow) && !needs_subject && !flow.servers().contains(&subject.as_str())
+}
+
+/// Returns whether the real servers may change just after a flow's director has lost power. The
+/// manual does not promise that an idle connection survives both.
+pub fn may_be_rehashed(cluster: &Cluster, flow: &Flow) -> bool {
+    let service = flow.client.service(cluster.setup);
+    let has_slow_start = service
+        .backends
+        .iter()
+        .any(|backends| backends.slow_start.is_some());
+    has_slow_start && flow.owner == Some(cluster.subject().name())
 }
 
 fn serves_locally(cluster: &Cluster, service: &Service) -> bool {

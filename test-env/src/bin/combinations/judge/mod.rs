@@ -3,6 +3,7 @@
 
 pub mod exceptions;
 mod expectation;
+mod persistence;
 mod report;
 
 use std::collections::BTreeSet;
@@ -14,6 +15,7 @@ use anyhow::Result;
 use onemac_test_env::Rng;
 
 use self::exceptions::{ClientHarm, HostHarm};
+use self::persistence::Visits;
 pub use self::report::{Harm, Report, Symptom};
 use crate::case::{Case, Setup};
 use crate::cluster::{Cluster, EVENTUALLY, Shares};
@@ -30,6 +32,14 @@ pub struct Judge<'a> {
     /// The configuration at the beginning of the step.
     previous: &'a Setup,
     open_flows: Vec<Flow>,
+    /// Connections that send nothing for several steps.
+    idle_flows: Vec<Flow>,
+    visits: Visits,
+    /// The shares after the latest step, and whether that step has changed them.
+    shares: Shares,
+    have_shares_changed: bool,
+    /// The number of requests that the open flows have lost in the latest step.
+    losses: usize,
     source_ports: RangeFrom<u16>,
     report: Report,
     /// Whether the state of the lab is to be printed at the next finding.
@@ -43,6 +53,11 @@ impl<'a> Judge<'a> {
             step: Step::Start,
             previous: &case.before,
             open_flows: Vec::new(),
+            idle_flows: Vec::new(),
+            visits: Visits::default(),
+            shares: Shares::new(),
+            have_shares_changed: false,
+            losses: 0,
             source_ports: 10_000..,
             report: Report::default(),
             prints_lab: verbose,
@@ -51,7 +66,7 @@ impl<'a> Judge<'a> {
 
     pub fn begin(&mut self, step: Step) {
         self.step = step;
-        if !keeps_connections(step) {
+        if !has_open_flows(step) {
             self.open_flows.clear();
         }
     }
@@ -64,11 +79,18 @@ impl<'a> Judge<'a> {
         action: impl FnOnce(&mut Cluster<'a>) -> Result<()>,
     ) -> Result<()> {
         self.previous = cluster.setup;
-        if keeps_connections(step) && self.open_flows.is_empty() {
+        if has_open_flows(step) && self.open_flows.is_empty() {
             let flows = self.judge_new_clients(cluster, &cluster.wait_settled()?)?;
             self.keep_open(cluster, flows);
         }
         self.begin(step);
+        if step == Step::PowerCut {
+            for flows in [&mut self.open_flows, &mut self.idle_flows] {
+                flows.retain(|flow| expectation::survives_power_cut(cluster, flow));
+            }
+            self.idle_flows
+                .retain(|flow| !expectation::may_be_rehashed(cluster, flow));
+        }
 
         let mut flows = mem::take(&mut self.open_flows);
         let shares = traffic::talk_during(&mut flows, || {
@@ -76,13 +98,33 @@ impl<'a> Judge<'a> {
             cluster.wait_settled()
         });
         let shares = shares.inspect_err(|_| self.print_lab(cluster))?;
-        self.judge_open_flows(cluster, &mut flows);
+        self.have_shares_changed = shares != self.shares;
+        self.shares.clone_from(&shares);
+
+        self.idle_flows.retain(|flow| is_served(cluster, flow));
+        self.judge_open_flows(cluster, &mut flows)?;
 
         let new_flows =
             traffic::talk_during(&mut flows, || self.judge_new_clients(cluster, &shares))?;
         flows.extend(new_flows);
         self.keep_open(cluster, flows);
         Ok(())
+    }
+
+    /// Silences every second connection until [`Self::expect_idle_flows_alive`].
+    pub fn let_flows_idle(&mut self, cluster: &Cluster) {
+        let idle = self.open_flows.extract_if(.., |flow| {
+            flow.source_port % 2 == 1 && expectation::survives_moves(cluster, flow)
+        });
+        self.idle_flows.extend(idle);
+    }
+
+    pub fn expect_idle_flows_alive(&mut self, cluster: &Cluster) -> Result<()> {
+        let mut flows = mem::take(&mut self.idle_flows);
+        for flow in &mut flows {
+            flow.was_idle = true;
+        }
+        self.judge_open_flows(cluster, &mut flows)
     }
 
     pub fn expect_no_warning(&mut self, cluster: &Cluster) -> Result<()> {
@@ -131,15 +173,15 @@ impl<'a> Judge<'a> {
         self.report
     }
 
-    fn judge_open_flows(&mut self, cluster: &Cluster, flows: &mut Vec<Flow>) {
-        // The operator may have removed a flow's VIP, or turned its service off.
-        flows.retain(|flow| {
-            flow.client.is_offered(cluster.setup)
-                && !cluster
-                    .candidates(flow.client.service(cluster.setup))
-                    .is_empty()
-        });
+    fn judge_open_flows(&mut self, cluster: &Cluster, flows: &mut Vec<Flow>) -> Result<()> {
+        flows.retain(|flow| is_served(cluster, flow));
+        let mut owners = expectation::owners(cluster, &self.shares, flows)?;
+        for flow in flows.iter_mut() {
+            flow.previous_owner = mem::replace(&mut flow.owner, owners.remove(&flow.source_port));
+        }
+
         traffic::exchange(flows, |flow| self.is_news(cluster, Harm::Broken, flow));
+        self.losses = flows.iter().map(Flow::losses).sum();
 
         for flow in flows.iter() {
             let harms = [
@@ -153,13 +195,19 @@ impl<'a> Judge<'a> {
 
         flows.retain(Flow::is_answered);
         flows.iter_mut().for_each(Flow::start_step);
+        Ok(())
     }
 
     /// Returns the flows that were served as expected.
     fn judge_new_clients(&mut self, cluster: &Cluster, shares: &Shares) -> Result<Vec<Flow>> {
+        let opened_at = Instant::now();
         let clients = Client::all(cluster.setup, &cluster.live_numbers());
         let mut flows = traffic::open(&cluster.site, clients, &mut self.source_ports)?;
         let owners = expectation::owners(cluster, shares, &flows)?;
+        for flow in &mut flows {
+            flow.owner = owners.get(&flow.source_port).cloned();
+            flow.previous_owner.clone_from(&flow.owner);
+        }
 
         traffic::exchange(&mut flows, |flow| {
             owners.contains_key(&flow.source_port) && self.is_news(cluster, Harm::Unanswered, flow)
@@ -184,11 +232,15 @@ impl<'a> Judge<'a> {
             let harms = [
                 (Harm::Duplicate, flow.duplicates() > 0),
                 (Harm::WrongServer, flow.is_answered() && !is_right),
+                (
+                    Harm::Reassigned,
+                    self.visits.record(cluster, flow, opened_at),
+                ),
                 (Harm::Unanswered, !flow.is_answered() && owner.is_some()),
                 // How soon clients are served after a start or a failure is a matter of timing.
                 (
                     Harm::Lost,
-                    flow.losses() > 0 && keeps_connections(self.step),
+                    flow.losses() > 0 && has_open_flows(self.step) && self.step != Step::PowerCut,
                 ),
             ];
 
@@ -275,6 +327,8 @@ impl<'a> Judge<'a> {
             service: flow.client.service(cluster.setup),
             previous_service: flow.client.service(self.previous),
             previous_setup: self.previous,
+            have_shares_changed: self.have_shares_changed,
+            total_losses: self.losses,
         };
         seen.exception()
     }
@@ -303,6 +357,12 @@ impl<'a> Judge<'a> {
     }
 }
 
-fn keeps_connections(step: Step) -> bool {
-    !matches!(step, Step::Start | Step::PowerCut | Step::Hang | Step::Stop)
+/// The operator may have removed a flow's VIP, or turned its service off.
+fn is_served(cluster: &Cluster, flow: &Flow) -> bool {
+    let service = flow.client.service(cluster.setup);
+    flow.client.is_offered(cluster.setup) && !cluster.candidates(service).is_empty()
+}
+
+fn has_open_flows(step: Step) -> bool {
+    !matches!(step, Step::Start | Step::Hang | Step::Stop)
 }

@@ -14,6 +14,8 @@ pub enum Harm {
     Duplicate,
     /// A new client was served by another machine than expected.
     WrongServer,
+    /// A persistent client got another real server, although its own is healthy.
+    Reassigned,
     /// A new client got no reply.
     Unanswered,
     /// An open flow was reset, or gets no more replies.

@@ -73,6 +73,9 @@ impl Site<'_> {
                 table inet proxy {{
                     chain prerouting {{ type nat hook prerouting priority -100; {rules} }}
                     chain output {{ type nat hook output priority -100; {rules} }}
+                    chain hairpin {{
+                        type nat hook postrouting priority 100; iifname pod0 oifname pod0 masquerade;
+                    }}
                 }}"
             );
             host.netns().run("nft", &[&table])?;

@@ -102,6 +102,11 @@ impl Client {
         }
     }
 
+    /// Returns whether this is an ordinary client of a VIP, on another machine.
+    pub fn is_external(&self) -> bool {
+        matches!(self.place, Place::Routed | Place::OnLink)
+    }
+
     /// Returns the cluster host that this client runs on.
     pub fn local_host(&self) -> Option<String> {
         match self.place {

@@ -13,6 +13,11 @@ use super::{BUFFER_BYTES, Client, Kind, LARGE_BYTES, WANTS_LARGE_REPLY};
 pub struct Flow {
     pub client: Client,
     pub source_port: u16,
+    /// The host that accepts its new packets, after the latest step and before it.
+    pub owner: Option<String>,
+    pub previous_owner: Option<String>,
+    /// Whether it has sent nothing for several steps.
+    pub was_idle: bool,
     socket: Socket,
     /// For each request, the machines that have replied.
     replies: Vec<Vec<String>>,
@@ -57,6 +62,9 @@ impl Flow {
         Ok(Self {
             client,
             source_port,
+            owner: None,
+            previous_owner: None,
+            was_idle: false,
             socket,
             replies: Vec::new(),
             step_start: 0,

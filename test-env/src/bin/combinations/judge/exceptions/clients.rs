@@ -19,6 +19,9 @@ pub struct ClientHarm<'a> {
     /// These differ from the current ones only in a reload.
     pub previous_service: &'a Service,
     pub previous_setup: &'a Setup,
+    pub have_shares_changed: bool,
+    /// The requests that all open flows together have lost in this step.
+    pub total_losses: usize,
 }
 
 type Test = fn(&ClientHarm) -> bool;
@@ -35,10 +38,13 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     },
     Exception {
         name: "ipv6-container",
-        page: "getting-started/promises.md",
+        page: "getting-started/limits.md",
         sentence: "Over IPv6, they [reach only their own host]",
         applies: |seen| {
-            seen.harm != Duplicate && seen.is_container() && seen.flow.client.target.is_ipv6()
+            seen.harm != Duplicate
+                && seen.is_container()
+                && seen.flow.client.target.is_ipv6()
+                && seen.flow.owner != seen.flow.client.local_host()
         },
     },
     Exception {
@@ -62,14 +68,14 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         page: "how-to/kubernetes-ingress.md",
         sentence: "reach the VIP through kube-proxy, even if the node is not serving",
         applies: |seen| {
-            seen.harm != Duplicate
-                && seen.is_local()
-                && seen.either_service(|service| service.forwarded)
+            let is_new_to_proxy = seen.harm == WrongServer && seen.service.forwarded;
+            let has_proxy_changed = seen.service.forwarded != seen.previous_service.forwarded;
+            seen.is_local() && (is_new_to_proxy || (has_proxy_changed && seen.is_interrupted()))
         },
     },
     Exception {
         name: "fragments-with-gateway",
-        page: "reference/configuration.md",
+        page: "getting-started/limits.md",
         sentence: "Fragmented requests may get no reply, because they reach another director",
         applies: |seen| {
             seen.harm == Unanswered && seen.has_stray_fragments() && has_gateway(seen.service)
@@ -77,13 +83,13 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     },
     Exception {
         name: "fragments-from-host",
-        page: "reference/configuration.md",
+        page: "getting-started/limits.md",
         sentence: "Its fragmented requests can be lost.",
         applies: |seen| seen.harm == Unanswered && seen.has_stray_fragments() && seen.is_local(),
     },
     Exception {
         name: "linked-services-split",
-        page: "reference/configuration.md",
+        page: "getting-started/limits.md",
         sentence: "is drained or has weight 0, it moves there without the other.",
         // Only fragments need two services to be on the same host.
         applies: |seen| {
@@ -96,7 +102,7 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     // Flows that do not stay on their host.
     Exception {
         name: "udp-moves",
-        page: "getting-started/promises.md",
+        page: "getting-started/limits.md",
         sentence: "Sessions move to another host at once, even in a drain, unless the service uses",
         applies: |seen| {
             seen.harm == Moved
@@ -108,7 +114,11 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         name: "udp-follows-real-servers",
         page: "reference/director.md",
         sentence: "UDP clients follow each change at once",
-        applies: |seen| seen.harm == Moved && method(seen.service) == Some(Method::Direct),
+        applies: |seen| {
+            seen.harm == Moved
+                && method(seen.service) == Some(Method::Direct)
+                && seen.may_change_servers()
+        },
     },
     Exception {
         name: "cut-or-untracked",
@@ -116,9 +126,10 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         sentence: "Connections break whenever their slice moves",
         applies: |seen| {
             seen.is_interrupted()
-                && seen.may_move_slices()
+                && seen.may_have_moved()
                 && seen.either_service(|service| {
-                    service.cut_connections || service.track == Track::Never
+                    service.cut_connections
+                        || (service.track == Track::Never && method(service) != Some(Method::Nat))
                 })
         },
     },
@@ -152,19 +163,6 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         applies: |seen| seen.harm == Lost && seen.flow.losses() == 1 && seen.has_failed_server(),
     },
     Exception {
-        name: "directors-remember-differently",
-        page: "reference/configuration.md",
-        sentence: "Directors can remember different servers for a client whose slice moved",
-        applies: |seen| {
-            let may_disagree = seen.service.backends.iter().any(|backends| {
-                backends.method == Method::Direct
-                    && backends.persistence.is_some()
-                    && backends.slow_start.is_some()
-            });
-            seen.harm == Broken && matches!(seen.step, Step::Drain | Step::Resume) && may_disagree
-        },
-    },
-    Exception {
         name: "router-fails-check",
         page: "how-to/default-gateway.md",
         sentence: "Connections to the VIPs break too if their service is `default` or is linked",
@@ -192,12 +190,11 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     },
     Exception {
         name: "own-sessions",
-        page: "reference/configuration.md",
-        sentence: "UDP sockets that the drained host's own programs already have open",
+        page: "getting-started/limits.md",
+        sentence: "own programs already have open",
         applies: |seen| {
             seen.is_interrupted()
-                && seen.may_move_slices()
-                && seen.is_local()
+                && seen.has_own_host_started_or_stopped()
                 && seen.is(Kind::Udp)
                 && seen.either_service(|service| service.track == Track::Sessions)
         },
@@ -214,12 +211,27 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         },
     },
     Exception {
+        name: "idle-gateway-connection-stalls",
+        page: "reference/director.md",
+        sentence: "a connection that was idle for its whole absence stalls",
+        applies: |seen| {
+            let has_stalled = seen.harm == Broken && !seen.flow.has_ended();
+            let is_on_subject = seen.flow.owner == Some(seen.cluster.subject().name());
+            has_stalled
+                && is_on_subject
+                && seen.flow.was_idle
+                && seen.step == Step::Return
+                && has_gateway(seen.service)
+        },
+    },
+    Exception {
         name: "router-handover",
-        page: "reference/configuration.md",
+        page: "getting-started/limits.md",
         sentence: "A datagram can be forwarded twice during a handover",
         applies: |seen| {
             seen.harm == Duplicate
                 && seen.flow.client.place == Place::Transit
+                && seen.flow.duplicates() == 1
                 && seen.may_move_slices()
                 && seen.flow.has_recovered()
         },
@@ -252,13 +264,20 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         name: "service-gains-traffic",
         page: "internals/restart-and-reload.md",
         sentence: "A few requests may be lost during that time, but none is answered twice.",
-        applies: |seen| seen.harm == Lost && seen.service_gains_traffic(),
+        applies: |seen| {
+            seen.harm == Lost && seen.flow.losses() <= 2 && seen.service_gains_traffic()
+        },
     },
     Exception {
         name: "restart-drops-one",
         page: "getting-started/promises.md",
         sentence: "a restart may drop a single request",
-        applies: |seen| seen.harm == Lost && seen.step == Step::Restart && seen.flow.losses() == 1,
+        applies: |seen| {
+            seen.harm == Lost
+                && seen.step == Step::Restart
+                && !seen.flow.is_new()
+                && seen.total_losses == 1
+        },
     },
     Exception {
         name: "new-sessions-wait",
@@ -270,12 +289,15 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
             } else {
                 seen.service
             };
-            seen.harm == Lost && seen.flow.is_new() && deciding.track == Track::Sessions
+            seen.harm == Lost
+                && seen.flow.is_new()
+                && deciding.track == Track::Sessions
+                && (seen.have_shares_changed || seen.service != seen.previous_service)
         },
     },
     Exception {
         name: "flows-become-sessions",
-        page: "reference/configuration.md",
+        page: "getting-started/limits.md",
         sentence: "Flows that are already open can lose a datagram. One that has changed hosts",
         applies: |seen| {
             matches!(seen.harm, Lost | Duplicate)
@@ -287,7 +309,7 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     },
     Exception {
         name: "affinity-changes",
-        page: "reference/configuration.md",
+        page: "getting-started/limits.md",
         sentence: "Open connections to those ports may be reset.",
         applies: |seen| {
             seen.is_interrupted() && seen.service.affinity != seen.previous_service.affinity
@@ -358,8 +380,33 @@ impl ClientHarm<'_> {
     fn may_move_slices(&self) -> bool {
         !matches!(
             self.step,
-            Step::ServerWeight | Step::MissedServerWeight | Step::Restart
+            Step::ServerWeight | Step::WeightBeforeCut | Step::MissedServerWeight | Step::Restart
         )
+    }
+
+    /// A reload that changes a service can move its slices and bring them back within one step.
+    fn may_have_moved(&self) -> bool {
+        self.flow.owner != self.flow.previous_owner || self.service != self.previous_service
+    }
+
+    fn has_own_host_started_or_stopped(&self) -> bool {
+        let host = self.flow.client.local_host();
+        host.is_some() && (self.flow.owner == host) != (self.flow.previous_owner == host)
+    }
+
+    fn may_change_servers(&self) -> bool {
+        let is_ramping = self
+            .service
+            .backends
+            .iter()
+            .any(|backends| backends.slow_start.is_some());
+        let is_changed_by_step = match self.step {
+            Step::ServerWeight | Step::WeightBeforeCut | Step::MissedServerWeight => true,
+            Step::FailedCheck | Step::Recovery => true,
+            Step::Return => has_hosts_as_direct_servers(self.cluster.setup, self.service),
+            _ => self.service != self.previous_service,
+        };
+        is_ramping || is_changed_by_step
     }
 
     fn either_service(&self, test: impl Fn(&Service) -> bool) -> bool {

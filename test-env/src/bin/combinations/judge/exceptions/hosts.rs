@@ -19,6 +19,10 @@ pub struct HostHarm<'a> {
     pub case: &'a Case,
 }
 
+/// The chains in which a server has a rule that does not name it, or that shifts the other rules.
+const PER_SERVER_CHAINS: &[&str] = &["errors_to_all_", "direct_errors_", "masquerading"];
+const LOCAL_SERVER_CHAINS: &[&str] = &["direct_", "sticky_"];
+
 type Test = fn(&HostHarm) -> bool;
 
 pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
@@ -32,7 +36,7 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     },
     Exception {
         name: "forwarding-stays-on",
-        page: "reference/configuration.md",
+        page: "getting-started/limits.md",
         sentence: "IP forwarding stays on until the agent stops",
         applies: |seen| {
             let had_nat = seen
@@ -46,8 +50,8 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
     Exception {
         name: "removed-server-stays",
         page: "reference/director.md",
-        sentence: "stays in the rules for a minute, or for as long as it has connections",
-        applies: |seen| seen.remains_after_reload(": table ") && seen.way_back_removes_server(),
+        sentence: "stays in the rules for as long as it has connections, and for about a minute more",
+        applies: |seen| seen.remains_after_reload(": table ") && seen.concerns_removed_server(),
     },
     Exception {
         name: "no-host-to-take-over",
@@ -94,17 +98,43 @@ impl HostHarm<'_> {
         self.harm == Harm::KernelState && self.step == Step::ReloadBack && self.text.contains(state)
     }
 
-    /// Returns whether undoing the edit takes a real server from a service that stays forwarded.
-    fn way_back_removes_server(&self) -> bool {
+    fn concerns_removed_server(&self) -> bool {
+        self.servers_removed_on_way_back()
+            .into_iter()
+            .any(|address| {
+                let (name, chains): (_, &[&str]) = match address {
+                    ServerAddress::Ip(ip) => (ip.to_string(), &[]),
+                    ServerAddress::Local => ("local".to_owned(), LOCAL_SERVER_CHAINS),
+                };
+                let mut chains = chains.iter().chain(PER_SERVER_CHAINS);
+
+                // The names of chains have dots in place of colons.
+                self.text
+                    .replace(':', ".")
+                    .contains(&name.replace(':', "."))
+                    || chains.any(|chain| self.text.contains(&format!("chain {chain}")))
+            })
+    }
+
+    /// Returns the real servers that undoing the edit takes from services that stay forwarded.
+    fn servers_removed_on_way_back(&self) -> Vec<ServerAddress> {
         let [before, after] = self.case.setups();
-        after.services().any(|edited| {
+        let mut removed = Vec::new();
+        for edited in after.services() {
             let original = before
                 .config
                 .service(&edited.name)
                 .map(servers)
                 .unwrap_or_default();
-            !original.is_empty() && !servers(edited).is_subset(&original)
-        })
+            if !original.is_empty() {
+                removed.extend(
+                    servers(edited)
+                        .difference(&original)
+                        .map(|(address, _)| *address),
+                );
+            }
+        }
+        removed
     }
 
     fn edit_adds_ipv4(&self) -> bool {
