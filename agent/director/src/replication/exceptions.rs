@@ -32,10 +32,8 @@ pub(super) fn resolve_unknown(
             continue;
         }
 
-        // An open entry with a closed record is a new connection from the same port.
-        let is_shared = table
-            .get(entry.key)
-            .is_some_and(|record| record.state == State::Open || entry.state != State::Open);
+        // Even a closing record counts: a half-closed connection looks open to its next director.
+        let is_shared = table.get(entry.key).is_some();
         entry.prediction = if includes_all || is_shared {
             Prediction::Wrong
         } else {

@@ -26,6 +26,8 @@ struct Promise {
     carrier: Option<usize>,
     /// Whether it had followed the hash when that director failed, so that no other knows it.
     is_unknown: bool,
+    /// Whether its director has seen only one packet, so that its entry has no time.
+    is_undated: bool,
     is_exempt: bool,
 }
 
@@ -90,6 +92,8 @@ impl Promises {
             lifetime: packet.lifetime,
             carrier: Some(packet.director),
             is_unknown: false,
+            is_undated: port.is_some()
+                && old.is_none_or(|old| old.carrier != Some(packet.director)),
             is_exempt: false,
         };
         self.promises.insert(subject, promise);
@@ -108,6 +112,11 @@ impl Promises {
     pub fn record_slot_change(&mut self, now: Time) {
         self.slots_changed_at = now;
         self.exempt(|_, promise| promise.is_unknown);
+    }
+
+    /// Nor can anything correct the outdated entries that a director brings back.
+    pub fn record_reconnection(&mut self) {
+        self.exempt(|_, promise| promise.is_unknown || promise.is_undated);
     }
 
     /// Exempts what there was no time to report, when it is used through this director.

@@ -215,6 +215,26 @@ fn director_waits_when_its_cable_returns() {
 }
 
 #[test]
+fn half_closed_connections_survive_several_moves() {
+    let mut world = World::new(0, &[Current; 2], None);
+    world.open_all();
+    world.deploy();
+    for socket in sockets() {
+        world.close(socket);
+    }
+
+    world.drain_in_turn(|world| {
+        for _ in 0..10 {
+            world.wait(REPORT_TIME);
+            for socket in sockets() {
+                world.acknowledge(socket);
+            }
+        }
+    });
+    world.assert_unharmed();
+}
+
+#[test]
 fn upgrade_and_rollback_keep_connections() {
     for (from, to) in [(Previous, Current), (Current, Previous)] {
         for restarted in 1..=3 {

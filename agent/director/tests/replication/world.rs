@@ -109,6 +109,7 @@ impl World {
     pub fn plug_in(&mut self, index: usize) {
         let director = &mut self.directors[index];
         director.connected_at = Some(director.now);
+        self.promises.record_reconnection();
     }
 
     /// Brings an unplugged director back with an empty kernel.
