@@ -130,8 +130,11 @@ pub fn udp_server_ports(
 /// Lists the ports that have a listener on a VIP but no health check. A healthy host has such
 /// ports, so this is only a note.
 pub fn unchecked_ports(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Option<Note> {
-    let ports = find_unchecked(config, host, &read(agent));
-    let owners = process::owners(&ports.values().copied().collect());
+    let listeners = read(agent);
+    let owners = process::owners(&listeners.iter().map(|listener| listener.inode).collect());
+    let program_of = |listener: &Listener| Some(owners.get(&listener.inode)?.program.as_str());
+
+    let ports = find_unchecked(config, host, &listeners, program_of);
     if ports.is_empty() {
         return None;
     }
@@ -159,10 +162,11 @@ pub fn unchecked_ports(config: &ClusterConfig, host: &Host, agent: Option<u32>) 
 }
 
 /// Returns the inode of one socket for each unchecked port.
-fn find_unchecked(
+fn find_unchecked<'a>(
     config: &ClusterConfig,
     host: &Host,
     listeners: &[Listener],
+    program_of: impl Fn(&Listener) -> Option<&'a str>,
 ) -> BTreeMap<(u16, Protocol), u64> {
     let agent_ports = [
         Some(host.gossip.port()),
@@ -176,8 +180,13 @@ fn find_unchecked(
             continue;
         }
 
-        let mut vips = config.vips.iter().copied();
-        if vips.any(|vip| listener.accepts(vip) && lacks_check(config, listener, vip)) {
+        let same_program: Vec<&Listener> = listeners
+            .iter()
+            .filter(|other| program_of(other) == program_of(listener))
+            .collect();
+
+        let mut vips = config.vips.iter().filter(|&&vip| listener.accepts(vip));
+        if vips.any(|&vip| lacks_check(config, listener, &same_program, vip)) {
             unchecked.insert((listener.port, listener.protocol), listener.inode);
         }
     }
@@ -185,15 +194,38 @@ fn find_unchecked(
 }
 
 /// Whether the clients of a socket would stay on this host if its server stopped.
-fn lacks_check(config: &ClusterConfig, listener: &Listener, vip: IpAddr) -> bool {
-    let name = setup::service_at(config, vip, listener.protocol, listener.port);
-    let service = config.service(name);
-    // Services that are linked by `follows` move together.
-    let leader = service.and_then(|service| config.service(service.follows.as_deref()?));
+fn lacks_check(
+    config: &ClusterConfig,
+    listener: &Listener,
+    same_program: &[&Listener],
+    vip: IpAddr,
+) -> bool {
+    let service_of =
+        |socket: &Listener| setup::service_at(config, vip, socket.protocol, socket.port);
+    let Some(service) = config.service(service_of(listener)) else {
+        return true;
+    };
 
-    service.into_iter().chain(leader).all(|service| {
-        service.check.is_empty() && service.backends.is_none() && service.mode != Mode::Off
-    })
+    // Services that are linked by `follows` move together. But `default` also has the ports of
+    // unrelated programs, whose failure the leader's check does not see.
+    let is_related = |leader: &&Service| {
+        service.name != setup::DEFAULT_SERVICE
+            || same_program
+                .iter()
+                .any(|socket| service_of(socket) == leader.name)
+    };
+    let leader = service
+        .follows
+        .as_deref()
+        .and_then(|name| config.service(name));
+
+    leader
+        .filter(is_related)
+        .into_iter()
+        .chain([service])
+        .all(|service| {
+            service.check.is_empty() && service.backends.is_none() && service.mode != Mode::Off
+        })
 }
 
 /// Reads the listening sockets in the network namespace of the given process, or of the current
@@ -619,11 +651,26 @@ mod tests {
             (Udp, "0.0.0.0", 68),
             (Udp, "192.0.2.53", 7946),
         ];
-        let ports = find_unchecked(&config, &config.hosts[0], &listeners(&sockets));
+        let ports = find_unchecked(&config, &config.hosts[0], &listeners(&sockets), |_| None);
         assert_eq!(
             Vec::from_iter(ports.into_keys()),
             [(25, Tcp), (53, Udp), (443, Tcp)]
         );
+    }
+
+    #[test]
+    fn following_default_covers_only_the_checked_program() {
+        let config = config(
+            "{ name: default, follows: web }, { name: web, ports: [80], check: { type: tcp } }",
+        );
+        let sockets = listeners(&[(Tcp, "::", 80), (Udp, "::", 443), (Tcp, "::", 25)]);
+        let program_of = |socket: &Listener| match socket.port {
+            25 => Some("postfix"),
+            _ => Some("caddy"),
+        };
+
+        let ports = find_unchecked(&config, &config.hosts[0], &sockets, program_of);
+        assert_eq!(Vec::from_iter(ports.into_keys()), [(25, Tcp)]);
     }
 
     #[test]
