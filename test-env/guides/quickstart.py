@@ -53,7 +53,8 @@ def execute(lab: Lab, machine: Machine, line: str) -> None:
 
 
 def normalise(status: str) -> list[str]:
-    """Masks what differs from run to run: packet rates, durations, view IDs and conntrack usage."""
+    """Masks what differs from run to run: packet rates, times, durations, view IDs and conntrack usage."""
+    status = re.sub(r"\(since [^)]+\)", "(since N)", status)
     status = re.sub(r"(unknown|[\d,]+)(?= +(un)?healthy$)", "N", status, flags=re.MULTILINE)
     status = re.sub(r"[\d.]+ m?s\b|\b[0-9a-f]{8}\b", "N", status)
     lines = [re.sub(r"\d+", "N", line) if "conntrack" in line.lower() else line for line in status.splitlines()]
