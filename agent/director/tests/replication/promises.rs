@@ -21,12 +21,14 @@ struct Promise {
     server: u32,
     made_at: Time,
     used_at: Time,
+    /// An earlier use, for whose report there has been time.
+    reported_use: Time,
     lifetime: Duration,
     /// The director that forwarded the last packet, unless it has failed since.
     carrier: Option<usize>,
     /// Whether it had followed the hash when that director failed, so that no other knows it.
     is_unknown: bool,
-    /// Whether its director has seen only one packet, so that its entry has no time.
+    /// Whether no director knows its last use: after a single packet, or after a restart.
     is_undated: bool,
     is_exempt: bool,
 }
@@ -85,10 +87,16 @@ impl Promises {
             self.bound_at.insert(client, packet.at);
             self.exempt(|(other, _), promise| other == client && promise.is_unknown);
         }
+        let reported_use = match old {
+            Some(old) if packet.at < old.used_at + REPORT_TIME => old.reported_use,
+            Some(old) => old.used_at,
+            None => packet.at,
+        };
         let promise = Promise {
             server: packet.server,
             made_at,
             used_at: packet.at,
+            reported_use,
             lifetime: packet.lifetime,
             carrier: Some(packet.director),
             is_unknown: false,
@@ -119,6 +127,13 @@ impl Promises {
         self.exempt(|_, promise| promise.is_unknown || promise.is_undated);
     }
 
+    /// A new agent finds a failed director's connections in the kernel, but not their times.
+    pub fn record_restart(&mut self) {
+        for ((_, port), promise) in &mut self.promises {
+            promise.is_undated |= port.is_some() && promise.carrier.is_none();
+        }
+    }
+
     /// Exempts what there was no time to report, when it is used through this director.
     pub fn excuse_unreported(&mut self, now: Time, client: Client, director: usize) {
         let changed_at = self.changed_at(client);
@@ -132,6 +147,9 @@ impl Promises {
         let mut promises = std::mem::take(&mut self.promises);
         for ((client, _), promise) in &mut promises {
             if promise.carrier == Some(director) {
+                if now < promise.used_at + REPORT_TIME {
+                    promise.used_at = promise.reported_use;
+                }
                 promise.carrier = None;
                 promise.is_unknown = slots.predict(*client, promise.server) == Prediction::Right;
                 promise.is_exempt |=

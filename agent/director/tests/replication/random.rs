@@ -136,6 +136,7 @@ impl Run {
             Event::Restart => {
                 let director = &mut world.directors[index];
                 director.restart(director.release);
+                world.promises.record_restart();
             }
             Event::ToggleDrain => world.directors[index].is_drained ^= true,
         }
