@@ -42,7 +42,11 @@ const DNS_CHECK_LIMITS: &str = "The DNS check only tests that the server replies
 const SITE_CHECK_START: &str = "The site's check needs a valid certificate on each host. Until one \
                                 host has it, the status is CRITICAL, but the hosts keep serving, \
                                 so you can get the first one through the VIP. \
-                                docs/how-to/every-host-serves.md shows how.";
+                                docs/how-to/web.md shows how.";
+
+const TCP_CHECK_LIMITS: &str = "A `tcp` check only connects, so the status stays OK if the server \
+                                hangs or returns errors. docs/reference/health-checks.md has \
+                                checks that wait for a reply.";
 
 const MYSQL_PORT: u16 = 3306;
 const MYSQL_CHECK_RISK: &str = "The check for port 3306 connects without logging in. MariaDB and \
@@ -267,6 +271,11 @@ fn print_service_notes(settings: &Settings, config: &ClusterConfig) {
             Preset::Tcp(MYSQL_PORT) => print_paragraph(MYSQL_CHECK_RISK),
             _ => {}
         }
+    }
+
+    let mut services = settings.services.iter();
+    if services.any(|service| matches!(service, Preset::Tcp(_))) {
+        print_paragraph(TCP_CHECK_LIMITS);
     }
 
     for note in combinations::notes(config) {
