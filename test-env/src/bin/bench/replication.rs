@@ -144,6 +144,9 @@ impl Pair {
     }
 
     fn inherited(&self) -> Result<usize> {
+        // nft starts its listing again whenever the ruleset changes.
+        self.lab.host(2).kill_agent();
+
         let listing = self
             .lab
             .host(2)
