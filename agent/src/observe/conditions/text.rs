@@ -26,8 +26,8 @@ impl Text {
 }
 
 pub(super) const APPLY_CONFIG: &str = "run `onemac apply` on a host that has the correct config \
-                                       file; if that is refused, copy the file to the other hosts \
-                                       and run `systemctl restart onemac` on them";
+                                       file; if that is refused, follow its advice, because a \
+                                       restart with that file would skip its safety checks";
 
 impl Condition {
     pub fn text(&self) -> Text {

@@ -6,8 +6,8 @@ codes! {
         "Hosts with different configurations could divide the clients differently, so only one \
          group of them serves. A configuration that was activated more recently with `onemac \
          apply` or `onemac reload` takes precedence. The warning lists the keys that differ."
-        "Run `onemac apply` on a host that has the correct config file. If that is refused, copy \
-         the file to the other hosts and run `systemctl restart onemac` on them.";
+        "Run `onemac apply` on a host that has the correct config file. If that is refused, \
+         follow its advice. A restart with that file would skip its safety checks.";
 
     HOST_NOT_IN_CONFIG "host-not-in-config" ["definition"]
         "A running host is not in the configuration"
