@@ -231,7 +231,8 @@ mod tests {
             "the large file alone"
         );
         assert!(
-            warning_text().contains("life.json") && warning_text().contains("unable to start again"),
+            warning_text().contains("life.json")
+                && warning_text().contains("unable to start again"),
             "{}",
             warning_text()
         );

@@ -247,7 +247,7 @@ impl Driver {
                     .record_pinned(&self.context.config, pinned);
             }
             PeerMessage::Replication(message) => {
-                self.real_servers.record_replication(from, message)
+                self.real_servers.record_replication(from, message);
             }
             PeerMessage::OpenConnections(report) => self.real_servers.record_open(&from, report),
             PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),

@@ -58,7 +58,7 @@ impl Responder {
         for socket in sockets.clone() {
             let answers = Arc::downgrade(&answers);
             runtime::thread("responder", move || {
-                restart_on_panic(|| serve(&socket, &answers))
+                restart_on_panic(|| serve(&socket, &answers));
             })?;
         }
         Ok(Responder { answers, sockets })

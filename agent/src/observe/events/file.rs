@@ -45,7 +45,7 @@ impl Writer {
         let (sender, requests) = mpsc::sync_channel(MAX_EVENTS);
         let file = path(run_dir);
         thread("events", move || {
-            restart_on_panic(|| serve(&file, &mut saved, &requests))
+            restart_on_panic(|| serve(&file, &mut saved, &requests));
         })?;
         Ok(Writer(sender))
     }
