@@ -60,7 +60,7 @@ fn set_up(host: &Host, command: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn edit_config(host: &Host, old: &str, new: &str) -> Result<()> {
+pub fn edit_config(host: &Host, old: &str, new: &str) -> Result<()> {
     let text = fs::read_to_string(host.config_path())?;
     ensure!(text.contains(old), "no `{old}` in:\n{text}");
     Ok(fs::write(host.config_path(), text.replace(old, new))?)

@@ -12,6 +12,8 @@ use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, Process, addr};
 use serde_json::Value;
 
+use crate::quick_start::edit_config;
+
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running cluster with nginx on port 80 of every host.
@@ -46,12 +48,6 @@ fn build(hosts: u8) -> Result<Lab> {
         host.write_secret(&"0123456789abcdef".repeat(4), 0o600)?;
     }
     Ok(lab)
-}
-
-fn edit_config(host: &Host, old: &str, new: &str) -> Result<()> {
-    let text = fs::read_to_string(host.config_path())?;
-    ensure!(text.contains(old), "no `{old}` in {text}");
-    Ok(fs::write(host.config_path(), text.replace(old, new))?)
 }
 
 fn start_nginx(host: &Host) -> Result<Process> {
