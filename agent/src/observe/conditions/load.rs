@@ -63,7 +63,8 @@ fn overloaded_text(
     if hosts_with_room.is_empty() {
         return Text::new(
             format!("{problem}, and no other serving host reports room"),
-            "add capacity, or reduce the load",
+            "add capacity, or reduce the load; if the load is normal, look for a slow dependency \
+             such as a database, or a check whose `timeout` is too short",
         );
     }
 
