@@ -142,6 +142,11 @@ impl Kernel {
         server
     }
 
+    /// Whether the connection's entry has the short timeout of a closing one.
+    pub fn is_closing(&self, socket: Socket) -> bool {
+        matches!(self.connections.get(&socket), Some((_, State::Closing)))
+    }
+
     /// Describes what the lookups would find.
     pub fn describe(&mut self, now: Time, socket @ (client, _): Socket) -> String {
         let brief = |element: &Element| (element.server, element.expires_at.since(now));

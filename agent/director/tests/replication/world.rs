@@ -158,6 +158,13 @@ impl World {
             );
         }
         let server = kernel.forward(*now, socket, packet);
+
+        // A director that has missed the SYN on a reused port takes it for the closed connection.
+        let lifetime = if kernel.is_closing(socket) {
+            SHORT_TIMEOUT
+        } else {
+            lifetime
+        };
         let packet = Use {
             at: self.now,
             director,
