@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Calculates the capacity of a cluster that floods, relative to one server without onemac. Prints the table of scale.md.
+"""Calculates the capacity of a cluster that floods, relative to one server without onemac. Prints the table of figures.md.
 
 All costs are nanoseconds of CPU time. The defaults are those of figures.md; pass your own to see your own gain.
 """
