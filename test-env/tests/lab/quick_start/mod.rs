@@ -1,6 +1,7 @@
 //! Tests clusters that run what `onemac init` writes, and an operator's first steps with them.
 
 mod added_vips;
+mod after_init;
 mod other_ports;
 mod rollback;
 mod site;

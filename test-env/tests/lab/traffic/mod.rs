@@ -1,6 +1,5 @@
 //! Tests which host accepts each kind of packet, and that connections survive planned moves.
 
-mod after_init;
 mod connections;
 mod guests;
 mod local_clients;

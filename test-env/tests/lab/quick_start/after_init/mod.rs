@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, Process, addr};
 use serde_json::Value;
 
-use crate::quick_start::edit_config;
+use super::{edit_config, init};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -42,7 +42,7 @@ impl Site {
 /// Builds a dual-stack lab. Its secret is fixed, so each host has the same clients in every run.
 fn build(hosts: u8) -> Result<Lab> {
     let options = format!("--service web --link unicast --vip {}", addr::VIP6);
-    let lab = crate::quick_start::init(hosts, &options)?;
+    let lab = init(hosts, &options)?;
 
     for host in lab.hosts() {
         host.write_secret(&"0123456789abcdef".repeat(4), 0o600)?;
