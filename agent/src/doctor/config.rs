@@ -464,10 +464,19 @@ impl Site<'_> {
                 "no other machine and no other interface uses the VIPs",
                 "an address conflict would take clients away from the cluster",
             ),
+            // In relay mode, keepalived's master cannot be told from a host of this cluster.
+            VipUse::Conflict(_) | VipUse::ServedBy { .. }
+                if keepalived::manages(&self.config.vips) =>
+            {
+                report.note(
+                    "the VIPs are in use, as is expected while keepalived runs",
+                    "the agent does not start until keepalived has released them",
+                    "once this command finds no problem on any host, cut over as \
+                 docs/how-to/migrate-from-keepalived.md describes",
+                )
+            }
             VipUse::ServedBy { mac } => report.note(
-                format!(
-                    "a VIP is already served with this cluster's MAC address, by the machine {mac}"
-                ),
+                format!("a VIP is already served by the machine {mac}"),
                 "this is expected if another host of this cluster is running; otherwise another \
                  cluster uses the same VIP, and this host would wait for as long as that machine \
                  answers",
@@ -481,12 +490,6 @@ impl Site<'_> {
                     "run `onemac doctor` as root",
                 );
             }
-            VipUse::Conflict(_) if keepalived::manages(&self.config.vips) => report.note(
-                "the VIPs are in use, as is expected while keepalived runs",
-                "the agent does not start until keepalived has released them",
-                "once this command finds no problem on any host, cut over as \
-                 docs/how-to/migrate-from-keepalived.md describes",
-            ),
             VipUse::ProbeFailed(error) => report.bad(
                 "the VIPs could not be checked for address conflicts",
                 error.to_string(),
