@@ -7,41 +7,23 @@ use std::time::Duration;
 
 use onemac_config::{Check, CheckKind, Service};
 use onemac_rules::Protocol;
-use onemac_rules::firewall::{Firewall, Packet};
+use onemac_rules::firewall::Packet;
 
-use super::{Interface, MAX_PORTS_IN_USE, client_address, uses_input_chain};
+use super::search::Search;
+use super::{MAX_PORTS_IN_USE, uses_input_chain};
 use crate::config::setup;
-use crate::doctor::listeners::Listening;
-use crate::doctor::{Report, Site};
+use crate::doctor::Report;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-pub(super) fn check(
-    report: &mut Report,
-    site: &Site<'_>,
-    interface: &Interface,
-    firewall: &Firewall,
-) {
-    let search = Search {
-        site,
-        interface,
-        firewall,
-        listening: Listening::read(),
-    };
-
+pub(super) fn check(report: &mut Report, search: &Search<'_>) {
+    let site = search.site;
     for &vip in &site.config.vips {
         search.note_syn_proxy(report, vip);
         for service in &site.config.services {
             search.note_bypassed_redirect(report, service, vip);
         }
     }
-}
-
-struct Search<'a> {
-    site: &'a Site<'a>,
-    interface: &'a Interface,
-    firewall: &'a Firewall,
-    listening: Listening,
 }
 
 impl Search<'_> {
@@ -54,7 +36,7 @@ impl Search<'_> {
             let service = setup::service_at(config, vip, onemac_config::Protocol::Tcp, port);
             let syn = Packet {
                 tracked: false,
-                ..self.request(vip, port)
+                ..self.request(vip, Protocol::Tcp, port)
             };
 
             if tracked.contains(service)
@@ -85,7 +67,8 @@ impl Search<'_> {
             .iter()
             .filter_map(|check| tcp_port(service, check))
         {
-            if self.firewall.translates(&self.request(vip, port)) && self.is_closed(vip, port) {
+            let request = self.request(vip, Protocol::Tcp, port);
+            if self.firewall.translates(&request) && self.is_closed(vip, port) {
                 report.note(
                     format!(
                         "a NAT rule redirects the clients of port {port}, but not the health \
@@ -116,18 +99,6 @@ impl Search<'_> {
         };
         let outcome = TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT);
         outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
-    }
-
-    fn request(&self, vip: IpAddr, port: u16) -> Packet {
-        Packet {
-            is_reply: false,
-            interface: self.interface.clone(),
-            from: Some(client_address(vip)),
-            to: vip,
-            protocol: Protocol::Tcp,
-            port,
-            tracked: true,
-        }
     }
 }
 

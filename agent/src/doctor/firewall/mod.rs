@@ -1,9 +1,11 @@
 //! Checks that the local firewalls accept the required inbound packets and their replies, and that
 //! NAT rules see the packets they are meant to translate.
 
+mod catch_all;
 pub mod client;
 mod interception;
 mod notrack;
+mod search;
 mod vip_source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +17,7 @@ use onemac_rules::netlink::Netfilter;
 use onemac_rules::{Protocol, Service};
 use tokio::task::spawn_blocking;
 
+use self::search::Search;
 use super::site::Site;
 use super::{Report, listeners};
 use crate::config::setup;
@@ -99,12 +102,20 @@ pub async fn check(
     check_packet_priority(report, &firewall, &requests);
     check_published(report, site, &interface, &firewall);
     vip_source::check(report, site, &interface, &firewall);
+
+    let search = Search {
+        site,
+        interface: &interface,
+        firewall: &firewall,
+        listening: listeners::Listening::read(),
+    };
     // The agent's periodic check has no use for notes, and must not open connections.
     if ports == Ports::All {
-        interception::check(report, site, &interface, &firewall);
+        catch_all::check(report, &search);
+        interception::check(report, &search);
     }
 
-    for fault in notrack::check(site, &interface, &firewall) {
+    for fault in notrack::check(&search) {
         let text = fault.text();
         let why = "during a handover, a host accepts only connections that conntrack knows";
         report.bad(text.what, why, text.advice);

@@ -1,6 +1,7 @@
-//! Rehearses the cutover of a pair without preemption whose master has the lower priority.
+//! Rehearses the cutover of an imported pair with `onemac doctor`.
 
 use std::fs;
+use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
@@ -56,6 +57,12 @@ fn master_with_the_lower_priority_stays_active() -> Result<()> {
         )?;
     }
     rehearse(&lab, &config, None)?;
+    for host in lab.hosts() {
+        ensure_noted(
+            host,
+            "the VIPs are in use, as is expected while keepalived runs",
+        )?;
+    }
 
     for mut keepalived in [on_backup, on_master] {
         keepalived.signal(Signal::SIGTERM)?;
@@ -67,6 +74,56 @@ fn master_with_the_lower_priority_stays_active() -> Result<()> {
     let _servers = [master.start_server(PORT)?, backup.start_server(PORT)?];
     Probe::new(&lab, Clients::Routed(&["192.0.2.53"]))?.wait_for("h2", "after the cutover")?;
     ensure!(!is_promoted(backup)?, "notify_master has run on the backup");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn notes_a_blocked_server_until_the_service_lists_its_ports() -> Result<()> {
+    const FIREWALL: &str = "table inet test { chain input { type filter hook input priority 0; \
+                            tcp dport { 80, 81 } drop; }; }";
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let host = lab.host(1);
+    let _server = host
+        .netns()
+        .within(|| Ok(TcpListener::bind("0.0.0.0:80")?))?;
+    let base = fs::read_to_string(host.config_path())?;
+    let configure = |service| {
+        fs::write(
+            host.config_path(),
+            format!("{base}services: [{{ {service} }}]\n"),
+        )
+    };
+
+    // These are the forms that the importer writes.
+    for service in [
+        "name: default, mode: single",
+        "name: web, ports: [1-65535], protocols: [tcp, udp]",
+        "name: web, ports: [1-24, 26-65535], protocols: [tcp, udp]",
+    ] {
+        configure(service)?;
+        host.netns().run("nft", &["flush ruleset"])?;
+        ensure_noted(host, "will not warn if a firewall blocks service")?;
+
+        host.netns().run("nft", &[FIREWALL])?;
+        ensure_noted(host, "the firewall blocks 80/tcp of service")?;
+    }
+
+    configure("name: web, ports: [80], protocols: [tcp]")?;
+    let output = host.onemac(&["doctor", &host.config_path().display().to_string()])?;
+    ensure!(output.stdout.contains("every client of web"), "{output:?}");
+    ensure!(!output.stdout.contains("will not warn"), "{output:?}");
+    Ok(())
+}
+
+/// Verifies that the rehearsal passes, and prints this text.
+fn ensure_noted(host: &Host, text: &str) -> Result<()> {
+    let output = host.onemac(&["doctor", &host.config_path().display().to_string()])?;
+    ensure!(
+        output.code == 0 && output.stdout.contains(text),
+        "{}: expected `{text}`: {output:?}",
+        host.name()
+    );
     Ok(())
 }
 
