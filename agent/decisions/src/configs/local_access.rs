@@ -13,8 +13,8 @@ use onemac_config::{
     SorryServer, TlsOptions,
 };
 
-const ADVICE: &str = "For security, a host does not accept that from another host; copy the file \
-                      to every host and run `onemac reload` on each";
+const ADVICE: &str = "For security, a host does not accept that from another host; copy the \
+                      config file to every host and run `onemac reload` on each";
 
 /// Rejects a config with a command or a file that the active config does not already use in the
 /// same way.

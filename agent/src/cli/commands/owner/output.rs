@@ -91,8 +91,9 @@ impl ServiceEntry {
     }
 
     fn print_hosts(&self) {
+        // This includes hosts that serve only as a last resort.
         for (host, why) in &self.not_serving {
-            println!("  {host} is not serving {}: {why}", self.service);
+            println!("  {host}: {why}");
         }
 
         if let Some(claimant) = &self.claimed_by
