@@ -10,8 +10,8 @@ import json
 HOSTS = [1, 2, 3, 4, 8, 16]
 SERVERS_NS = {"fast server": 10_000, "expensive server": 100_000}
 ACCEPT_NS = 2200
-REJECT_NS = 1200
-XDP_NS = 70
+REJECT_NS = 750
+XDP_NS = 50
 
 
 def gain(hosts: int, serve: float, accept: float, reject: float) -> float:
