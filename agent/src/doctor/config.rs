@@ -472,8 +472,8 @@ impl Site<'_> {
                     "the VIPs are in use, as is expected while keepalived runs",
                     "the agent does not start until keepalived has released them",
                     "once this command finds no problem on any host, cut over as \
-                 docs/how-to/migrate-from-keepalived.md describes",
-                )
+                     docs/how-to/migrate-from-keepalived.md describes",
+                );
             }
             VipUse::ServedBy { mac } => report.note(
                 format!("a VIP is already served by the machine {mac}"),
