@@ -95,11 +95,10 @@ fn notes_a_blocked_server_until_the_service_lists_its_ports() -> Result<()> {
         )
     };
 
-    // These are the forms that the importer writes.
+    // The importer writes these for a pair without and with a check.
     for service in [
         "name: default, mode: single",
         "name: web, ports: [1-65535], protocols: [tcp, udp]",
-        "name: web, ports: [1-24, 26-65535], protocols: [tcp, udp]",
     ] {
         configure(service)?;
         host.netns().run("nft", &["flush ruleset"])?;
