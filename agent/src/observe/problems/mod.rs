@@ -140,4 +140,8 @@ impl ProblemTracker {
 type ProblemsById = BTreeMap<ProblemId, (Condition, Reporting)>;
 
 #[cfg(test)]
+mod examples;
+#[cfg(test)]
+mod pinned;
+#[cfg(test)]
 mod tests;

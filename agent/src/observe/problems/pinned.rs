@@ -1,0 +1,88 @@
+//! Pins the events of every code, which other programs rely on. `ONEMAC_GOLDEN=write` rewrites
+//! pinned.txt.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use onemac_core::time::Time;
+
+use super::{ProblemTracker, Problems, examples};
+use crate::observe::conditions::{Code, Condition};
+use crate::observe::events::{Event, Events};
+use crate::observe::status::Warning;
+use crate::observe::warnings::Warnings;
+
+/// How long each problem lasts, and how long its end is awaited.
+const PHASE_S: u64 = 100;
+
+/// Describes a condition's entry in the status, and the events of its start and its end.
+fn course(condition: &Condition, is_raised: bool) -> String {
+    let events = Events::new("c", "me");
+    let warnings = Warnings::new(events.clone());
+    let mut tracker = ProblemTracker::new(Time(0), "me", []);
+
+    let Warning { code, kind, .. } = condition.clone().into();
+    let mut text = format!("{code}, kind {kind:?}, {:?}\n", condition.severity());
+
+    for second in 0..2 * PHASE_S {
+        let last_id = events.last_id();
+        let present = (second < PHASE_S).then(|| condition.clone());
+
+        let mut problems = Problems::default();
+        if is_raised {
+            warnings.set(condition.slot(), present);
+            problems.raised = warnings.conditions();
+        } else {
+            problems.detected.extend(present);
+        }
+        let now = Time(0) + Duration::from_secs(second);
+        for event in tracker.update(now, SystemTime::now(), problems) {
+            events.emit(event);
+        }
+
+        for event in events.after(last_id) {
+            text += &format!("    after {} s: {}\n", second % PHASE_S, keys(&event));
+        }
+    }
+    text
+}
+
+fn keys(event: &Event) -> String {
+    let mut json = serde_json::to_value(event).unwrap();
+    let varying = ["id", "time", "cluster", "reporter", "text"];
+    let keys = json.as_object_mut().unwrap();
+    keys.retain(|key, _| !varying.contains(&key.as_str()));
+    keys.sort_keys();
+    json.to_string()
+}
+
+#[test]
+fn events_keep_their_kinds_keys_and_timing() {
+    let raised = examples::raised().into_iter().map(|it| course(&it, true));
+    let detected = examples::detected().into_iter();
+    let text: String = raised
+        .chain(detected.map(|it| course(&it, false)))
+        .collect();
+
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/observe/problems/pinned.txt");
+    if std::env::var_os("ONEMAC_GOLDEN").is_some_and(|value| value == "write") {
+        std::fs::write(&file, &text).unwrap();
+    }
+
+    let pinned = std::fs::read_to_string(&file).unwrap();
+    for (actual, expected) in text.lines().zip(pinned.lines()) {
+        assert_eq!(actual, expected);
+    }
+    assert_eq!(text.lines().count(), pinned.lines().count());
+}
+
+#[test]
+fn every_code_has_an_example() {
+    let examples = [examples::raised(), examples::detected()].concat();
+    let covered: BTreeSet<&str> = examples.iter().map(|it| it.code().id).collect();
+
+    for code in Code::all() {
+        assert!(covered.contains(code.id), "{}", code.id);
+    }
+}
