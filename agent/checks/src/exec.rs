@@ -20,7 +20,9 @@ use tokio::runtime::Handle;
 use crate::deadline::Deadline;
 use crate::failure::{Cause, CommandError, Failure, MAX_EXCERPT_LEN, Note, Step, excerpt, io_text};
 use crate::hook_log::HookLog;
-use crate::launch::{Launch, USER, command_environment, command_path, set_cloexec_on_all_files};
+use crate::launch::{
+    Launch, USER, command_environment, command_path, set_cloexec_on_all_files, unsplit_command,
+};
 use crate::sandbox::{Sandbox, scripts_are_unrestricted};
 use crate::spare_reader::SpareReader;
 use crate::stop_jobs;
@@ -268,6 +270,11 @@ fn start(
     user: Option<&str>,
     input: CommandInput<'_>,
 ) -> Result<(Running, Receiver), String> {
+    // The error of setpriv would quote the arguments, which may hold a password.
+    if let Some(note) = unsplit_command(command) {
+        return Err(note);
+    }
+
     let launch = Launch {
         user,
         is_check: matches!(input, CommandInput::Nothing | CommandInput::Server(_)),

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::{env, fs};
 
 use nix::libc;
+use onemac_config::program_name;
 use rustix::process::{getegid, geteuid};
 
 use crate::failure::io_text;
@@ -19,6 +20,8 @@ pub(crate) const USER: &str = "nobody";
 const NOGROUP: u32 = 65534;
 /// Paths at which util-linux installs setpriv.
 const SETPRIV: [&str; 2] = ["/usr/bin/setpriv", "/bin/setpriv"];
+/// Programs whose first argument is a file to run.
+const INTERPRETERS: [&str; 7] = ["sh", "bash", "dash", "python", "python3", "perl", "sudo"];
 /// Directories that are on the `PATH` of every command.
 const STANDARD_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -118,6 +121,53 @@ impl Launch<'_> {
         }
         Ok(words)
     }
+}
+
+/// Returns a note if a command cannot start because it lacks the commas between its arguments. In
+/// YAML, `[/usr/bin/pgrep nginx]` is a list with one entry.
+#[must_use]
+pub fn unsplit_command(command: &[String]) -> Option<String> {
+    let entry = files_to_run(command)
+        .into_iter()
+        .find(|entry| is_unsplit(entry))?;
+    let program = program_name(entry);
+
+    Some(format!(
+        "the command cannot start, because the words after {program} count as part of its file \
+         name; separate the arguments with commas, as in `[{program}, ARGUMENT]`"
+    ))
+}
+
+/// Returns the entries that name a file to run: the first, the program behind `env`, and an
+/// interpreter's script.
+fn files_to_run(command: &[String]) -> Vec<&str> {
+    let Some((program, arguments)) = command.split_first() else {
+        return Vec::new();
+    };
+
+    let next = match program.rsplit('/').next() {
+        Some("env") => arguments.iter().position(|word| !is_assignment(word)),
+        Some(name) if INTERPRETERS.contains(&name) => Some(0),
+        _ => None,
+    };
+    let inner = next.map_or(&[][..], |index| &arguments[index..]);
+
+    // What follows an option may be a shell's command line.
+    let mut files = vec![program.as_str()];
+    if inner.first().is_some_and(|word| !word.starts_with('-')) {
+        files.extend(files_to_run(inner));
+    }
+    files
+}
+
+fn is_assignment(word: &str) -> bool {
+    program_name(word).contains('=')
+}
+
+/// Whether an entry has several words, and is neither the path of a file nor on the `PATH`.
+fn is_unsplit(entry: &str) -> bool {
+    let exists_in = |directory: &str| Path::new(directory).join(entry).exists();
+    program_name(entry) != entry && !exists_in("/") && !command_path(None).split(':').any(exists_in)
 }
 
 /// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not

@@ -47,7 +47,9 @@ mod watch;
 pub use checker::{Checker, Target, check_once};
 pub use exec::{Hook, run_role_hook};
 pub use failure::Failure;
-pub use launch::{Account, Launch, command_environment, command_path, look_up_user};
+pub use launch::{
+    Account, Launch, command_environment, command_path, look_up_user, unsplit_command,
+};
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
 pub use runner::{Job, Outcome, Runner, drop_realtime_priority};
 pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};

@@ -45,6 +45,7 @@ mod nearest;
 mod notes;
 mod print;
 mod problem;
+mod program;
 mod read;
 mod return_path;
 mod schema;
@@ -73,6 +74,7 @@ pub use model::{
 pub use notes::Note;
 pub use print::services_to_yaml;
 pub use problem::{Problem, Problems};
+pub use program::program_name;
 pub use read::GOSSIP_PLACEHOLDER;
 
 /// Parses and validates a cluster configuration.

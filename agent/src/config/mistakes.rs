@@ -2,8 +2,7 @@
 //!
 //! A note never quotes a header's value or a command's arguments, because they may be credentials.
 
-use std::path::Path;
-
+use onemac_checks::unsplit_command;
 use onemac_config::{Check, CheckKind, ClusterConfig, Service};
 
 const HTTP_PORT: u16 = 80;
@@ -117,20 +116,6 @@ fn request_header(name: &str) -> Option<String> {
     ))
 }
 
-/// In YAML, `[/usr/bin/pgrep nginx]` is a list with one entry.
-fn unsplit_command(command: &[String]) -> Option<String> {
-    let path = command.first()?;
-    let (program, _) = path.split_once(char::is_whitespace)?;
-    if Path::new(path).exists() {
-        return None;
-    }
-
-    Some(format!(
-        "the command cannot start, because the words after {program} count as part of its file \
-         name; separate the arguments with commas, as in `[{program}, ARGUMENT]`"
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,6 +160,8 @@ mod tests {
         for keys in [
             "check: { type: exec, command: [/bin/login hunter2] }",
             "load_signal: { command: [/bin/login hunter2] }",
+            "load_signal: { command: [/usr/bin/env, A=b c, /bin/login hunter2] }",
+            "load_signal: { command: [/bin/sh, /bin/login hunter2] }",
             "mode: single, role_hooks: [{ when: [active], command: [/bin/login hunter2] }]",
         ] {
             let note = notes_for(keys);
@@ -189,6 +176,9 @@ mod tests {
             unsplit_command(&[program.path().display().to_string()]),
             None
         );
-        assert_eq!(unsplit_command(&["/bin/echo".into(), "a b".into()]), None);
+        for command in [&["/bin/echo", "a b"][..], &["/bin/sh", "-c", "/bin/echo a"]] {
+            let command: Vec<String> = command.iter().map(ToString::to_string).collect();
+            assert_eq!(unsplit_command(&command), None);
+        }
     }
 }

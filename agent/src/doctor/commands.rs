@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
 use onemac_checks::{is_unaffected, look_up_user};
-use onemac_config::{Check, CheckKind, ClusterConfig, Service};
+use onemac_config::{Check, CheckKind, ClusterConfig, Service, program_name};
 use onemac_import::scripts::{
     Analysis, CannotRun, File, INSTALL_DROP_IN, IS_ACTIVE, analyse, without_env,
 };
@@ -83,7 +83,7 @@ fn check_hook(report: &mut Report, hook: Hook<'_>, unit: Option<&Unit>, is_rehea
         return;
     }
 
-    let program = without_env(hook.command).first().map_or("", String::as_str);
+    let program = program_name(without_env(hook.command).first().map_or("", String::as_str));
     report.good(
         format!("{program} exists, for {name}"),
         "hooks are not run by this command",
@@ -220,6 +220,13 @@ pub fn can_be_tried(command: &[String], user: Option<&str>) -> bool {
 /// Returns why a command cannot be started, and how to fix that.
 fn start_problem(analysis: &Analysis, user: Option<&str>) -> Option<(String, &'static str)> {
     match &analysis.cannot_run {
+        Some(CannotRun::Missing(file)) if is_unsplit(file) => Some((
+            format!(
+                "the words after `{}` count as part of its file name",
+                program_name(file)
+            ),
+            "separate the arguments in `command` with commas",
+        )),
         Some(CannotRun::Missing(file)) => Some((
             format!("`{file}` does not exist"),
             "install it, and give each argument as a separate entry of `command`",
@@ -233,6 +240,12 @@ fn start_problem(analysis: &Analysis, user: Option<&str>) -> Option<(String, &'s
             Some((unknown_user, "create the user, or correct `user`"))
         }
     }
+}
+
+/// Whether the name of a missing file includes arguments, as opposed to the analysis' own remark.
+fn is_unsplit(file: &str) -> bool {
+    let program = program_name(file);
+    program != file && !program.ends_with("^M")
 }
 
 /// Looks up a file by its path, or a program by its name on the `PATH` that commands get.
@@ -295,7 +308,7 @@ mod tests {
         assert_eq!(problem(&["/usr/bin/env", "sh"], Some("54321")), None);
         assert_eq!(
             problem(&["/bin/sh master"], None).unwrap(),
-            "`/bin/sh master` does not exist"
+            "the words after `/bin/sh` count as part of its file name"
         );
         assert_eq!(
             problem(&["/usr/bin/env", "no-such-tool"], None).unwrap(),

@@ -358,3 +358,23 @@ async fn denied_signal_suggests_running_as_root() {
         );
     }
 }
+
+#[tokio::test]
+async fn command_without_commas_fails_without_showing_its_arguments() {
+    let check = |program: String| async move {
+        let kind = CheckKind::Exec {
+            command: vec![program],
+            user: Some(geteuid().as_raw().to_string()),
+        };
+        check_once(&kind, &target(LONG)).await
+    };
+
+    let failure = check("/bin/true -phunter2".into()).await.unwrap_err();
+    let message = failure.to_string();
+    assert!(message.contains("commas") && !message.contains("hunter2"));
+
+    let directory = tempfile::tempdir().unwrap();
+    let with_space = directory.path().join("my check");
+    std::os::unix::fs::symlink("/bin/true", &with_space).unwrap();
+    check(with_space.display().to_string()).await.unwrap();
+}

@@ -24,6 +24,7 @@ pub fn ensure_nothing_new(active: &ClusterConfig, new: &ClusterConfig) -> Result
 
     // The arguments are left out, because they may hold credentials.
     if let Some(([program, ..], _)) = wanted.commands.difference(&allowed.commands).next() {
+        let program = onemac_config::program_name(program);
         return Err(format!(
             "the config has a new command, `{program}`, or runs it with other arguments or other \
              privileges. {ADVICE}"
@@ -372,8 +373,11 @@ mod tests {
 
     #[test]
     fn refusal_omits_arguments() {
-        let why = ensure_nothing_new(&parse(""), &parse("on_event: [/usr/bin/page, hunter2]"))
-            .unwrap_err();
+        let why = ensure_nothing_new(
+            &parse(""),
+            &parse("on_event: [/usr/bin/page hunter2, hunter2]"),
+        )
+        .unwrap_err();
         assert!(
             why.contains("/usr/bin/page") && !why.contains("hunter2"),
             "{why}"

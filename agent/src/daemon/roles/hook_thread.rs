@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel}
 use std::time::Duration;
 
 use onemac_checks::run_role_hook;
-use onemac_config::{Keyword, Role, RoleHook, Service};
+use onemac_config::{Keyword, Role, RoleHook, Service, program_name};
 use onemac_decisions::roles::Transition;
 use onemac_import::scripts::without_env;
 
@@ -247,7 +247,7 @@ fn run_hooks(transition: &Transition) -> Option<(String, String)> {
 /// Names a hook without its arguments and variables, which may hold secrets.
 fn program(hook: &RoleHook) -> String {
     let program = without_env(&hook.command).first();
-    program.cloned().unwrap_or_default()
+    program_name(program.map_or("", String::as_str)).to_owned()
 }
 
 fn parse_role(word: &str) -> Option<Role> {

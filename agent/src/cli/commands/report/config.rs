@@ -1,7 +1,7 @@
 //! Prints a configuration without the values that may hold credentials. The text comes from the
 //! parsed configuration, so it has none of the file's comments.
 
-use onemac_config::{CheckKind, ClusterConfig, Service};
+use onemac_config::{CheckKind, ClusterConfig, Service, program_name};
 
 use crate::observe::redact::MASK;
 
@@ -82,7 +82,18 @@ impl MaskedConfig {
     }
 
     fn mask_arguments(&mut self, command: &mut [String]) {
-        for argument in command.iter_mut().skip(1) {
+        let Some((first, arguments)) = command.split_first_mut() else {
+            return;
+        };
+
+        // A command without commas has its arguments in the first entry.
+        let program = program_name(first);
+        if program != first {
+            self.values.push(first[program.len()..].trim().to_owned());
+            *first = format!("{program} {MASK}");
+        }
+
+        for argument in arguments {
             self.mask(argument);
         }
     }
