@@ -21,6 +21,7 @@ pub mod agent;
 pub mod arp_budget;
 pub mod auth;
 pub mod commands;
+pub mod comparison;
 pub mod configs;
 pub mod core_config;
 pub mod delivery;

@@ -68,6 +68,8 @@ pub enum Capability {
     ReceiverPerVip,
     /// Lists its lasting connections, and wakes the clients in a failed peer's list.
     LastingConnections,
+    /// Exchanges the counts by which hosts are compared.
+    Tallies,
 }
 
 impl Capability {
@@ -95,7 +97,8 @@ impl Capability {
             Self::ChangeHashes
             | Self::MessageParts
             | Self::ReceiverPerVip
-            | Self::LastingConnections => 15,
+            | Self::LastingConnections
+            | Self::Tallies => 15,
         };
         protocol >= first
     }
