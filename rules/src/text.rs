@@ -381,8 +381,17 @@ impl Expr {
             Self::RawPair(a, b) => format!("{} . {}", a.to_nft(), b.to_nft()),
             Self::ProtocolPort => "meta l4proto . th dport".into(),
             Self::ProtocolSourcePort => "meta l4proto . th sport".into(),
-            Self::Jhash { of, modulus, seed } => {
-                format!("jhash {} mod {modulus} seed {seed:#x}", of.to_nft())
+            Self::Jhash {
+                of,
+                modulus,
+                seed,
+                offset,
+            } => {
+                let hash = format!("jhash {} mod {modulus} seed {seed:#x}", of.to_nft());
+                match offset {
+                    0 => hash,
+                    _ => format!("{hash} offset {offset}"),
+                }
             }
 
             Self::InputInterface => "iif".into(),

@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 
 use onemac_config::{ClusterConfig, Host, Keyword as _, Method, Protocol, Track};
 use onemac_core::node::ConnectionTracking;
+use onemac_decisions::comparison::ports::{Port, compared_ports};
 pub use onemac_decisions::core_config::{
     DEFAULT_SERVICE, connection_tracking, service_at, services, timing,
 };
 use onemac_decisions::core_config::{find_host, unknown_host_message, uses_nft_nat};
 use onemac_rules::{
-    Affinity, DesiredState, Gateway, MacAddr, PortRange, Probes, ServiceAddress, gateway_mac,
+    Affinity, ComparedPort, DesiredState, Gateway, MacAddr, PortRange, Probes, ServiceAddress,
+    gateway_mac,
 };
 
 use crate::config::instance::{self, names};
@@ -258,10 +260,28 @@ pub fn state_without_forwarding(
             port: probe_port(config),
             ..Probes::default()
         }),
+        compared: compared_ports(config).iter().map(kernel_port).collect(),
+        watched: BTreeSet::new(),
         lease: None,
         longest_lease: config.timing.lease,
         // Replaced with a random token when the rules are installed.
         token: Default::default(),
+    }
+}
+
+/// Converts a compared port for the kernel ruleset.
+pub fn kernel_port(port: &Port) -> ComparedPort {
+    let protocol = if port.is_udp {
+        onemac_rules::Protocol::Udp
+    } else {
+        onemac_rules::Protocol::Tcp
+    };
+
+    ComparedPort {
+        service: port.service.clone(),
+        protocol,
+        number: port.number,
+        is_ipv6: port.is_ipv6,
     }
 }
 

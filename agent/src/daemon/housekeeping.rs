@@ -2,7 +2,7 @@
 //! them provides input to the agent.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use onemac_config::ClusterConfig;
 use onemac_core::node::{Event, Node};
@@ -27,7 +27,6 @@ use crate::kernel::service_addresses::AddressKeeper;
 use crate::kernel::{Announce, Kernel};
 use crate::observe::conditions::LocalFault;
 use crate::observe::log::Losses;
-use crate::observe::problems::{ProblemTracker, Problems};
 use crate::observe::warnings::Warnings;
 use crate::storage::crash_marker;
 use crate::util::error::Result;
@@ -43,7 +42,6 @@ pub struct Housekeeping {
     pub exporters: Exporters,
     pub roles: RoleReporter,
     pub wait_log: WaitLog,
-    pub problems: ProblemTracker,
     pub traffic: TrafficHistory,
     event_log: EventLog,
     update_stalls: UpdateStalls,
@@ -74,9 +72,6 @@ impl Housekeeping {
             .with_crash(crash_marker::set(&context.run_dir));
         event_log.service_count = setup::services(&context.config).len();
 
-        let mut inherited_events = events.after(0);
-        inherited_events.retain(|event| event.id <= events.initial_id());
-
         Ok(Housekeeping {
             roles: RoleReporter::new(
                 context,
@@ -87,11 +82,10 @@ impl Housekeeping {
             counts: EventCounts::new(),
             exporters,
             wait_log: WaitLog::default(),
-            problems: ProblemTracker::new(now, &context.host.name, &inherited_events),
             traffic: TrafficHistory::new(now),
             event_log,
             update_stalls: UpdateStalls::default(),
-            local_checks: LocalChecks::new(now),
+            local_checks: LocalChecks::new(now, &context.warnings.inherited()),
             announcements: Announcements::default(),
             losses: Losses::default(),
             due: now,
@@ -108,7 +102,7 @@ impl Housekeeping {
         self.event_log.report_config(previous, &context.config);
         self.event_log.service_count = setup::services(&context.config).len();
         self.roles.reconfigure(context);
-        self.local_checks = LocalChecks::new(now);
+        self.local_checks.reconfigure(now, context);
         self.announcements = Announcements::default();
     }
 
@@ -154,13 +148,6 @@ impl Housekeeping {
     pub fn report_shares(&mut self, now: Time, agent: &Agent) {
         self.event_log
             .report_shares(now, || agent.is_settled(), || Shares::current(agent));
-    }
-
-    /// Reports the problems that have begun or ended. Call this about once per second.
-    pub fn report_problems(&mut self, now: Time, context: &Context, problems: Problems) {
-        for event in self.problems.update(now, SystemTime::now(), problems) {
-            context.warnings.events().emit(event);
-        }
     }
 
     /// Runs the once-per-second tasks if they are due, and returns whether they ran. Call this in

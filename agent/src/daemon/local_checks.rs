@@ -21,13 +21,22 @@ use crate::observe::conditions::codes::host::INTERFACE_MODE;
 use crate::observe::conditions::codes::network::{
     CONNECTIONS_UNTRACKED, FIREWALL_DROPS_TRAFFIC, GOSSIP_ADDRESS_MISSING, VIP_CONFLICT,
 };
-use crate::observe::conditions::{ClientFault, FirewallFault};
+use crate::observe::conditions::codes::service::CONNECTIONS_FROM_VIP;
+use crate::observe::conditions::{ClientFault, Code, FirewallFault};
+use crate::observe::problems::ProblemId;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before the first check, which gives the other hosts time to start.
 const FIRST: Duration = Duration::from_secs(15);
 /// Minimum interval between checks, because some programs change their rules constantly.
 const PAUSE: Duration = Duration::from_secs(5);
+
+const FULL_CHECK_CODES: [&Code; 4] = [
+    &VIP_CONFLICT,
+    &INTERFACE_MODE,
+    &FIREWALL_DROPS_TRAFFIC,
+    &CONNECTIONS_UNTRACKED,
+];
 
 pub struct LocalChecks {
     due: Time,
@@ -39,13 +48,23 @@ pub struct LocalChecks {
 }
 
 impl LocalChecks {
-    pub fn new(now: Time) -> Self {
+    /// The `inherited` problems are looked for at once, so that a restart does not hide them.
+    pub fn new(now: Time, inherited: &[ProblemId]) -> Self {
+        let is_inherited = |code: &Code| inherited.contains(&code.into());
+        let is_urgent = FULL_CHECK_CODES.into_iter().any(is_inherited);
+
         LocalChecks {
-            due: now + FIRST,
+            due: if is_urgent { now } else { now + FIRST },
             last: now,
             running: Arc::default(),
-            from_vip: FromVipWatch::new(now),
+            from_vip: FromVipWatch::new(now, is_inherited(&CONNECTIONS_FROM_VIP)),
         }
+    }
+
+    pub fn reconfigure(&mut self, now: Time, context: &Context) {
+        self.due = now + FIRST;
+        self.last = now;
+        self.from_vip.reconfigure(now, context);
     }
 
     /// Runs the frequent checks, and starts a full check if one is due. Never blocks.

@@ -4,6 +4,7 @@
 mod announcements;
 mod checks;
 mod closing;
+mod comparison;
 mod connection_lists;
 mod conntrack_scan;
 mod context;
@@ -420,6 +421,7 @@ async fn serve(
 
     let inherited = inheritance(&leftover, &context.run_dir, &files.drain);
     agent.restore(clock::now(), inherited);
+    probes::inherit_router_faults(&mut agent, &context.warnings.inherited());
 
     let path = kernel.spawn_monitor(path_state.clone());
     let (frame_watch, frames) =
@@ -459,6 +461,7 @@ async fn serve(
         real_servers,
         connections,
         waking: Waking::new(),
+        comparer: comparison::Comparer::new(),
         files,
         requests: Requests::default(),
         activation: Activation::default(),

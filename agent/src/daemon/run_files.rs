@@ -15,7 +15,8 @@ use serde::de::DeserializeOwned;
 use super::context::Context;
 use super::drain_file::DrainFile;
 use crate::config::setup;
-use crate::observe::conditions::{LocalFault, WarningSlot};
+use crate::observe::conditions::LocalFault;
+use crate::observe::problems::ProblemId;
 use crate::storage::active_config;
 use crate::storage::checkpoint::{self, CheckpointFile};
 use crate::storage::generation_file::GenerationFile;
@@ -123,7 +124,7 @@ pub fn save_overrides(agent: &Agent, context: &Context) {
     let fault = failed.map(|error| LocalFault::OverridesNotSaved {
         error: error.to_string(),
     });
-    context.warnings.set(WarningSlot::OVERRIDES, fault);
+    context.warnings.set(ProblemId::unsaved_overrides(), fault);
 }
 
 /// Saves the shares of an agent that has left, so that a restart does not cause a slow start.

@@ -2,6 +2,7 @@
 //! remaining steps.
 
 use std::collections::HashMap;
+use std::path::Path;
 
 use onemac_core::node::Status;
 
@@ -75,11 +76,12 @@ pub fn describe_accepted(secrets: &Secrets) -> String {
 
 /// Describes the progress of a secret rotation and the next step.
 pub fn problem(
-    context: &Context,
+    me: &str,
+    accepted: &[SecretId],
+    file: &Path,
     status: &Status,
     peer_secrets: &HashMap<String, PeerSecrets>,
 ) -> Option<Condition> {
-    let me = &context.host.name;
     let live = live_peers(status, me, peer_secrets);
     let down = status
         .hosts
@@ -88,11 +90,10 @@ pub fn problem(
         .map(|host| host.name.clone())
         .collect();
 
-    let accepted = context.secrets.ids();
-    let stage = stage(&accepted, &live, down)?;
+    let stage = stage(accepted, &live, down)?;
     Some(Condition::SecretRotation {
-        accepted,
-        file: context.secret_path().display().to_string(),
+        accepted: accepted.to_vec(),
+        file: file.display().to_string(),
         stage,
     })
 }

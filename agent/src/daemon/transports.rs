@@ -69,8 +69,19 @@ impl Transports {
     }
 
     pub fn send(&self, host: &str, message: &PeerMessage) {
-        self.socket
-            .send_to_hosts(Some(host), Kind::PeerMessage, &message.encode());
+        self.send_to_each([host], message);
+    }
+
+    pub fn send_to_each<'a>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a str>,
+        message: &PeerMessage,
+    ) {
+        let bytes = message.encode();
+        for host in hosts {
+            self.socket
+                .send_to_hosts(Some(host), Kind::PeerMessage, &bytes);
+        }
     }
 
     /// Tells the socket which hosts can reassemble a message that exceeds one frame.

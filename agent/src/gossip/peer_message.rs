@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use onemac_core::report::{Claims, Stamp};
 use onemac_core::slices::SliceSet;
 use onemac_decisions::commands::AdminCommand;
+use onemac_decisions::comparison::tally::Tally;
 use onemac_decisions::message::VERSION;
 use onemac_decisions::waking::list::Page;
 use onemac_director::changes::{Changes, Drains};
@@ -96,6 +97,13 @@ pub enum PeerMessage {
     /// A page of the connections whose clients are to be woken if the sender fails. Requires protocol
     /// version 15.
     LastingConnections(Page),
+    /// The counts by which hosts are compared. Requires protocol version 15.
+    Tally {
+        /// The time since they were taken.
+        age_ms: u32,
+        /// The counts.
+        tally: Tally,
+    },
 }
 
 impl PeerMessage {
@@ -169,6 +177,33 @@ mod tests {
         assert!(group.is_cut);
         assert_eq!(group.server.to_string(), "192.0.2.53:80");
         assert_eq!(group.clients[0].to_string(), "198.51.100.7:99");
+    }
+
+    #[test]
+    fn tally_keeps_its_encoding() {
+        let port = [1, b'w', 80, 0, 1];
+        let bytes = [
+            &[VERSION, 17, 50, 1][..],
+            &[7; 16],
+            &[2, 1],
+            &port,
+            &[2, 3, 4, 2, 5, 6, 1, 9],
+            &[1, 1, b'b'],
+            &port,
+            &[10, 64, 30, 0, 64, 31, 29, 2],
+        ]
+        .concat();
+
+        let Some(PeerMessage::Tally { age_ms: 50, tally }) = PeerMessage::decode(&bytes) else {
+            panic!("the tally was not decoded");
+        };
+        let (port, counts) = tally.ports.first_key_value().unwrap();
+        assert_eq!(port.to_string(), "80/tcp over IPv6");
+        assert_eq!(counts.served, [3, 4]);
+        assert_eq!(counts.tried, [9]);
+
+        let evidence = tally.findings[0].finding.evidence;
+        assert_eq!((evidence.tried, evidence.peer_served), (30, 29));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! Private parsers have similarly named tests in their own modules.
 
 mod chitchat;
-mod conversation;
+pub(crate) mod conversation;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::observe::conditions::codes::service::SERVICE_OVERLOADED;
+use crate::observe::conditions::codes::service::{HOST_FAILS_CLIENTS, SERVICE_OVERLOADED};
 use crate::observe::conditions::subject_state;
 use crate::observe::overview::group_by;
 use crate::observe::status::{Status, Subject, Warning};
@@ -191,8 +191,10 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
     for warning in warnings {
         match &warning.about {
             None => lines.push(dated(warning)),
-            // A merged sentence would omit the hosts and their losses.
-            Some(_) if warning.code == SERVICE_OVERLOADED.id => lines.push(dated(warning)),
+            // A merged sentence would omit the hosts and their counts.
+            Some(_) if [SERVICE_OVERLOADED.id, HOST_FAILS_CLIENTS.id].contains(&&*warning.code) => {
+                lines.push(dated(warning));
+            }
             Some(about) => {
                 let group = groups.entry(cause(about)).or_default();
                 group.add(about, warning);

@@ -1,37 +1,37 @@
-//! Tracks this machine's active warnings for the log and `onemac status`.
+//! Shares the [`ProblemTracker`] between threads, and passes on its events.
 //!
-//! A subsystem that detects a fault raises a [`Condition`], and clears its [`WarningSlot`] when the fault
-//! is resolved. A line is logged when a warning is raised, changes or is cleared, and the status
-//! lists the active warnings.
+//! A subsystem that detects a fault raises a [`Condition`], and clears it when the fault is
+//! resolved. A warning is identified by its code and its subject ([`ProblemId`]).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use onemac_core::time::Time;
 use parking_lot::Mutex;
 
-use crate::observe::conditions::{ClientFault, Condition, LocalFault, WarningSlot};
-use crate::observe::events::Events;
-use crate::observe::problems::{ProblemId, end_event, start_event};
+use crate::observe::conditions::{ClientFault, Code, Condition, LocalFault};
+use crate::observe::events::{Events, Level};
+use crate::observe::problems::{Announcement, Detected, ProblemId, ProblemTracker};
 use crate::observe::status::Warning;
 use crate::util::clock;
 
-/// The set of active warnings. Clones share the same set.
+/// Limits the faults of one code that peers are told about, because heartbeats carry them.
+const MAX_SHARED_PER_CODE: usize = 8;
+
+/// This agent's problems. Clones share the same ones.
 #[derive(Clone, Debug, Default)]
 pub struct Warnings {
-    active: Arc<Mutex<BTreeMap<WarningSlot, Condition>>>,
-    /// Expiry times of the warnings about transient faults.
-    ends: Arc<Mutex<BTreeMap<WarningSlot, Time>>>,
+    tracker: Arc<Mutex<ProblemTracker>>,
     events: Events,
 }
 
 impl Warnings {
-    /// Creates an empty set. Raising or clearing a warning emits an event.
+    /// Continues the problems that the events of earlier agents have left open.
     pub fn new(events: Events) -> Self {
+        let tracker = ProblemTracker::new(clock::now(), events.reporter(), &events.after(0));
         Warnings {
+            tracker: Arc::new(Mutex::new(tracker)),
             events,
-            ..Warnings::default()
         }
     }
 
@@ -40,95 +40,142 @@ impl Warnings {
         &self.events
     }
 
-    /// Raises a warning. It stays active until its slot is cleared or another condition replaces
-    /// it.
+    /// Raises a warning, or changes its details. It stays active until it is cleared.
     pub fn raise(&self, condition: impl Into<Condition>) {
-        let condition = condition.into();
-        let before = self
-            .active
-            .lock()
-            .insert(condition.slot(), condition.clone());
-        if before.as_ref() == Some(&condition) {
-            return;
-        }
-
-        let id = ProblemId::of(&condition, self.events.reporter());
-        let event = start_event(&id, &condition);
-        if before.is_none() && emits_events(&condition) {
-            self.events.emit(event);
-        } else {
-            tracing::warn!("{}", event.text);
-        }
+        self.raise_until(None, condition.into());
     }
 
     /// Raises a warning that expires after the given duration.
     pub fn raise_for(&self, lasts: Duration, condition: impl Into<Condition>) {
-        let condition = condition.into();
-        self.ends
-            .lock()
-            .insert(condition.slot(), clock::now() + lasts);
-        self.raise(condition);
+        self.raise_until(Some(clock::now() + lasts), condition.into());
     }
 
-    /// Raises a condition that belongs to this slot, or clears the slot if there is none.
-    pub fn set(&self, slot: impl Into<WarningSlot>, condition: Option<impl Into<Condition>>) {
+    fn raise_until(&self, end: Option<Time>, condition: Condition) {
+        let now = clock::now();
+        let change = self
+            .tracker
+            .lock()
+            .raise(now, SystemTime::now(), condition, end);
+        self.announce(change);
+    }
+
+    /// Raises a condition that has this ID, or clears the warning if there is none.
+    pub fn set(&self, id: impl Into<ProblemId>, condition: Option<impl Into<Condition>>) {
         let Some(condition) = condition.map(Into::<Condition>::into) else {
-            self.clear(slot);
+            self.clear(id);
             return;
         };
 
         debug_assert_eq!(
-            condition.slot(),
-            slot.into(),
+            self.identify(&condition),
+            id.into(),
             "this warning would never be cleared"
         );
         self.raise(condition);
     }
 
-    pub fn clear(&self, slot: impl Into<WarningSlot>) {
-        let Some(condition) = self.active.lock().remove(&slot.into()) else {
-            return;
-        };
-
-        let line = format!("resolved: {}", condition.text().what);
-        if emits_events(&condition) {
-            let id = ProblemId::of(&condition, self.events.reporter());
-            self.events.emit(end_event(&id, line));
-        } else {
-            tracing::info!("{line}");
+    /// Replaces all warnings of a code that has one for each subject.
+    pub fn set_all(&self, code: &Code, conditions: impl IntoIterator<Item: Into<Condition>>) {
+        let mut ended: Vec<ProblemId> = self.ids_with(code);
+        for condition in conditions.into_iter().map(Into::into) {
+            let id = self.identify(&condition);
+            ended.retain(|other| *other != id);
+            self.raise(condition);
         }
+
+        for id in ended {
+            self.clear(id);
+        }
+    }
+
+    pub fn clear(&self, id: impl Into<ProblemId>) {
+        let end = self.tracker.lock().clear(&id.into());
+        self.announce(end);
     }
 
     /// Clears the warnings that have expired.
     pub fn expire(&self, now: Time) {
-        self.ends.lock().retain(|slot, end| {
-            let is_active = now < *end;
-            if !is_active {
-                self.clear(*slot);
-            }
-            is_active
-        });
+        let ends = self.tracker.lock().expire(now);
+        self.announce(ends);
     }
 
-    /// Returns the active condition in this slot, if any.
-    pub fn get(&self, slot: impl Into<WarningSlot>) -> Option<Condition> {
-        self.active.lock().get(&slot.into()).cloned()
+    /// Reports the detected problems that have begun or ended. Call this about once per second.
+    pub fn update(&self, now: Time, detected: Detected) {
+        let events = self.tracker.lock().update(now, SystemTime::now(), detected);
+        self.announce(events.into_iter().map(Announcement::Event));
     }
 
-    /// Returns the active conditions, sorted by kind.
+    /// Returns the raised condition with this ID, if any.
+    pub fn get(&self, id: impl Into<ProblemId>) -> Option<Condition> {
+        let id = id.into();
+        let tracker = self.tracker.lock();
+        let (_, condition) = tracker.raised().find(|(other, _)| **other == id)?;
+        Some(condition.clone())
+    }
+
+    /// Returns whether a warning is raised, or was when the previous agent ended. A detector with
+    /// two thresholds then applies the lower one.
+    pub fn is_open(&self, id: impl Into<ProblemId>) -> bool {
+        let id = id.into();
+        let tracker = self.tracker.lock();
+        let raised = tracker.raised().map(|(id, _)| id);
+        raised.chain(tracker.inherited()).any(|other| *other == id)
+    }
+
+    /// Returns the raised conditions, sorted by kind.
     pub fn conditions(&self) -> Vec<Condition> {
-        self.active.lock().values().cloned().collect()
+        let tracker = self.tracker.lock();
+        let mut conditions: Vec<_> = tracker.raised().map(|(_, it)| it.clone()).collect();
+        conditions.sort_by_key(Condition::kind);
+        conditions
     }
 
-    /// Returns the active warnings with their messages.
+    /// Returns the raised warnings with their messages.
     pub fn list(&self) -> Vec<Warning> {
         self.conditions().into_iter().map(Warning::from).collect()
     }
 
-    /// Returns the active faults that affect this host's clients.
+    /// Returns the raised faults that affect this host's clients, for the peers.
     pub fn client_affecting(&self) -> Vec<ClientFault> {
-        let active = self.active.lock();
-        active.values().filter_map(as_client_fault).collect()
+        let conditions = self.conditions();
+        let by_code = conditions.chunk_by(|a, b| a.code().id == b.code().id);
+        by_code
+            .flat_map(|conditions| conditions.iter().take(MAX_SHARED_PER_CODE))
+            .filter_map(as_client_fault)
+            .collect()
+    }
+
+    /// Returns when a raised or detected problem began.
+    pub fn since(&self, condition: &Condition) -> Option<SystemTime> {
+        self.tracker.lock().since(condition)
+    }
+
+    /// Returns the problems that an earlier agent has reported, and this one has not seen yet. A
+    /// detector that normally takes its time can confirm these at once.
+    pub fn inherited(&self) -> Vec<ProblemId> {
+        self.tracker.lock().inherited().cloned().collect()
+    }
+
+    fn identify(&self, condition: &Condition) -> ProblemId {
+        ProblemId::of(condition, self.events.reporter())
+    }
+
+    fn ids_with(&self, code: &Code) -> Vec<ProblemId> {
+        let tracker = self.tracker.lock();
+        let ids = tracker.raised().map(|(id, _)| id);
+        ids.filter(|id| id.code == code.id).cloned().collect()
+    }
+
+    fn announce(&self, announcements: impl IntoIterator<Item = Announcement>) {
+        for announcement in announcements {
+            match announcement {
+                Announcement::Event(event) => self.events.emit(event),
+                Announcement::LogLine(line) => match line.level {
+                    Level::Info => tracing::info!("{}", line.text),
+                    Level::Warning => tracing::warn!("{}", line.text),
+                },
+            }
+        }
     }
 }
 
@@ -145,25 +192,17 @@ fn as_client_fault(condition: &Condition) -> Option<ClientFault> {
     }
 }
 
-/// A failure of the `on_event` command is only logged, because an event would send that command its
-/// own failure.
-fn emits_events(condition: &Condition) -> bool {
-    !matches!(
-        condition,
-        Condition::Local(LocalFault::EventHookFailed { .. })
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::observe::conditions::codes::host::{CONNTRACK_FULL, STATE_NOT_SAVED};
+    use crate::observe::conditions::codes::service::ROLE_HOOK_FAILED;
     use crate::observe::events::Kind;
 
     #[test]
     fn warning_is_listed_until_cleared() {
         let warnings = Warnings::default();
-        warnings.raise(ClientFault::ConntrackNearlyFull { max: 10 });
+        warnings.raise(ClientFault::ConntrackFull { max: 5 });
         warnings
             .clone()
             .raise(ClientFault::ConntrackFull { max: 10 });
@@ -189,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_of_one_code_are_independent() {
+    fn kinds_of_one_code_are_independent() {
         let warnings = Warnings::default();
         warnings.raise(LocalFault::OverridesNotSaved {
             error: "disk full".into(),
@@ -197,7 +236,52 @@ mod tests {
         warnings.clear(&STATE_NOT_SAVED);
         assert_eq!(warnings.list()[0].kind, "decisions");
         assert_eq!(warnings.client_affecting(), []);
-        warnings.clear(WarningSlot::OVERRIDES);
+        warnings.clear(ProblemId::unsaved_overrides());
         assert!(warnings.list().is_empty());
+    }
+
+    fn failed_hook(service: &str) -> LocalFault {
+        LocalFault::RoleHookFailed {
+            service: service.into(),
+            role: onemac_config::Role::Active,
+            program: "/bin/false".into(),
+            error: "exit status 1".into(),
+        }
+    }
+
+    #[test]
+    fn each_failing_hook_has_its_own_warning_and_events() {
+        let warnings = Warnings::default();
+        warnings.set_all(&ROLE_HOOK_FAILED, ["db", "web"].map(failed_hook));
+        assert_eq!(warnings.list().len(), 2);
+        assert_eq!(warnings.client_affecting().len(), 2);
+
+        warnings.set_all(&ROLE_HOOK_FAILED, [failed_hook("web")]);
+        assert_eq!(warnings.conditions(), [failed_hook("web").into()]);
+
+        let events = warnings.events().after(0);
+        let events: Vec<_> = events
+            .iter()
+            .map(|event| (event.kind, event.service.as_deref().unwrap()))
+            .collect();
+        assert_eq!(
+            events,
+            [
+                (Kind::Warning, "db"),
+                (Kind::Warning, "web"),
+                (Kind::WarningResolved, "db")
+            ]
+        );
+    }
+
+    #[test]
+    fn many_faults_of_one_code_leave_room_for_the_others() {
+        let warnings = Warnings::default();
+        let services = (0..onemac_config::MAX_SERVICES).map(|n| failed_hook(&n.to_string()));
+        warnings.set_all(&ROLE_HOOK_FAILED, services);
+        warnings.raise(ClientFault::TrafficNotMoved { is_relayed: true });
+
+        assert_eq!(warnings.list().len(), onemac_config::MAX_SERVICES + 1);
+        assert_eq!(warnings.client_affecting().len(), MAX_SHARED_PER_CODE + 1);
     }
 }

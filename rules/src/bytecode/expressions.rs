@@ -120,7 +120,7 @@ pub(super) fn map_lookup(map: &str, register: u32) -> Bytecode {
 }
 
 /// Hashes the first `len` bytes of [`REG_HASHED`].
-pub(super) fn hash(len: u32, modulus: u32, seed: u32) -> Bytecode {
+pub(super) fn hash(len: u32, modulus: u32, seed: u32, offset: u32) -> Bytecode {
     Bytecode {
         name: c"hash",
         attributes: vec![
@@ -129,6 +129,7 @@ pub(super) fn hash(len: u32, modulus: u32, seed: u32) -> Bytecode {
             (sys::NFTNL_EXPR_HASH_LEN, U32(len)),
             (sys::NFTNL_EXPR_HASH_MODULUS, U32(modulus)),
             (sys::NFTNL_EXPR_HASH_SEED, U32(seed)),
+            (sys::NFTNL_EXPR_HASH_OFFSET, U32(offset)),
             (sys::NFTNL_EXPR_HASH_TYPE, U32(NFT_HASH_JENKINS)),
         ],
     }

@@ -350,9 +350,10 @@ impl Expr {
                 of: input,
                 modulus,
                 seed,
+                offset,
             } => {
                 let len = input.lower(known, code);
-                code.push(hash(len, modulus, seed));
+                code.push(hash(len, modulus, seed, offset));
             }
 
             Self::InputInterface => code.push(meta(libc::NFT_META_IIF)),

@@ -12,6 +12,7 @@
 //! - A chain that gets another hook or priority needs a new name.
 //! - Rules and comments may change.
 
+mod comparison;
 mod director;
 mod egress;
 pub(crate) mod lease;
@@ -36,6 +37,8 @@ use std::{
     time::Duration,
 };
 
+pub use self::comparison::{ComparedPort, SIGHTING_RETENTION};
+pub(crate) use self::comparison::{SERVED, SIGHTING_CAPACITY, TRIED, port_and_slice};
 pub use self::director::direct::ForwardedConnection;
 pub(crate) use self::director::direct::{CLOSING, connection, connection_key, timeout_of};
 pub use self::director::forward::{
@@ -187,6 +190,10 @@ pub struct DesiredState {
     pub gossip: Option<SocketAddr>,
     /// The delivery probes from other hosts to let through, or `None` if there are no probes.
     pub probes: Option<Probes>,
+    /// The ports for which the rules record the slices in which a client was served.
+    pub compared: Vec<ComparedPort>,
+    /// Those of them for which they also record the slices in which a client has tried.
+    pub watched: BTreeSet<ComparedPort>,
     /// Time for which packets are accepted or relayed. `None` means that none are.
     pub lease: Option<Lease>,
     /// Maximum lease duration. The kernel keeps each renewal for this long, and leases are divided
@@ -298,6 +305,15 @@ pub(crate) fn chain_edits(from: &DesiredState, to: &DesiredState) -> Vec<ChainEd
     edits
 }
 
+/// Returns the edits that replace the chain for the watched ports.
+pub(crate) fn watch_edits(from: &DesiredState, to: &DesiredState) -> Vec<ChainEdit> {
+    let old = Plan::new(from).attempts_chain();
+    let new = Plan::new(to).attempts_chain();
+
+    let removal = old.map(|chain| ChainEdit::Remove(chain.name));
+    removal.into_iter().chain(new.map(ChainEdit::Add)).collect()
+}
+
 /// A [`DesiredState`] with its VIPs split by IP version.
 struct Plan<'a> {
     wanted: &'a DesiredState,
@@ -362,6 +378,7 @@ impl<'a> Plan<'a> {
         chains.push(self.egress());
         chains.extend(self.mask());
         chains.extend(self.service_address_chains());
+        chains.extend(self.attempts_chain());
         chains
     }
 
@@ -388,6 +405,7 @@ impl<'a> Plan<'a> {
             of: client,
             modulus: self.wanted.slices,
             seed: self.wanted.seed,
+            offset: 0,
         }
     }
 
@@ -517,6 +535,8 @@ mod tests {
             test_clients: BTreeSet::new(),
             remote_connections: BTreeSet::new(),
             just_moved: false,
+            compared: Vec::new(),
+            watched: Default::default(),
             has_local_dnat: false,
             is_network_routed: false,
             internal_interfaces: BTreeSet::new(),

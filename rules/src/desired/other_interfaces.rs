@@ -46,6 +46,7 @@ impl Plan<'_> {
         sets.extend(self.local_client_sets());
         sets.extend(self.single_writer_sets());
         sets.extend(self.guest_reply_sets());
+        sets.extend(self.served_sets());
         sets
     }
 
@@ -85,6 +86,7 @@ impl Plan<'_> {
         chains.extend(self.single_writer_chains());
         chains.extend(self.guest_chains());
         chains.extend(self.early_pass());
+        chains.extend(self.served_chains());
         chains
     }
 

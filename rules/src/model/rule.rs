@@ -148,6 +148,8 @@ pub enum Label {
     ServedHere = 110,
     /// A guest opened the connection, and it was forwarded to another host.
     ServedElsewhere = 111,
+    /// The connection has been counted for the comparison of hosts.
+    Counted = 112,
 }
 
 impl Label {
@@ -188,7 +190,8 @@ pub enum Expr {
     ProtocolPort,
     /// `meta l4proto . th sport`: the protocol and source port.
     ProtocolSourcePort,
-    /// `jhash of mod modulus seed seed`: `(jhash(bytes, seed) * modulus) >> 32`.
+    /// `jhash of mod modulus seed seed offset offset`: `((jhash(bytes, seed) * modulus) >> 32) +
+    /// offset`.
     Jhash {
         /// The input to the hash, in network byte order.
         of: HashInput,
@@ -196,6 +199,8 @@ pub enum Expr {
         modulus: u32,
         /// Initial value of the hash.
         seed: u32,
+        /// Added to the result.
+        offset: u32,
     },
     /// `iif`: the index of the interface that the packet arrived on.
     InputInterface,

@@ -93,12 +93,11 @@ pub(crate) fn table(
     };
 
     for set in &mut found.sets {
-        // Skip maps that are populated by packets. Their elements are not compared and may be
-        // numerous.
-        let is_dynamic_map = set.data_type.is_some() && set.flags & libc::NFT_SET_EVAL as u32 != 0;
+        // Skip sets that packets fill. Their elements are not compared and may be numerous.
+        let is_dynamic = set.flags & libc::NFT_SET_EVAL as u32 != 0;
         if set.flags & libc::NFT_SET_INTERVAL as u32 != 0 {
             set.elements = intervals::read(socket, table_id, &set.name)?;
-        } else if !is_dynamic_map {
+        } else if !is_dynamic {
             set.elements = elements(socket, table_id, &set.name)?;
         }
     }
@@ -246,6 +245,23 @@ pub(crate) fn elements(
         let (key, value) = unsafe { copy_element(element) };
         found.insert(key, value);
     })?;
+    Ok(found)
+}
+
+/// Like [`elements`], for a set that packets fill. They change it during the listing in any case, so
+/// a concurrent transaction is no reason to fail.
+pub(crate) fn changing_elements(
+    socket: &mut Socket,
+    table_id: TableId<'_>,
+    set: &str,
+) -> Result<Vec<(Vec<u8>, FoundElement)>, Error> {
+    let mut found = Vec::new();
+    let listing = each_element(socket, table_id, set, &mut |element| {
+        // SAFETY: the element is valid until this returns; strings and data are copied.
+        found.push(unsafe { copy_element(element) });
+    });
+
+    super::none_if_interrupted(listing)?;
     Ok(found)
 }
 

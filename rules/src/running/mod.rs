@@ -4,6 +4,7 @@
 //! [`crate::netlink`] writes and reads them. This is the only module that uses both.
 
 mod batches;
+mod comparison;
 mod counters;
 mod persistence;
 mod probes;
@@ -13,6 +14,7 @@ mod server_lookup;
 mod server_traffic;
 mod shared_maps;
 
+pub use self::comparison::Sighting;
 pub use self::counters::PacketCounts;
 pub use self::persistence::{ForwardedConnections, PersistentClient, StoredConnection};
 pub use self::probes::ProbeArrivals;

@@ -138,6 +138,8 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 table: onemac_rules::TABLE,
                 internal_interfaces,
                 just_moved: seed % 3 == 0,
+                compared: Vec::new(),
+                watched: BTreeSet::new(),
                 has_local_dnat: seed % 5 < 2,
                 is_network_routed: false,
                 serves_directors: which & 32 == 0,

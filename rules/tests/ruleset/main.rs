@@ -7,6 +7,7 @@
 
 mod affinity;
 mod common;
+mod comparison;
 mod connection_timeouts;
 mod connections;
 mod duplicates;

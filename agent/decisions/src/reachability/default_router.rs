@@ -58,20 +58,24 @@ impl DefaultRoutes {
 #[derive(Debug, Default)]
 pub(super) struct DefaultRouterMonitor {
     fault_since: Option<Time>,
+    /// Whether the previous agent has reported a fault, and no router has answered since.
+    is_inherited: bool,
     reported: DefaultRouter,
 }
 
 impl DefaultRouterMonitor {
     fn update(&mut self, now: Time, started: Time, state: DefaultRouter) {
+        let has_started_up = now.since(started) >= STARTUP_PERIOD;
         if !state.is_fault() {
+            self.is_inherited &= !has_started_up && state != DefaultRouter::Answers;
             self.fault_since = None;
             self.reported = state;
             return;
         }
 
         let since = *self.fault_since.get_or_insert(now);
-        let is_confirmed = now.since(since) >= CONFIRMATION_TIME;
-        self.reported = if is_confirmed && now.since(started) >= STARTUP_PERIOD {
+        let is_confirmed = has_started_up && now.since(since) >= CONFIRMATION_TIME;
+        self.reported = if is_confirmed || self.is_inherited {
             state
         } else {
             DefaultRouter::Unknown
@@ -80,6 +84,12 @@ impl DefaultRouterMonitor {
 }
 
 impl Agent {
+    /// Notes that the previous agent has reported a fault, which then needs no new confirmation.
+    pub fn inherit_default_router_fault(&mut self, version: IpVersion) {
+        let monitor = self.reachability.default_routers.get_mut(version);
+        monitor.is_inherited = true;
+    }
+
     /// Updates what this host reports about its default router. `routes` is `None` if they are
     /// unknown, or if their loss has a warning of its own.
     pub fn check_default_router(
@@ -241,5 +251,22 @@ mod tests {
         assert!(!is_reported(100, DefaultRouter::Missing));
         assert!(!is_reported(109, DefaultRouter::Missing));
         assert!(is_reported(110, DefaultRouter::Missing));
+    }
+
+    #[test]
+    fn inherited_fault_is_reported_at_once_until_a_router_answers() {
+        let mut monitor = DefaultRouterMonitor {
+            is_inherited: true,
+            ..DefaultRouterMonitor::default()
+        };
+        let mut is_reported = |second: u64, state| {
+            monitor.update(Time::from_millis(second * 1000), Time::default(), state);
+            monitor.reported.is_fault()
+        };
+
+        assert!(!is_reported(0, DefaultRouter::Unknown));
+        assert!(is_reported(1, DefaultRouter::Missing));
+        assert!(!is_reported(2, DefaultRouter::Answers));
+        assert!(!is_reported(3, DefaultRouter::Missing));
     }
 }

@@ -33,6 +33,7 @@ use self::inputs::Notice;
 pub use self::inputs::{Inputs, NoticeSources};
 pub use self::requests::Requests;
 use super::checks::{Checks, Measurement};
+use super::comparison::Comparer;
 use super::connection_lists::Connections;
 use super::conntrack_scan::Clients;
 use super::context::Context;
@@ -86,6 +87,7 @@ pub struct Driver {
     pub real_servers: RealServers,
     pub connections: Connections,
     pub waking: Waking,
+    pub comparer: Comparer,
     pub files: RunFiles,
     pub requests: Requests,
     pub activation: Activation,

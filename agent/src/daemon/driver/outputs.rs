@@ -29,6 +29,7 @@ impl Driver {
         self.connections.scanner.schedule_if_needed(&self.agent);
         self.close_expired_connections().await;
         self.run_waking();
+        self.run_comparison();
         self.store_persistent_drain();
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
@@ -98,6 +99,21 @@ impl Driver {
             &self.kernel,
             &self.transports,
             self.path.index,
+        );
+    }
+
+    fn run_comparison(&mut self) {
+        // The kernel's list of ports belongs to the other configuration.
+        if self.activation.is_installing() {
+            return;
+        }
+
+        self.comparer.tick(
+            clock::now(),
+            &self.context,
+            &self.agent,
+            &self.kernel.netfilter,
+            &self.transports,
         );
     }
 
@@ -253,9 +269,8 @@ impl Driver {
             self.housekeeping.wait_log.update(now, wait);
         }
 
-        let problems = self.snapshot().problems(&self.agent.status(now));
-        self.housekeeping
-            .report_problems(now, &self.context, problems);
+        let detected = self.snapshot().detect(&self.agent.status(now));
+        self.context.warnings.update(now, detected);
     }
 
     fn stop_wait(&self, now: Time) -> Option<StopWait> {

@@ -274,6 +274,10 @@ impl Driver {
                 self.real_servers.record_remaining(&from, report);
             }
             PeerMessage::LastingConnections(page) => self.waking.record_page(&from, page),
+            PeerMessage::Tally { age_ms, tally } => {
+                let counted_at = now - Duration::from_millis(age_ms.into());
+                self.comparer.record_tally(from, counted_at, tally);
+            }
             PeerMessage::ListConnections { round, slices } => {
                 let lists = &mut self.connections.lists;
                 if lists.request(&self.agent, now, from, round, slices) {
@@ -302,6 +306,7 @@ impl Driver {
             real_servers: &self.real_servers,
             housekeeping: &self.housekeeping,
             probes: &self.probes,
+            findings: self.comparer.findings(),
             path: &self.path,
             xdp: self.kernel.xdp.status(),
             receivers: &self.relay.role.receivers,

@@ -24,6 +24,8 @@ pub(super) struct Evidence {
     scanned_at: Time,
     syn_retransmits: u64,
     sightings: Option<Sightings>,
+    /// Until when one sighting is enough, because the previous agent has warned.
+    suspected_until: Time,
 }
 
 /// The recent scans that have found a failing attempt.
@@ -41,6 +43,15 @@ impl Evidence {
             scanned_at: now,
             syn_retransmits: 0,
             sightings: None,
+            suspected_until: now,
+        }
+    }
+
+    pub(super) fn after_warning(now: Time) -> Self {
+        Evidence {
+            due: now,
+            suspected_until: now + QUIET_TIME,
+            ..Evidence::new(now)
         }
     }
 
@@ -61,7 +72,11 @@ impl Evidence {
         self.due = now + POLL_INTERVAL;
 
         let is_overdue = now.since(self.scanned_at) >= MAX_SCAN_INTERVAL;
-        has_retransmitted || is_overdue || self.sightings.is_some()
+        has_retransmitted || is_overdue || self.has_suspicion(now)
+    }
+
+    fn has_suspicion(&self, now: Time) -> bool {
+        self.sightings.is_some() || now < self.suspected_until
     }
 
     pub(super) fn record_scan(&mut self, now: Time, failing: Option<Attempt>) {
@@ -74,7 +89,7 @@ impl Evidence {
 
         let is_settled = match failing {
             Some(_) => self.confirmed().is_some(),
-            None => self.sightings.is_none(),
+            None => !self.has_suspicion(now),
         };
         if is_settled {
             self.due = now + SCAN_PAUSE;
@@ -87,7 +102,11 @@ impl Evidence {
             count: 0,
             last_at: now,
         });
-        sightings.count += 1;
+        sightings.count += if now < self.suspected_until {
+            SIGHTINGS_FOR_WARNING
+        } else {
+            1
+        };
         sightings.last_at = now;
     }
 }
@@ -151,5 +170,21 @@ mod tests {
     #[test]
     fn failures_without_retransmissions_are_found() {
         assert_eq!(run(|_| 0, |_| true).warned_seconds[0], 64);
+    }
+
+    #[test]
+    fn one_sighting_renews_the_previous_agents_warning() {
+        let attempt = Attempt {
+            local: ([192, 0, 2, 80], 40_000).into(),
+            remote: ([198, 51, 100, 7], 25).into(),
+        };
+        let mut evidence = Evidence::after_warning(Time(0));
+        evidence.record_scan(Time(0), None);
+        assert!(evidence.confirmed().is_none());
+
+        let now = Time(0) + POLL_INTERVAL;
+        assert!(evidence.is_due(now) && evidence.poll(now, 0));
+        evidence.record_scan(now, Some(attempt));
+        assert!(evidence.confirmed().is_some());
     }
 }

@@ -33,10 +33,30 @@ pub struct FromVipWatch {
 }
 
 impl FromVipWatch {
-    pub fn new(now: Time) -> Self {
+    /// `was_reported` says whether the previous agent has warned.
+    pub fn new(now: Time, was_reported: bool) -> Self {
+        let evidence = if was_reported {
+            Evidence::after_warning(now)
+        } else {
+            Evidence::new(now)
+        };
+
         FromVipWatch {
-            evidence: Evidence::new(now),
+            evidence,
             scans: PacedJob::new("from-vip"),
+        }
+    }
+
+    /// Ends the warning if the new configuration has removed its cause.
+    pub fn reconfigure(&mut self, now: Time, context: &Context) {
+        let Some(Attempt { local, .. }) = self.evidence.confirmed() else {
+            return;
+        };
+        let Context { config, host, .. } = context;
+
+        let service = setup::service_at(config, local.ip(), Protocol::Tcp, local.port());
+        if !config.vips.contains(&local.ip()) || !shares(config, host, service) {
+            self.evidence = Evidence::new(now);
         }
     }
 

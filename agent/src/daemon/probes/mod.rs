@@ -18,7 +18,7 @@ mod targets;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Link};
@@ -35,6 +35,7 @@ use onemac_rules::MacAddr;
 
 use self::counters::Counters;
 use self::reachability::Prober;
+pub use self::reachability::inherit_router_faults;
 use self::relay::RelayTestIo;
 pub use self::report::misses_large_probes;
 use self::resolution::{ProbeContext, ResolutionProbes};
@@ -111,6 +112,15 @@ impl Probes {
         let is_routed = self.monitor.relay.routed_peers().any(|peer| peer == host);
 
         (self.is_relay_mode() && has_probes) || is_routed
+    }
+
+    /// Returns the config file, or `None` in relay mode.
+    pub fn flooding_config(&self) -> Option<&Path> {
+        self.flooding_config.as_deref()
+    }
+
+    pub fn port(&self) -> u16 {
+        self.monitor.config().port
     }
 
     fn is_relay_mode(&self) -> bool {

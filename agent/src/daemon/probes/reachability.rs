@@ -18,6 +18,8 @@ use crate::daemon::context::Context;
 use crate::kernel::frames::arp_ndp::{parse_request, request};
 use crate::kernel::frames::socket::PacketSocket;
 use crate::kernel::{Kernel, PathState};
+use crate::observe::conditions::codes::network::GATEWAY_UNREACHABLE;
+use crate::observe::problems::ProblemId;
 
 /// Interval at which the list of routers is updated.
 const UPDATE: Duration = Duration::from_millis(100);
@@ -130,6 +132,27 @@ impl Probes {
             .set_routers(&routers, PerVersion { v4, v6 });
 
         check_default_routers(now, agent, kernel);
+    }
+}
+
+/// Tells the agent which faults of routers the previous agent has reported. A router that had
+/// stopped answering has never answered this agent, and a lost route has never been there.
+pub fn inherit_router_faults(agent: &mut Agent, inherited: &[ProblemId]) {
+    let unreachable: Vec<IpVersion> = inherited
+        .iter()
+        .filter(|id| id.code == GATEWAY_UNREACHABLE.id)
+        .filter_map(|id| id.subject.as_ref()?.parse().ok())
+        .map(|router| version_of(&router))
+        .collect();
+
+    for version in IpVersion::BOTH {
+        let faults = [
+            ProblemId::missing_gateway(version),
+            ProblemId::lost_return_path(version),
+        ];
+        if faults.iter().any(|id| inherited.contains(id)) || unreachable.contains(&version) {
+            agent.inherit_default_router_fault(version);
+        }
     }
 }
 

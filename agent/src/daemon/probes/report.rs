@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use onemac_core::delivery::{Arrival, IpVersion, PerVersion};
+use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{HostStatus, Node, Status};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
@@ -12,7 +12,7 @@ use onemac_decisions::delivery::relay::Outcome;
 use super::Probes;
 use crate::control::messages::ProbeAges;
 use crate::observe::conditions::codes::network::PACKET_LOSS;
-use crate::observe::conditions::{ClientFault, Condition, ProbeFault, ReportedFault};
+use crate::observe::conditions::{ClientFault, ReportedFault};
 use crate::observe::warnings::Warnings;
 
 impl Probes {
@@ -108,76 +108,6 @@ impl Probes {
         ProbeAges { v4_ms, v6_ms }
     }
 
-    /// Returns problems for hosts that are not, or may not be, receiving client traffic.
-    pub fn problems(&self, core: &Status, node: &Node) -> Vec<Condition> {
-        let alive: Vec<&HostStatus> = core.hosts.iter().filter(|host| host.alive).collect();
-
-        // A switch that has learned the cluster MAC on one port sends all traffic to that port.
-        let mut reached = alive.iter().filter(|host| !host.report.no_delivery);
-        let sole_receiver = match (reached.next(), reached.next()) {
-            (Some(host), None) if alive.len() > 2 && !self.is_relay_mode() => {
-                Some(host.name.as_str())
-            }
-            _ => None,
-        };
-
-        alive
-            .iter()
-            .filter_map(|host| self.host_fault(host, node, sole_receiver))
-            .chain(self.cluster_fault(&alive))
-            .map(Condition::Probe)
-            .collect()
-    }
-
-    fn host_fault(
-        &self,
-        status: &HostStatus,
-        node: &Node,
-        sole_receiver: Option<&str>,
-    ) -> Option<ProbeFault> {
-        let host = status.name.clone();
-        let arrival = status.report.delivery.arrival;
-
-        if !status.report.no_delivery {
-            let port = self.monitor.config().port;
-            return (arrival == Arrival::Filtered)
-                .then_some(ProbeFault::ProbesFiltered { host, port });
-        }
-
-        if arrival == Arrival::Dropped || node.grade_of(&host).has_fault() {
-            Some(ProbeFault::DroppedOnHost { host })
-        } else if let Some(receiver) = sole_receiver {
-            Some(ProbeFault::ClusterMacLearned {
-                host,
-                receiver: receiver.to_owned(),
-            })
-        } else {
-            Some(ProbeFault::HostNotReached {
-                host,
-                is_relay_mode: self.is_relay_mode(),
-            })
-        }
-    }
-
-    /// Returns a fault if no host receives the probes of an IP version. In that case, no individual
-    /// host is marked as having a delivery failure.
-    fn cluster_fault(&self, alive: &[&HostStatus]) -> Option<ProbeFault> {
-        let config = self.monitor.config();
-        let reaches_no_host = super::versions(&config.vips).iter().any(|version| {
-            alive
-                .iter()
-                .all(|host| receives_no_probes(host, alive, *version))
-        });
-        if alive.len() < 2 || !reaches_no_host {
-            return None;
-        }
-
-        Some(match self.flooding_config.clone() {
-            Some(config_file) => ProbeFault::NoHostReached { config_file },
-            None => ProbeFault::HostsIsolated { port: config.port },
-        })
-    }
-
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
     pub(super) fn warn_about_loss(&self, agent: &Agent, warnings: &Warnings) {
         warnings.set(&PACKET_LOSS, self.loss_fault(agent));
@@ -212,12 +142,4 @@ pub fn misses_large_probes(node: &Node, peer: &str) -> bool {
             ReportedFault::Known(ClientFault::LargePacketsLost { .. })
         )
     })
-}
-
-fn receives_no_probes(receiver: &HostStatus, alive: &[&HostStatus], version: IpVersion) -> bool {
-    let delivery = &receiver.report.delivery;
-    let mut senders = alive.iter().filter(|host| host.name != receiver.name);
-
-    matches!(delivery.arrival, Arrival::Unknown | Arrival::Nothing)
-        && !senders.any(|sender| delivery.receives_from(&sender.name, version))
 }

@@ -24,7 +24,8 @@ use crate::kernel::frames::responder::{Answers, Responder};
 use crate::kernel::netfilter::{Netfilter, Routes};
 use crate::kernel::{Kernel, PathState};
 use crate::observe::conditions::codes::network::{RELAYED_PACKETS_DROPPED, TRAFFIC_NOT_MOVED};
-use crate::observe::conditions::{ClientFault, KernelFault, WarningSlot};
+use crate::observe::conditions::{ClientFault, KernelFault};
+use crate::observe::problems::ProblemId;
 
 /// How long an outage must last before it is reported. A service and the receiver of its VIP do not
 /// move at quite the same time.
@@ -205,7 +206,7 @@ impl Relay {
                 .map(|error| KernelFault::ResponderFailed {
                     error: error.to_string(),
                 });
-            context.warnings.set(WarningSlot::RESPONDER, fault);
+            context.warnings.set(ProblemId::failed_responder(), fault);
             self.responder = started.ok();
         }
     }

@@ -153,7 +153,7 @@ impl RoleReporter {
     fn update_warning(&self, context: &Context) {
         context
             .warnings
-            .set(&ROLE_HOOK_FAILED, self.failures.values().next().cloned());
+            .set_all(&ROLE_HOOK_FAILED, self.failures.values().cloned());
     }
 }
 

@@ -14,9 +14,10 @@ use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Agent;
+use onemac_decisions::comparison::tally::Finding;
 use onemac_decisions::core_config::check_service;
 
-use self::problems::departed_hosts;
+use self::problems::{Detector, departed_hosts};
 use super::checks::Checks;
 use super::conntrack_scan::{ConntrackScanner, LiveConnections};
 use super::context::Context;
@@ -37,9 +38,10 @@ use crate::director::engine;
 use crate::gossip::auth::PeerSecrets;
 use crate::kernel::monitors::conntrack;
 use crate::kernel::{PathState, xdp};
+use crate::observe::conditions::codes::config::SLOW_RULESET_UPDATE;
 use crate::observe::conditions::{Condition, Severity, Text, Unhealthy, event};
 use crate::observe::overview;
-use crate::observe::problems::Problems;
+use crate::observe::problems::Detected;
 use crate::observe::status::ServiceAddress;
 
 pub struct Snapshot<'a> {
@@ -52,6 +54,7 @@ pub struct Snapshot<'a> {
     pub real_servers: &'a RealServers,
     pub housekeeping: &'a Housekeeping,
     pub probes: &'a Probes,
+    pub findings: &'a [Finding],
     pub path: &'a PathState,
     /// State of the XDP program, which drops packets before they reach the rules.
     pub xdp: xdp::XdpStatus,
@@ -101,7 +104,8 @@ impl Snapshot<'_> {
         let core = agent.status(now);
         let secrets_in_use = self.transports.socket.peer_secrets();
 
-        let Problems { raised, detected } = self.problems(&core);
+        let raised = context.warnings.conditions();
+        let detected = self.detect(&core).conditions;
         let problems: Vec<Problem> = detected
             .into_iter()
             .map(|condition| Problem {
@@ -167,6 +171,50 @@ impl Snapshot<'_> {
         }
     }
 
+    /// Returns the problems that follow from the state of the cluster.
+    pub fn detect(&self, core: &CoreStatus) -> Detected {
+        let Snapshot {
+            now,
+            context,
+            transports,
+            probes,
+            ..
+        } = *self;
+
+        let hosts = core.hosts.iter().map(|host| host.name.as_str());
+        let reachable = hosts.filter(|host| probes.is_reachable_without_frames(now, host));
+
+        let services = context.config.services.iter();
+        let forwarded = services.filter(|service| service.backends.is_some());
+        let real_servers = forwarded.map(|service| {
+            let name = service.name.as_str();
+            (name, self.real_servers.for_service(name))
+        });
+
+        let detector = Detector {
+            now,
+            config: &context.config,
+            host: &context.host,
+            agent: self.agent,
+            core,
+            lease_ms: self.lease_ms(),
+            is_stalled_by_update: context.warnings.get(&SLOW_RULESET_UPDATE).is_some(),
+            path: self.path,
+            last_frame: transports.frame_watch.last_frame_time(),
+            probe_port: probes.port(),
+            flooding_config: probes.flooding_config(),
+            reachable_without_frames: reachable.collect(),
+            rejected_datagrams: transports.refusals.recent(),
+            last_unknown_sender: transports.socket.last_unknown_sender(),
+            secret_file: context.secret_path(),
+            own_secrets: context.secrets.ids(),
+            peer_secrets: transports.socket.peer_secrets(),
+            real_servers: real_servers.collect(),
+            findings: self.findings,
+        };
+        detector.detect()
+    }
+
     fn lease_ms(&self) -> u64 {
         let until = self.agent.lease_until;
         until.map_or(0, |until| until.since(self.now).as_millis() as u64)
@@ -174,7 +222,7 @@ impl Snapshot<'_> {
 
     /// Returns the time at which a problem began.
     fn since(&self, condition: &Condition) -> String {
-        let since = self.housekeeping.problems.since(condition);
+        let since = self.context.warnings.since(condition);
         humantime::format_rfc3339_seconds(since.unwrap_or_else(SystemTime::now)).to_string()
     }
 

@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use onemac_config::ClusterConfig;
 use onemac_config::{Check, CheckKind, Keyword, PortRange, Service};
 use onemac_core::node::HostStatus;
 use onemac_core::service::Ineligible;
 use onemac_core::slices::SliceSet;
+use onemac_decisions::agent::Agent;
 
 use super::Snapshot;
 use super::problems::excluded;
@@ -87,16 +89,6 @@ impl Snapshot<'_> {
             .collect()
     }
 
-    /// Returns the latest health check error for a service on a host, if the service is unhealthy
-    /// there.
-    pub(super) fn health_reason(&self, host: &HostStatus, service: &str) -> Option<Unhealthy> {
-        if host.name == self.context.host.name {
-            self.agent.healths.unhealthy_reason(service)
-        } else {
-            host.report.health_failures.get(service).cloned()
-        }
-    }
-
     /// Returns whether a host may serve a service and, if not, why.
     pub(super) fn eligibility(&self, host: &HostStatus, service: &str) -> ServiceEligibility {
         use Exclusion::{Check, HeldDown, LinkedService, NoDelivery, Standby};
@@ -107,7 +99,7 @@ impl Snapshot<'_> {
             None if !host.report.state.is_serving() => Some(Exclusion::Absent),
             None => None,
         };
-        let reason = self.health_reason(host, service);
+        let reason = health_reason(self.agent, host, service);
         let reason = reason.as_ref();
         let moving = if host.alive {
             host.report.moving.get(service).map_or(0, SliceSet::len)
@@ -156,7 +148,7 @@ impl Snapshot<'_> {
         };
 
         let health = reason.map(|reason| {
-            if reason.is_fault() && !self.may_lack_endpoint(host, service) {
+            if reason.is_fault() && !may_lack_endpoint(&self.context.config, host, service) {
                 format!("unhealthy: {reason}")
             } else {
                 reason.to_string()
@@ -204,20 +196,15 @@ impl Snapshot<'_> {
         match reason {
             Some(Unhealthy::Pending) => CheckState::Pending,
             Some(Unhealthy::Standby(_)) => CheckState::NotPrimary,
-            Some(reason) if reason.is_fault() && self.may_lack_endpoint(host, service) => {
+            Some(reason)
+                if reason.is_fault() && may_lack_endpoint(&self.context.config, host, service) =>
+            {
                 CheckState::NoEndpoint
             }
             Some(reason) if reason.is_fault() => CheckState::Failing,
             _ if is_checked => CheckState::Passing,
             _ => CheckState::Unchecked,
         }
-    }
-
-    /// Whether a failing check is normal: a host need not have an endpoint of a forwarded service,
-    /// unless it gets clients as a last resort.
-    pub(super) fn may_lack_endpoint(&self, host: &HostStatus, service: &str) -> bool {
-        let configured = self.context.config.service(service);
-        configured.is_some_and(|service| service.forwarded) && host.ineligible.contains_key(service)
     }
 
     fn absence_reason(&self, host: &HostStatus) -> String {
@@ -262,6 +249,23 @@ impl Snapshot<'_> {
         let leader = configured.and_then(|service| service.follows.clone());
         leader.unwrap_or_else(|| service.into())
     }
+}
+
+/// Returns the latest health check error for a service on a host, if the service is unhealthy
+/// there.
+pub(super) fn health_reason(agent: &Agent, host: &HostStatus, service: &str) -> Option<Unhealthy> {
+    if host.name == agent.configs.me.name {
+        agent.healths.unhealthy_reason(service)
+    } else {
+        host.report.health_failures.get(service).cloned()
+    }
+}
+
+/// Whether a failing check is normal: a host need not have an endpoint of a forwarded service,
+/// unless it gets clients as a last resort.
+pub(super) fn may_lack_endpoint(config: &ClusterConfig, host: &HostStatus, service: &str) -> bool {
+    let configured = config.service(service);
+    configured.is_some_and(|service| service.forwarded) && host.ineligible.contains_key(service)
 }
 
 fn exclusion(ineligible: Ineligible) -> Exclusion {

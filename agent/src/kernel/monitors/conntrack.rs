@@ -90,11 +90,18 @@ pub(crate) fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
         return;
     };
 
+    let is_warning = warnings.is_open(&CONNTRACK_FULL);
+    let threshold = if is_warning {
+        CLEAR_THRESHOLD
+    } else {
+        NEARLY_FULL
+    };
+
     if count >= max {
         warnings.raise(ClientFault::ConntrackFull { max });
-    } else if count * 100 >= max * NEARLY_FULL {
+    } else if count * 100 >= max * threshold {
         warnings.raise(ClientFault::ConntrackNearlyFull { max });
-    } else if count * 100 < max * CLEAR_THRESHOLD {
+    } else {
         warnings.clear(&CONNTRACK_FULL);
     }
 }
@@ -138,6 +145,7 @@ mod tests {
         assert!(warning_at(900).contains("nearly full"));
         assert!(warning_at(1000).contains("drops new connections"));
         assert!(warning_at(1001).contains("drops new connections"));
+        assert!(warning_at(850).contains("nearly full"));
         assert!(warning_at(950).contains("nearly full"));
         assert!(warning_at(801).contains("nearly full"));
         assert_eq!(warning_at(799), "");

@@ -14,7 +14,8 @@ use onemac_decisions::delivery::versions;
 use onemac_decisions::reachability::default_router::DefaultRoutes;
 use parking_lot::Mutex;
 
-use crate::observe::conditions::{ClientFault, WarningSlot};
+use crate::observe::conditions::ClientFault;
+use crate::observe::problems::ProblemId;
 use crate::observe::warnings::Warnings;
 use crate::util::clock;
 
@@ -63,7 +64,7 @@ impl ReturnPath {
                 interface: device.into(),
                 missing,
             });
-            warnings.set(WarningSlot::return_path(is_ipv6), fault);
+            warnings.set(ProblemId::lost_return_path(version), fault);
         }
     }
 

@@ -21,7 +21,9 @@ use std::time::Duration;
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::netlink::Error;
-use onemac_rules::{DesiredState, Forward, MacAddr, ProbeArrivals, Route, Service, SliceState};
+use onemac_rules::{
+    ComparedPort, DesiredState, Forward, MacAddr, ProbeArrivals, Route, Service, SliceState,
+};
 use tokio::sync::{Notify, mpsc as async_mpsc, oneshot};
 
 use self::lease::LeaseHandle;
@@ -136,6 +138,8 @@ enum Request {
     RelayingHosts(BTreeSet<MacAddr>),
     /// Replace the routes of relay mode.
     Routes(Routes),
+    /// Replace the ports for which attempts are recorded.
+    WatchPorts(BTreeSet<ComparedPort>),
     /// Set whether the network is routed.
     NetworkRouted(bool),
     /// Read the number of packets that other machines have sent for relaying, replying with `None`
@@ -282,6 +286,16 @@ impl Netfilter {
     /// Replaces the routes of relay mode.
     pub fn set_routes(&self, routes: Routes) {
         let _ = self.requests.send(Request::Routes(routes));
+    }
+
+    /// Replaces the ports for which attempts are recorded (see [`DesiredState::watched`]).
+    pub fn watch_ports(&self, ports: BTreeSet<ComparedPort>) {
+        let _ = self.requests.send(Request::WatchPorts(ports));
+    }
+
+    /// Returns how often the rules have been installed anew.
+    pub fn installs(&self) -> u64 {
+        self.lease.installs()
     }
 
     /// Stops or resumes relaying (see [`DesiredState::is_network_routed`]).

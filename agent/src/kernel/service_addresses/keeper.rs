@@ -305,19 +305,18 @@ impl Task {
 
         let result = timeout(TIMEOUT, self.reconcile(&path.service.name)).await;
         let result = result.unwrap_or_else(|_| Err(failed!("the kernel has not replied")));
-        let fault = match result {
-            Ok(Some(fault)) => Some(fault),
-            Ok(None) => self.conflicts.values().next().cloned(),
-            Err(error) => Some(AddressFault::NotUpdated {
+        let mut faults = match result {
+            Ok(faults) => [faults, self.conflicts.values().cloned().collect()].concat(),
+            Err(error) => vec![AddressFault::NotUpdated {
                 error: error.to_string(),
-            }),
+            }],
         };
+        faults.sort_by_key(AddressFault::address);
+        faults.dedup_by_key(|fault| fault.address());
 
-        let is_ok = fault.is_none();
-        kernel.warnings.set(
-            &SERVICE_ADDRESS_FAILED,
-            fault.map(ClientFault::ServiceAddress),
-        );
+        let is_ok = faults.is_empty();
+        let faults = faults.into_iter().map(ClientFault::ServiceAddress);
+        kernel.warnings.set_all(&SERVICE_ADDRESS_FAILED, faults);
 
         self.announcements.send_due(clock::now());
         self.schedule_probe();
@@ -325,7 +324,7 @@ impl Task {
     }
 
     /// Updates the addresses together with the routes that may depend on them.
-    async fn reconcile(&mut self, service_interface: &str) -> Result<Option<AddressFault>> {
+    async fn reconcile(&mut self, service_interface: &str) -> Result<Vec<AddressFault>> {
         let kernel = Arc::clone(&self.kernel);
         let mut routes = kernel.service_routes.lock().await;
         let wanted = self
@@ -340,33 +339,34 @@ impl Task {
             tracing::info!("removed the {route}");
         }
 
-        let fault = self.reconcile_addresses(service_interface, &routes).await;
+        let faults = self.reconcile_addresses(service_interface, &routes).await;
 
         routes.add(&kernel.links, &wanted, &kernel.warnings).await;
         kernel
             .has_service_routes
             .store(!routes.is_empty(), Ordering::Relaxed);
-        removed.and(fault)
+        removed.and(faults)
     }
 
     /// Adds the addresses for which this host is active, removes the agent's other service
-    /// addresses, and updates which ones are announced. Returns the first fault.
+    /// addresses, and updates which ones are announced. Returns the faults.
     async fn reconcile_addresses(
         &mut self,
         service_interface: &str,
         routes: &ServiceRoutes,
-    ) -> Result<Option<AddressFault>> {
+    ) -> Result<Vec<AddressFault>> {
         let inventory = Inventory::read().await?;
         let removed = inventory.remove_except(&self.fenced.active).await;
         for address in removed.iter().flatten() {
             tracing::info!("removed the {address}");
         }
 
-        let mut fault = self
+        let mut faults: Vec<_> = self
             .fenced
             .all
             .iter()
-            .find_map(|entry| inventory.local_conflict(entry));
+            .filter_map(|entry| inventory.local_conflict(entry))
+            .collect();
         let previously_held = std::mem::take(&mut self.held);
         let mut senders = BTreeMap::new();
 
@@ -390,7 +390,7 @@ impl Task {
                     .remove_with_source(&self.kernel.links, entry.address)
                     .await;
                 if let Err(errno) = inventory.add(entry, interface.index).await {
-                    fault = fault.or(Some(not_added(entry, errno)));
+                    faults.push(not_added(entry, errno));
                     continue;
                 }
             }
@@ -410,7 +410,7 @@ impl Task {
         self.announcements.set(clock::now(), senders);
         // A failed removal is returned only now, so that it does not keep addresses from being
         // added.
-        removed.map(|_| fault)
+        removed.map(|_| faults)
     }
 
     fn report_added(&self, entry: &ServiceAddress, previously_held: &[ServiceAddress]) {

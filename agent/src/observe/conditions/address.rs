@@ -32,6 +32,15 @@ pub enum AddressFault {
 }
 
 impl AddressFault {
+    pub fn address(&self) -> Option<IpAddr> {
+        match self {
+            Self::OnThisHost { address, .. }
+            | Self::OnOtherMachine { address, .. }
+            | Self::Ipv6Disabled { address, .. } => Some(*address),
+            Self::NotUpdated { .. } => None,
+        }
+    }
+
     pub fn text(&self) -> Text {
         match self {
             Self::OnThisHost {

@@ -25,7 +25,7 @@ const CONNTRACK_ADVICE: &str = "raise the sysctl net.netfilter.nf_conntrack_max,
                                 net.netfilter.nf_conntrack_tcp_timeout_time_wait; `onemac explain \
                                 conntrack-full` says how to keep that after a reboot";
 
-/// A fault that affects this host's clients or soon will. It is critical, and every host shows it.
+/// A fault that affects this host's clients or soon will. Every host shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientFault {
     Ipv6Unavailable(Ipv6Fault),

@@ -3,13 +3,14 @@
 //! Detection code builds a [`Condition`]. Its [`Code`], [`Severity`] and subject are
 //! machine-readable. Its text is only for display, and nothing may depend on it.
 //!
-//! - `codes` is the table of stable codes, with the explanations that `onemac explain` prints.
+//! - `codes` is the table of stable codes, with how each is handled and what `onemac explain`
+//!   prints.
 //! - `text` formats the conditions of the cluster as text, delegating two groups of them to `hold`
 //!   and `rotation`.
-//! - `local`, `kernel`, `client`, `address`, `firewall`, `load`, `probe` and `server` each have the
-//!   conditions and messages of one area.
+//! - `local`, `kernel`, `client`, `address`, `firewall`, `load`, `comparison`, `probe` and
+//!   `server` each have the conditions and messages of one area.
 //! - `peer` encodes and decodes the faults that hosts report to each other.
-//! - `warning_slot` identifies the warnings that replace each other.
+//! - `policy` has the few cases in which a condition departs from its code's row.
 //! - `status` converts conditions to the entries of the status.
 //! - `event` formats the core's events.
 //! - `reference` renders the table for the terminal and for the manual.
@@ -17,6 +18,7 @@
 mod address;
 mod client;
 pub mod codes;
+mod comparison;
 pub mod event;
 mod firewall;
 mod hold;
@@ -24,13 +26,13 @@ mod kernel;
 mod load;
 mod local;
 mod peer;
+mod policy;
 mod probe;
 pub mod reference;
 mod rotation;
 mod server;
 mod status;
 mod text;
-mod warning_slot;
 
 use onemac_core::node::HoldReason;
 
@@ -40,6 +42,7 @@ pub use self::address::AddressFault;
 pub use self::client::{ClientFault, Ipv6Fault, LocalConflict};
 pub use self::codes::Code;
 use self::codes::{cluster, config, network, service};
+pub use self::comparison::FailingHost;
 pub use self::firewall::{DropDetails, FirewallFault, Traffic};
 pub use self::hold::HoldContext;
 pub use self::kernel::KernelFault;
@@ -51,7 +54,6 @@ pub use self::probe::relay::switch_to_relay_mode;
 pub use self::rotation::RotationStage;
 pub use self::server::ServerFault;
 pub use self::text::{Text, subject_state};
-pub use self::warning_slot::WarningSlot;
 use crate::config::secret::SecretId;
 
 /// A problem with the cluster or with this host.
@@ -146,6 +148,8 @@ pub enum Condition {
         reason: String,
         failover: Failover,
     },
+    /// A host fails its clients while its peers serve theirs.
+    FailsClients(FailingHost),
     /// A real server's health check is failing.
     RealServerUnhealthy {
         service: String,
@@ -267,6 +271,7 @@ impl Condition {
             Self::LastResort { .. } => &service::LAST_RESORT,
             Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
             Self::RealServerUnhealthy { .. } => &service::REAL_SERVER_UNHEALTHY,
+            Self::FailsClients(_) => &service::HOST_FAILS_CLIENTS,
             Self::Load(fault) => fault.code(),
             Self::Local(fault) => fault.code(),
             Self::Kernel(fault) => fault.code(),
@@ -278,58 +283,6 @@ impl Condition {
             Self::SecretRotation { .. } => &config::SECRET_ROTATION,
             Self::MixedVersions { .. } => &config::MIXED_VERSIONS,
             Self::LeavingLosesQuorum { .. } => &cluster::LEAVING_LOSES_QUORUM,
-        }
-    }
-
-    pub fn severity(&self) -> Severity {
-        match self {
-            Self::ServiceUnhealthy {
-                failover: Failover::Moved,
-                ..
-            }
-            | Self::Client(ClientFault::ConnectsFromVip { .. })
-            | Self::Client(ClientFault::Misdirected {
-                is_relayed: true, ..
-            }) => Severity::Warning,
-
-            Self::Held { outage: true, .. }
-            | Self::HostDown {
-                partitioned: true, ..
-            }
-            | Self::Load(LoadFault::Overloaded {
-                is_critical: true, ..
-            })
-            | Self::LeaseExpired
-            | Self::Client(_)
-            | Self::ServiceUnserved { .. }
-            | Self::ServiceUnhealthy { .. } => Severity::Critical,
-            Self::Probe(fault) if fault.is_critical() => Severity::Critical,
-
-            Self::MixedVersions { .. }
-            | Self::LeavingLosesQuorum { .. }
-            | Self::HostLeft {
-                is_overdue: false, ..
-            }
-            | Self::ConfigFileChanged { .. }
-            | Self::Server(_)
-            | Self::ConfigAdvice(_) => Severity::Notice,
-
-            Self::Peer { fault, .. } => fault.severity(),
-            _ => Severity::Warning,
-        }
-    }
-
-    /// Returns the slot that this condition occupies as a warning.
-    pub fn slot(&self) -> WarningSlot {
-        match self {
-            Self::Held { .. } => WarningSlot::HELD,
-            Self::Local(LocalFault::OverridesNotSaved { .. }) => WarningSlot::OVERRIDES,
-            Self::Local(LocalFault::HeartbeatNotSent { .. }) => WarningSlot::HEARTBEAT_SENDING,
-            Self::Kernel(KernelFault::ResponderFailed { .. }) => WarningSlot::RESPONDER,
-            Self::Client(ClientFault::ReturnPathLost { is_ipv6, .. }) => {
-                WarningSlot::return_path(*is_ipv6)
-            }
-            _ => self.code().into(),
         }
     }
 }

@@ -90,10 +90,7 @@ impl ReportedFault {
     /// Returns the severity that the fault has on the host that reports it, as far as is known.
     pub(super) fn severity(&self) -> Severity {
         match self {
-            // On its own host, a failed hook is a `LocalFault`.
-            Self::Known(ClientFault::RoleHookFailed { .. }) | Self::Unknown | Self::Text(_) => {
-                Severity::Warning
-            }
+            Self::Unknown | Self::Text(_) => Severity::Warning,
             Self::Known(fault) => Condition::Client(fault.clone()).severity(),
         }
     }

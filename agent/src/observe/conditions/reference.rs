@@ -22,13 +22,24 @@ pub fn list() -> String {
 
 /// Returns the explanation of one code.
 pub fn explain(code: &Code) -> String {
-    let meaning = paragraph(code.meaning);
-    let action = paragraph(&format!("What to do: {}", code.action));
+    let meaning = paragraph(code.meaning, WIDTH);
+    let action = paragraph(&format!("What to do: {}", code.action), WIDTH);
     format!("{}: {}\n\n{meaning}\n\n{action}\n", code.id, code.title)
 }
 
-fn paragraph(text: &str) -> String {
-    wrap_words(text.split(' '), WIDTH, 0).join("\n")
+/// Wraps a paragraph, and the items of the list that follows it.
+fn paragraph(text: &str, width: usize) -> String {
+    let (prose, list) = text.split_once('\n').unwrap_or((text, ""));
+    let mut wrapped = wrap_words(prose.split(' '), width, 0).join("\n");
+    if !list.is_empty() {
+        wrapped.push('\n');
+    }
+
+    for item in list.lines() {
+        wrapped.push('\n');
+        wrapped += &wrap_words(item.split(' '), width - 2, 0).join("\n  ");
+    }
+    wrapped
 }
 
 #[cfg(test)]
@@ -50,7 +61,7 @@ that explains why the local host is not serving has the kind `holds back` instea
 ";
 
     fn page() -> String {
-        let paragraph = |text: &str| wrap_words(text.split(' '), 120, 0).join("\n");
+        let paragraph = |text: &str| paragraph(text, 120);
         let mut page = INTRODUCTION.to_owned();
         for (heading, codes) in SECTIONS {
             page += &format!("\n## {heading}\n\n| Code | Summary | `kind` |\n|---|---|---|\n");

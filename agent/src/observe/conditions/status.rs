@@ -7,12 +7,15 @@ impl Condition {
     /// Returns the affected host, service or real server, for conditions that can apply to several
     /// of them at once.
     fn subject(&self) -> Option<Subject> {
-        let state = self.slot().kind();
+        let state = self.kind();
         match self {
             Self::HostDown { host, .. } => Some(Subject::host(host, state)),
             Self::ServiceUnserved { service }
             | Self::Load(LoadFault::Overloaded { service, .. }) => {
                 Some(Subject::service(service, state))
+            }
+            Self::FailsClients(failing) => {
+                Some(Subject::service(&failing.port.service, state).on(&failing.host))
             }
             Self::ServiceUnhealthy {
                 service,
@@ -46,7 +49,7 @@ impl From<Condition> for Problem {
             code: condition.code().id.into(),
             what,
             advice,
-            kind: condition.slot().kind().into(),
+            kind: condition.kind().into(),
             urgent: condition.severity() == Severity::Critical,
             about: condition.subject(),
             cause: cause.map(|code| code.id.into()),

@@ -41,6 +41,7 @@ impl Condition {
             Self::Probe(fault) => fault.text(),
             Self::Server(fault) => fault.text(),
             Self::Load(fault) => fault.text(),
+            Self::FailsClients(failing) => failing.text(),
             Self::Peer { hosts, fault } => fault.text(hosts),
             Self::ConfigAdvice(text) => text.clone(),
             Self::SecretRotation {

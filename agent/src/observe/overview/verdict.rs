@@ -9,42 +9,9 @@ use super::{
     Role, Standing, active_hosts, group_by, host_role, main_services, sees_no_active_host,
 };
 use crate::config::setup::DEFAULT_SERVICE;
-use crate::observe::conditions::codes::{Code, cluster, config, host, network, service};
+use crate::observe::conditions::codes::{Code, Effect, cluster, network, service};
 use crate::observe::status::{CheckState, Service, State, Status, Warning};
 use crate::util::names::join_with_and;
-
-/// Warnings that, unless they are urgent, leave the clients of the active hosts alone. Any other
-/// warning casts doubt on whether they are served.
-const HARMLESS_TO_CLIENTS: &[&Code] = &[
-    &cluster::HOST_DOWN,
-    &cluster::HOST_LEFT,
-    &cluster::HOST_NEVER_SEEN,
-    &cluster::HOST_JOINING,
-    &cluster::HOST_SLOW,
-    &cluster::HOST_CANNOT_RECEIVE,
-    &cluster::STARTING,
-    &cluster::HELD_DOWN,
-    &config::CONFIG_MISMATCH,
-    &config::CONFIG_PENDING,
-    &config::HOST_NOT_IN_CONFIG,
-    &config::SECRET_ROTATION,
-    &config::SECRET_REUSED,
-    &config::SLOW_RULESET_UPDATE,
-    &service::SERVICE_UNHEALTHY,
-    &service::LAST_RESORT,
-    &service::REAL_SERVER_UNHEALTHY,
-    &service::IPVS_SYNC_FAILED,
-    &network::GOSSIP_REJECTED,
-    &network::BACKUP_HEARTBEAT_FAILED,
-    &host::EVENT_HOOK_FAILED,
-    &host::LOG_LINES_DROPPED,
-    &host::MEMORY_NOT_LOCKED,
-    &host::METRICS_UNAVAILABLE,
-    &host::RECORDING_STOPPED,
-    &host::RUN_DIRECTORY_SLOW,
-    &host::STATE_NOT_SAVED,
-    &host::THREAD_RESTARTED,
-];
 
 /// Warnings that say no more than the role of the host does.
 const EXPLAINED_BY_ROLE: &[&Code] = &[
@@ -233,13 +200,23 @@ fn urgent_warning(status: &Status) -> Option<Verdict> {
 }
 
 fn possibly_harmful_warning(status: &Status) -> Option<Verdict> {
-    let warning = first_warning_except(status, HARMLESS_TO_CLIENTS)?;
+    let warning = status
+        .warnings
+        .iter()
+        .find(|warning| !is_harmless(warning))?;
     let text = format!(
         "{}, but some may be failing: {}",
         assignment(status, "go to"),
         title(warning)
     );
     Some(Verdict::new(Level::Warning, text))
+}
+
+/// Whether a warning that is not urgent leaves the clients of the active hosts alone. One with a
+/// code from a later release may not.
+fn is_harmless(warning: &Warning) -> bool {
+    let code = warning.cause.as_ref().unwrap_or(&warning.code);
+    Code::find(code).is_some_and(|code| code.effect == Effect::Harmless)
 }
 
 /// Returns the verdict for a cluster in which nothing suggests that clients fail.

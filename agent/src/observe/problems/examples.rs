@@ -7,6 +7,7 @@ use std::time::Duration;
 use onemac_config::Role;
 use onemac_core::delivery::IpVersion;
 use onemac_core::node::HoldReason;
+use onemac_decisions::comparison::ports::Port;
 use onemac_decisions::delivery::relay::Cause;
 use onemac_decisions::delivery::return_path::Missing;
 use onemac_decisions::overload::SignalError;
@@ -211,6 +212,12 @@ fn services() -> Vec<Condition> {
         unhealthy(Failover::Moved),
         unhealthy(Failover::NoHealthyHost),
         RealServerUnhealthy { service: web(), server: text(), reason: text() },
+        FailsClients(FailingHost {
+            host: peer(),
+            port: Port { service: web(), number: 80, is_udp: false, is_ipv6: false },
+            evidence: Default::default(),
+            other_ports: Vec::new(),
+        }),
         overloaded(false),
         overloaded(true),
         Load(LoadFault::NoSignal { service: web(), error: SignalError::NoPorts }),

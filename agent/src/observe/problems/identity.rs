@@ -2,7 +2,8 @@
 
 use onemac_core::delivery::IpVersion;
 
-use crate::observe::conditions::{Condition, LoadFault, ProbeFault, WarningSlot};
+use crate::observe::conditions::codes::{host, network};
+use crate::observe::conditions::{ClientFault, Code, Condition, LoadFault, LocalFault, ProbeFault};
 
 /// A problem's code and subject. Its events have keys of the same names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,11 +19,54 @@ pub struct ProblemId {
 impl ProblemId {
     /// Identifies a condition, which must have been [split by host](split_by_host).
     pub fn of(condition: &Condition, me: &str) -> Self {
+        let code = condition.code();
+        let scope = Scope::of(condition);
+        let unusual_kind = Some(condition.kind()).filter(|kind| *kind != code.usual_kind());
+
         ProblemId {
-            code: condition.code().id.into(),
-            host: host(condition).filter(|host| host != me),
-            service: service(condition).cloned(),
-            subject: subject(condition),
+            code: code.id.into(),
+            host: scope.host.filter(|host| *host != me).map(Into::into),
+            service: scope.service.map(Into::into),
+            subject: scope.subject.or(unusual_kind.map(Into::into)),
+        }
+    }
+
+    pub fn unsaved_overrides() -> Self {
+        Self::second_kind(&host::STATE_NOT_SAVED)
+    }
+
+    pub fn failed_responder() -> Self {
+        Self::second_kind(&network::DATA_PATH_DOWN)
+    }
+
+    pub fn lost_return_path(version: IpVersion) -> Self {
+        match version {
+            IpVersion::V4 => Self::from(&network::RETURN_PATH_LOST),
+            IpVersion::V6 => Self::second_kind(&network::RETURN_PATH_LOST),
+        }
+    }
+
+    pub fn missing_gateway(version: IpVersion) -> Self {
+        ProblemId {
+            subject: Some(version_name(version).into()),
+            ..Self::from(&network::NO_DEFAULT_GATEWAY)
+        }
+    }
+
+    fn second_kind(code: &Code) -> Self {
+        ProblemId {
+            subject: Some(code.kinds[1].into()),
+            ..code.into()
+        }
+    }
+}
+
+/// Identifies the problem of this host as a whole that has this code.
+impl From<&Code> for ProblemId {
+    fn from(code: &Code) -> Self {
+        ProblemId {
+            code: code.id.into(),
+            ..ProblemId::default()
         }
     }
 }
@@ -57,59 +101,120 @@ fn listed_peers(condition: &mut Condition) -> Option<&mut Vec<String>> {
     }
 }
 
-fn host(condition: &Condition) -> Option<String> {
-    match condition {
-        Condition::HostDown { host, .. }
-        | Condition::HostLeft { host, .. }
-        | Condition::LastResort { host, .. }
-        | Condition::ServiceUnhealthy { host, .. }
-        | Condition::Probe(
+/// What a condition is about.
+#[derive(Default)]
+struct Scope<'a> {
+    host: Option<&'a str>,
+    service: Option<&'a str>,
+    subject: Option<String>,
+}
+
+impl<'a> Scope<'a> {
+    fn of(condition: &'a Condition) -> Self {
+        let whole = Scope::default();
+        match condition {
+            Condition::HostDown { host, .. } | Condition::HostLeft { host, .. } => whole.host(host),
+            Condition::NeverSeen { hosts, .. }
+            | Condition::Joining { hosts }
+            | Condition::CannotReceive { hosts }
+            | Condition::SmallMtu { hosts }
+            | Condition::NotOnSegment { hosts, .. }
+            | Condition::ProtocolMismatch { hosts }
+            | Condition::SecretMismatch { hosts }
+            | Condition::ConfigMismatch { hosts, .. }
+            | Condition::UnlistedHosts { hosts, .. } => whole.only_host(hosts),
+            Condition::Peer { hosts, fault } => Scope {
+                subject: fault.code().map(|code| code.id.into()),
+                ..whole.only_host(hosts)
+            },
+
+            Condition::ServiceUnserved { service }
+            | Condition::Local(LocalFault::RoleHookFailed { service, .. })
+            | Condition::Load(
+                LoadFault::Overloaded { service, .. } | LoadFault::NoSignal { service, .. },
+            ) => whole.service(service),
+            Condition::LastResort { host, service, .. }
+            | Condition::ServiceUnhealthy { host, service, .. } => {
+                whole.host(host).service(service)
+            }
+            Condition::FailsClients(failing) => {
+                whole.host(&failing.host).service(&failing.port.service)
+            }
+            Condition::RealServerUnhealthy {
+                service, server, ..
+            } => whole.service(service).subject(server),
+
+            Condition::Client(ClientFault::ServiceRoute { route, .. }) => whole.subject(route),
+            Condition::Client(ClientFault::ServiceAddress(fault)) => Scope {
+                subject: fault.address().map(|address| address.to_string()),
+                ..whole
+            },
+            Condition::Probe(fault) => Self::of_probe(fault),
+
+            Condition::Held { .. }
+            | Condition::LeaseExpired
+            | Condition::NoAgreement { .. }
+            | Condition::SlowPeers { .. }
+            | Condition::RejectedDatagrams { .. }
+            | Condition::UndecodableMessages { .. }
+            | Condition::ConfigPendingOnPeers { .. }
+            | Condition::ConfigPendingHere { .. }
+            | Condition::ConfigFileChanged { .. }
+            | Condition::ConfigAdvice(_)
+            | Condition::SecretRotation { .. }
+            | Condition::MixedVersions { .. }
+            | Condition::LeavingLosesQuorum { .. }
+            | Condition::Server(_)
+            | Condition::Local(_)
+            | Condition::Kernel(_)
+            | Condition::Client(_) => whole,
+        }
+    }
+
+    fn of_probe(fault: &'a ProbeFault) -> Self {
+        let whole = Scope::default();
+        match fault {
             ProbeFault::HostNotReached { host, .. }
             | ProbeFault::ClusterMacLearned { host, .. }
             | ProbeFault::DroppedOnHost { host }
-            | ProbeFault::NoDefaultGateway { host, .. }
-            | ProbeFault::ProbesFiltered { host, .. }
-            | ProbeFault::RepliesBlocked { host, .. },
-        ) => Some(host.clone()),
-        _ => listed_peers(&mut condition.clone())?.pop(),
+            | ProbeFault::RepliesBlocked { host, .. } => whole.host(host),
+            ProbeFault::NoDefaultGateway { host, version, .. } => {
+                whole.host(host).subject(version_name(*version))
+            }
+            ProbeFault::ProbesFiltered { host, .. } => whole.host(host).subject("probes"),
+            ProbeFault::RelayUnavailable { .. } => whole.subject("probes"),
+            ProbeFault::ForeignHost { vip, .. } => whole.subject(vip),
+            ProbeFault::GatewayUnreachable { router, .. } => whole.subject(router),
+            ProbeFault::NoHostReached { .. } | ProbeFault::HostsIsolated { .. } => {
+                whole.subject("all hosts")
+            }
+        }
+    }
+
+    fn host(mut self, host: &'a str) -> Self {
+        self.host = Some(host);
+        self
+    }
+
+    fn only_host(mut self, hosts: &'a [String]) -> Self {
+        self.host = hosts.first().map(String::as_str);
+        self
+    }
+
+    fn service(mut self, service: &'a str) -> Self {
+        self.service = Some(service);
+        self
+    }
+
+    fn subject(mut self, subject: &str) -> Self {
+        self.subject = Some(subject.into());
+        self
     }
 }
 
-fn service(condition: &Condition) -> Option<&String> {
-    match condition {
-        Condition::ServiceUnserved { service }
-        | Condition::LastResort { service, .. }
-        | Condition::ServiceUnhealthy { service, .. }
-        | Condition::RealServerUnhealthy { service, .. }
-        | Condition::Load(
-            LoadFault::Overloaded { service, .. } | LoadFault::NoSignal { service, .. },
-        ) => Some(service),
-        _ => None,
-    }
-}
-
-fn subject(condition: &Condition) -> Option<String> {
-    let slot = condition.slot();
-    let subject = match condition {
-        Condition::RealServerUnhealthy { server, .. } => server,
-        Condition::Peer { fault, .. } => fault.code()?.id,
-        Condition::Probe(fault) => probe_subject(fault)?,
-        _ if slot != WarningSlot::from(condition.code()) => slot.kind(),
-        _ => return None,
-    };
-    Some(subject.into())
-}
-
-fn probe_subject(fault: &ProbeFault) -> Option<&str> {
-    match fault {
-        ProbeFault::ForeignHost { vip, .. } => Some(vip),
-        ProbeFault::GatewayUnreachable { router, .. } => Some(router),
-        ProbeFault::NoDefaultGateway { version, .. } => Some(match version {
-            IpVersion::V4 => "IPv4",
-            IpVersion::V6 => "IPv6",
-        }),
-        ProbeFault::NoHostReached { .. } | ProbeFault::HostsIsolated { .. } => Some("all hosts"),
-        ProbeFault::ProbesFiltered { .. } | ProbeFault::RelayUnavailable { .. } => Some("probes"),
-        _ => None,
+fn version_name(version: IpVersion) -> &'static str {
+    match version {
+        IpVersion::V4 => "IPv4",
+        IpVersion::V6 => "IPv6",
     }
 }

@@ -1,7 +1,11 @@
-//! Follows the problems that the status shows over time, so that the log and the events agree with
-//! it. Like the decision code, it takes the time as an argument.
+//! Follows the problems that the status shows over time, and decides about all their events. Like
+//! the decision code, it takes the time as an argument.
+//!
+//! A subsystem *raises* a fault of its own and clears it again. The other problems are *detected*
+//! anew every second from the state of the cluster.
 
 mod identity;
+mod raised;
 mod record;
 mod reporting;
 
@@ -12,28 +16,32 @@ use onemac_core::time::Time;
 
 pub use self::identity::ProblemId;
 use self::identity::split_by_host;
+pub use self::raised::Announcement;
+use self::raised::Raised;
 use self::record::Record;
 use self::reporting::Reporting;
-pub use self::reporting::{end_event, start_event};
 use super::conditions::Condition;
+use super::conditions::codes::Delay;
 use super::events::{Event, Kind, NewEvent};
 
 /// The most time that one update accounts for. An agent that was paused has observed nothing.
 const MAX_STEP: Duration = Duration::from_secs(2);
 
-/// Everything that is wrong at one moment.
+/// What the state of the cluster shows at one moment.
 #[derive(Debug, Default)]
-pub struct Problems {
-    /// The [warnings](super::warnings) of this agent's subsystems, which get their events at once.
-    pub raised: Vec<Condition>,
-    /// The conditions that follow from the state of the cluster.
-    pub detected: Vec<Condition>,
+pub struct Detected {
+    pub conditions: Vec<Condition>,
+    /// The peers that are stopping, or have just stopped. If they are only being restarted, their
+    /// problems will be back.
+    pub stopping_hosts: Vec<String>,
 }
 
 /// Knows since when each problem has existed, and which problems have been reported.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ProblemTracker {
     me: String,
+    raised: BTreeMap<ProblemId, Raised>,
+    /// The detected problems, and those of earlier agents that have not been found again.
     records: BTreeMap<ProblemId, Record>,
     updated_at: Time,
 }
@@ -62,63 +70,120 @@ impl ProblemTracker {
 
         ProblemTracker {
             me: me.into(),
+            raised: BTreeMap::new(),
             records,
             updated_at: now,
         }
     }
 
-    /// Returns when a problem began, or `None` if that was after the last update.
-    pub fn since(&self, condition: &Condition) -> Option<SystemTime> {
-        let parts = split_by_host(condition.clone());
-        let ids = parts.iter().map(|part| ProblemId::of(part, &self.me));
-        ids.filter_map(|id| self.records.get(&id)?.since()).min()
+    /// Returns the problems that an earlier agent has reported, and this one has not seen yet.
+    pub fn inherited(&self) -> impl Iterator<Item = &ProblemId> {
+        let records = self.records.iter();
+        records.filter_map(|(id, record)| record.is_inherited().then_some(id))
     }
 
-    /// Records the current problems, and returns the events that are due. Call this about once per
+    pub fn raised(&self) -> impl Iterator<Item = (&ProblemId, &Condition)> {
+        let raised = self.raised.iter();
+        raised.map(|(id, raised)| (id, &raised.condition))
+    }
+
+    /// Returns when a problem began, or `None` if that was after the last update.
+    pub fn since(&self, condition: &Condition) -> Option<SystemTime> {
+        let since = |part| {
+            let id = ProblemId::of(&part, &self.me);
+            match self.raised.get(&id) {
+                Some(raised) => Some(raised.since),
+                None => self.records.get(&id)?.since(),
+            }
+        };
+
+        let parts = split_by_host(condition.clone());
+        parts.into_iter().filter_map(since).min()
+    }
+
+    /// Raises a warning, or changes its details. It lasts until it is cleared or expires.
+    pub fn raise(
+        &mut self,
+        now: Time,
+        wall_time: SystemTime,
+        condition: Condition,
+        expires_at: Option<Time>,
+    ) -> Option<Announcement> {
+        let id = ProblemId::of(&condition, &self.me);
+        if let Some(raised) = self.raised.get_mut(&id) {
+            raised.expires_at = expires_at;
+            return raised.change(now, &id, condition);
+        }
+
+        let since = self.take_inherited(&id).unwrap_or(wall_time);
+        let raised = Raised::new(condition, since, expires_at);
+        let start = raised.start(&id);
+        self.raised.insert(id, raised);
+        Some(start)
+    }
+
+    /// Forgets an earlier agent's record of a warning that is raised again, and returns its start.
+    fn take_inherited(&mut self, id: &ProblemId) -> Option<SystemTime> {
+        self.records.get(id).filter(|it| it.is_inherited())?;
+        self.records.remove(id)?.since()
+    }
+
+    pub fn clear(&mut self, id: &ProblemId) -> Option<Announcement> {
+        Some(self.raised.remove(id)?.end(id))
+    }
+
+    /// Clears the raised warnings that have expired.
+    pub fn expire(&mut self, now: Time) -> Vec<Announcement> {
+        let mut ends = Vec::new();
+        self.raised.retain(|id, raised| {
+            let has_expired = raised.expires_at.is_some_and(|at| now >= at);
+            if has_expired {
+                ends.push(raised.end(id));
+            }
+            !has_expired
+        });
+        ends
+    }
+
+    /// Records the detected problems, and returns the events that are due. Call this about once per
     /// second.
     pub fn update(
         &mut self,
         now: Time,
         wall_time: SystemTime,
-        problems: Problems,
+        detected: Detected,
     ) -> Vec<NewEvent> {
         let step = now.since(self.updated_at).min(MAX_STEP);
         self.updated_at = now;
 
-        let current = self.identify(problems);
-        let mut events = self.update_absent(step, &current);
+        let parts = detected.conditions.into_iter().flat_map(split_by_host);
+        let current: ProblemsById = parts
+            .map(|condition| (ProblemId::of(&condition, &self.me), condition))
+            .collect();
+        let mut events = self.update_absent(step, &current, &detected.stopping_hosts);
 
-        for (id, (condition, reporting)) in current {
+        for (id, condition) in current {
             let record = self
                 .records
                 .entry(id.clone())
                 .and_modify(|record| record.mark_present(step, wall_time, condition.severity()))
                 .or_insert_with(|| Record::new(wall_time));
+            let reporting = Reporting::from(condition.delay(&self.me));
             events.extend(record.report_start(&id, &condition, reporting));
         }
         events
     }
 
-    fn identify(&self, problems: Problems) -> ProblemsById {
-        let mut by_id = ProblemsById::new();
-        for condition in problems.raised {
-            let id = ProblemId::of(&condition, &self.me);
-            by_id.insert(id, (condition, Reporting::Nothing));
-        }
-
-        for condition in problems.detected.into_iter().flat_map(split_by_host) {
-            let id = ProblemId::of(&condition, &self.me);
-            let reporting = Reporting::of(&condition, &self.me);
-            by_id.insert(id, (condition, reporting));
-        }
-        by_id
-    }
-
-    fn update_absent(&mut self, step: Duration, current: &ProblemsById) -> Vec<NewEvent> {
+    fn update_absent(
+        &mut self,
+        step: Duration,
+        current: &ProblemsById,
+        stopping_hosts: &[String],
+    ) -> Vec<NewEvent> {
         // A host that is kept out of the cluster cannot tell whether the other problems are over.
         let is_held = current
             .values()
-            .any(|(_, reporting)| *reporting == Reporting::Hold);
+            .any(|condition| condition.delay(&self.me) == Delay::Hold);
 
         let mut events = Vec::new();
         for (id, record) in &mut self.records {
@@ -126,7 +191,11 @@ impl ProblemTracker {
                 continue;
             }
 
-            record.mark_absent(step);
+            let is_host_stopping = id
+                .host
+                .as_ref()
+                .is_some_and(|it| stopping_hosts.contains(it));
+            record.mark_absent(step, is_host_stopping);
             if !is_held || record.is_hold() {
                 events.extend(record.report_end(id));
             }
@@ -137,7 +206,7 @@ impl ProblemTracker {
     }
 }
 
-type ProblemsById = BTreeMap<ProblemId, (Condition, Reporting)>;
+type ProblemsById = BTreeMap<ProblemId, Condition>;
 
 #[cfg(test)]
 mod examples;

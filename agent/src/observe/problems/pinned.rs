@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use onemac_core::time::Time;
 
-use super::{ProblemTracker, Problems, examples};
+use super::{Detected, ProblemId, examples};
+use crate::observe::conditions::codes::Delay;
 use crate::observe::conditions::{Code, Condition};
 use crate::observe::events::{Event, Events};
 use crate::observe::status::Warning;
@@ -20,7 +21,6 @@ const PHASE_S: u64 = 100;
 fn course(condition: &Condition, is_raised: bool) -> String {
     let events = Events::new("c", "me");
     let warnings = Warnings::new(events.clone());
-    let mut tracker = ProblemTracker::new(Time(0), "me", []);
 
     let Warning { code, kind, .. } = condition.clone().into();
     let mut text = format!("{code}, kind {kind:?}, {:?}\n", condition.severity());
@@ -29,17 +29,13 @@ fn course(condition: &Condition, is_raised: bool) -> String {
         let last_id = events.last_id();
         let present = (second < PHASE_S).then(|| condition.clone());
 
-        let mut problems = Problems::default();
+        let mut detected = Detected::default();
         if is_raised {
-            warnings.set(condition.slot(), present);
-            problems.raised = warnings.conditions();
+            warnings.set(ProblemId::of(condition, "me"), present);
         } else {
-            problems.detected.extend(present);
+            detected.conditions.extend(present);
         }
-        let now = Time(0) + Duration::from_secs(second);
-        for event in tracker.update(now, SystemTime::now(), problems) {
-            events.emit(event);
-        }
+        warnings.update(Time(0) + Duration::from_secs(second), detected);
 
         for event in events.after(last_id) {
             text += &format!("    after {} s: {}\n", second % PHASE_S, keys(&event));
@@ -84,5 +80,14 @@ fn every_code_has_an_example() {
 
     for code in Code::all() {
         assert!(covered.contains(code.id), "{}", code.id);
+    }
+}
+
+/// The tracker reports a raised warning at once, so no row may promise otherwise.
+#[test]
+fn raised_warnings_have_no_delay() {
+    for condition in examples::raised() {
+        let delay = condition.delay("me");
+        assert!(matches!(delay, Delay::None | Delay::Never), "{condition:?}");
     }
 }

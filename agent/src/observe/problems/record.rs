@@ -1,9 +1,12 @@
-//! The course of one problem, and the events that follow from it.
+//! The course of one detected or inherited problem, and the events that follow from it.
 
 use std::time::{Duration, SystemTime};
 
 use super::ProblemId;
-use super::reporting::{HOLD_DELAY, Reporting, START_DELAY, end_event, start_event};
+use super::reporting::{
+    HOLD_DELAY, Reporting, START_DELAY, end_event, escalation_event, start_event,
+};
+use crate::observe::conditions::codes::Detection;
 use crate::observe::conditions::{Code, Condition, Severity};
 use crate::observe::events::{Kind, NewEvent};
 use crate::util::names::format_age;
@@ -23,6 +26,8 @@ const END_DELAYS: [Duration; 5] = [
 pub(super) const MEMORY: Duration = Duration::from_secs(60 * 60);
 /// Time for a new agent to find the problems that the previous one had.
 pub(super) const REDISCOVERY_TIME: Duration = Duration::from_secs(30);
+/// The same for [`Detection::Slow`]. The longest such detector forgets a problem after two minutes.
+pub(super) const SLOW_REDISCOVERY_TIME: Duration = Duration::from_secs(130);
 
 #[derive(Debug)]
 pub(super) struct Record {
@@ -32,6 +37,8 @@ pub(super) struct Record {
     present_for: Duration,
     critical_for: Duration,
     absent_for: Duration,
+    /// Whether its host has stopped while it was absent, and may be back with it.
+    awaits_restarted_host: bool,
     reported_ends: usize,
 }
 
@@ -67,6 +74,7 @@ impl Record {
             present_for: Duration::ZERO,
             critical_for: Duration::ZERO,
             absent_for: Duration::ZERO,
+            awaits_restarted_host: false,
             reported_ends: 0,
         }
     }
@@ -81,6 +89,10 @@ impl Record {
     /// Returns when the problem began, unless it has gone away since.
     pub fn since(&self) -> Option<SystemTime> {
         (!self.is_away()).then_some(self.since)
+    }
+
+    pub fn is_inherited(&self) -> bool {
+        matches!(self.state, State::Inherited)
     }
 
     pub fn can_be_forgotten(&self) -> bool {
@@ -104,6 +116,7 @@ impl Record {
             self.present_for += step;
         }
         self.absent_for = Duration::ZERO;
+        self.awaits_restarted_host = false;
 
         self.critical_for = match severity {
             Severity::Critical => self.critical_for + step,
@@ -120,8 +133,9 @@ impl Record {
         }
     }
 
-    pub fn mark_absent(&mut self, step: Duration) {
+    pub fn mark_absent(&mut self, step: Duration, is_host_stopping: bool) {
         self.absent_for += step;
+        self.awaits_restarted_host |= is_host_stopping;
     }
 
     /// Returns an event if the problem has just lasted long enough, or has become critical.
@@ -135,11 +149,11 @@ impl Record {
 
         let event = match (&self.state, reporting) {
             (State::Inherited, Reporting::After(_)) => None,
-            // Every agent reports holds and raised warnings anew.
             (State::Inherited, Reporting::Nothing) => {
                 self.state = State::Unreported;
                 return None;
             }
+            // Every agent reports holds anew.
             (State::Unreported | State::Inherited, Reporting::Hold)
                 if self.present_for >= HOLD_DELAY =>
             {
@@ -154,9 +168,7 @@ impl Record {
             (State::Reported { severity, .. }, Reporting::After(_))
                 if *severity != Severity::Critical && self.critical_for > START_DELAY =>
             {
-                let mut event = start_event(id, condition);
-                event.text.insert_str(0, "now critical: ");
-                Some(event)
+                Some(escalation_event(id, condition))
             }
             _ => return None,
         };
@@ -167,7 +179,7 @@ impl Record {
 
     /// Returns an event if a reported problem has just been absent for long enough.
     pub fn report_end(&mut self, id: &ProblemId) -> Option<NewEvent> {
-        if self.absent_for < self.end_delay() {
+        if self.absent_for < self.end_delay().max(self.rediscovery_time(id)) {
             return None;
         }
 
@@ -188,17 +200,28 @@ impl Record {
     }
 
     fn end_delay(&self) -> Duration {
-        match self.state {
-            State::Inherited => REDISCOVERY_TIME,
-            _ if self.is_hold() => Duration::ZERO,
-            _ => END_DELAYS[self.reported_ends.min(END_DELAYS.len() - 1)],
+        if self.is_hold() {
+            return Duration::ZERO;
+        }
+        END_DELAYS[self.reported_ends.min(END_DELAYS.len() - 1)]
+    }
+
+    /// Returns for how long a restart can hide the problem.
+    fn rediscovery_time(&self, id: &ProblemId) -> Duration {
+        if !self.is_inherited() && !self.awaits_restarted_host {
+            return Duration::ZERO;
+        }
+
+        match Code::find(&id.code).map(|code| code.detection) {
+            Some(Detection::Slow) => SLOW_REDISCOVERY_TIME,
+            Some(Detection::Fast) | None => REDISCOVERY_TIME,
         }
     }
 
     fn describe_end(&self, what: &str, returns: u32) -> String {
         let age = format_age(self.absent_for.as_secs());
         match returns {
-            0 if self.end_delay() <= MIN_GAP => format!("resolved: {what}"),
+            0 if self.absent_for < MIN_GAP * 2 => format!("resolved: {what}"),
             0 => format!("resolved: {what} (last seen {age} ago)"),
             _ => format!(
                 "resolved: {what} (occurred {} times, last seen {age} ago)",

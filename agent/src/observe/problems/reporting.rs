@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use onemac_core::node::HoldReason;
-
 use super::ProblemId;
-use crate::observe::conditions::{Condition, Excluded, ProbeFault, Severity, Text};
+use crate::observe::conditions::codes::Delay;
+use crate::observe::conditions::{Condition, Text};
 use crate::observe::events::{Kind, Level, NewEvent};
 
 /// The hosts' reports disagree for a moment whenever one of them starts or stops.
@@ -26,52 +25,34 @@ pub(super) enum Reporting {
     After(Duration),
 }
 
-impl Reporting {
-    pub fn of(condition: &Condition, me: &str) -> Self {
-        match condition {
-            _ if condition.severity() == Severity::Notice => Self::Nothing,
-            Condition::Peer { .. }
-            | Condition::Held {
-                reason: HoldReason::Listening { .. },
-                ..
-            } => Self::Nothing,
-
-            // These have event kinds of their own.
-            Condition::HostDown { .. }
-            | Condition::ServiceUnhealthy { .. }
-            | Condition::RealServerUnhealthy { .. } => Self::Nothing,
-            Condition::Probe(
-                ProbeFault::HostNotReached { host, .. }
-                | ProbeFault::ClusterMacLearned { host, .. }
-                | ProbeFault::DroppedOnHost { host },
-            ) if host == me => Self::Nothing,
-            Condition::Held { .. } => Self::Hold,
-
-            // These are normal while hosts are started, stopped or changed one after the other.
-            Condition::NeverSeen { .. }
-            | Condition::Joining { .. }
-            | Condition::ConfigPendingHere { .. }
-            | Condition::ConfigPendingOnPeers { .. }
-            | Condition::SecretRotation { .. }
-            | Condition::LastResort {
-                excluded: Excluded::Leaving,
-                ..
-            } => Self::After(OPERATOR_DELAY),
-
-            _ => Self::After(START_DELAY),
+impl From<Delay> for Reporting {
+    fn from(delay: Delay) -> Self {
+        match delay {
+            Delay::None => Self::After(Duration::ZERO),
+            Delay::Short => Self::After(START_DELAY),
+            Delay::Long => Self::After(OPERATOR_DELAY),
+            Delay::Hold => Self::Hold,
+            Delay::OwnKind | Delay::Never => Self::Nothing,
         }
     }
 }
 
 /// Returns the `warning` event for the start of a problem.
-pub fn start_event(id: &ProblemId, condition: &Condition) -> NewEvent {
+pub(super) fn start_event(id: &ProblemId, condition: &Condition) -> NewEvent {
     let Text { what, advice } = condition.text();
     let text = format!("{what} [{}]; {advice}", id.code);
     about(id, NewEvent::warning(Kind::Warning, text))
 }
 
+/// Returns the `warning` event for a problem that has begun to fail clients.
+pub(super) fn escalation_event(id: &ProblemId, condition: &Condition) -> NewEvent {
+    let mut event = start_event(id, condition);
+    event.text.insert_str(0, "now critical: ");
+    event
+}
+
 /// Returns the `warning_over` event for the end of a problem.
-pub fn end_event(id: &ProblemId, text: String) -> NewEvent {
+pub(super) fn end_event(id: &ProblemId, text: String) -> NewEvent {
     about(id, NewEvent::new(Kind::WarningResolved, Level::Info, text))
 }
 

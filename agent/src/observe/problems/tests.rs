@@ -1,6 +1,7 @@
 use onemac_core::node::HoldReason;
 
-use super::record::{MEMORY, MIN_GAP, REDISCOVERY_TIME};
+use super::raised::ESCALATION_PAUSE;
+use super::record::{MEMORY, MIN_GAP, REDISCOVERY_TIME, SLOW_REDISCOVERY_TIME};
 use super::reporting::{HOLD_DELAY, OPERATOR_DELAY, START_DELAY};
 use super::*;
 use crate::observe::conditions::{ClientFault, HoldContext, ProbeFault, ReportedFault};
@@ -15,6 +16,7 @@ struct Timeline {
     now: Time,
     tracker: ProblemTracker,
     events: Events,
+    stopping_hosts: Vec<String>,
 }
 
 impl Timeline {
@@ -23,6 +25,7 @@ impl Timeline {
             now: Time(0),
             tracker: ProblemTracker::new(Time(0), "me", []),
             events: Events::new("c", "me"),
+            stopping_hosts: Vec::new(),
         }
     }
 
@@ -35,9 +38,9 @@ impl Timeline {
         let mut kinds = Vec::new();
         for _ in 0..length.as_secs() {
             self.now = self.now + SECOND;
-            let problems = Problems {
-                raised: Vec::new(),
-                detected: detected.to_vec(),
+            let problems = Detected {
+                conditions: detected.to_vec(),
+                stopping_hosts: self.stopping_hosts.clone(),
             };
             for event in self.tracker.update(self.now, self.wall_time(), problems) {
                 kinds.push(event.kind);
@@ -45,6 +48,19 @@ impl Timeline {
             }
         }
         kinds
+    }
+
+    /// Raises a warning, and returns whether that causes an event.
+    fn raise(&mut self, condition: impl Into<Condition>) -> bool {
+        let wall_time = self.wall_time();
+        let change = self
+            .tracker
+            .raise(self.now, wall_time, condition.into(), None);
+        let Some(Announcement::Event(event)) = change else {
+            return false;
+        };
+        self.events.record(event);
+        true
     }
 
     fn restart(&mut self) {
@@ -259,10 +275,54 @@ fn problem_continues_across_a_restart() {
 #[test]
 fn problem_that_a_restart_has_cured_ends_once() {
     let mut timeline = Timeline::new();
-    timeline.run(MINUTE, &[outage()]);
+    timeline.run(MINUTE, &[Condition::LeaseExpired]);
 
     timeline.restart();
     assert_eq!(timeline.run(REDISCOVERY_TIME, &[]), [END]);
     timeline.restart();
     assert_eq!(timeline.run(MINUTE, &[]), []);
+}
+
+#[test]
+fn restart_waits_longer_for_a_problem_that_is_slow_to_detect() {
+    let mut timeline = Timeline::new();
+    timeline.run(MINUTE, &[outage()]);
+
+    timeline.restart();
+    assert_eq!(timeline.run(SLOW_REDISCOVERY_TIME - SECOND, &[]), []);
+    assert_eq!(timeline.run(SECOND, &[]), [END]);
+}
+
+#[test]
+fn restart_of_a_peer_ends_no_problem_that_it_still_has() {
+    let small_mtu = [Condition::SmallMtu {
+        hosts: names(&["b", "c"]),
+    }];
+    let mut timeline = Timeline::new();
+    timeline.run(MINUTE, &small_mtu);
+
+    timeline.stopping_hosts = names(&["b"]);
+    assert_eq!(timeline.run(MIN_GAP, &[]), [END]);
+    assert_eq!(timeline.last_event().host, "c");
+
+    timeline.stopping_hosts.clear();
+    assert_eq!(timeline.run(REDISCOVERY_TIME / 2, &[]), []);
+    assert_eq!(timeline.run(MINUTE, &small_mtu), [START]);
+    assert_eq!(timeline.run(MIN_GAP, &[]), [END; 2]);
+}
+
+#[test]
+fn full_conntrack_table_gets_an_event_of_its_own() {
+    let nearly_full = ClientFault::ConntrackNearlyFull { max: 100 };
+    let full = ClientFault::ConntrackFull { max: 100 };
+    let mut timeline = Timeline::new();
+    assert!(timeline.raise(nearly_full.clone()));
+    assert!(timeline.raise(full.clone()));
+    assert!(timeline.last_event().text.starts_with("now critical: "));
+
+    for (pause, has_event) in [(SECOND, false), (ESCALATION_PAUSE, true)] {
+        assert!(!timeline.raise(nearly_full.clone()));
+        timeline.run(pause, &[]);
+        assert_eq!(timeline.raise(full.clone()), has_event);
+    }
 }

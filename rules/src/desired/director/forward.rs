@@ -275,6 +275,7 @@ impl Plan<'_> {
             of: client,
             modulus: FORWARD_SLOTS,
             seed: !self.wanted.seed,
+            offset: 0,
         };
         Statement::Vmap(slot, forward.object_name(version.slots))
     }

@@ -132,7 +132,8 @@ impl Plan<'_> {
             .collect()
     }
 
-    fn vips_of(&self, service: &Service, version: &IpTerms) -> BTreeSet<IpAddr> {
+    /// Returns the service's VIPs of one IP version.
+    pub(crate) fn vips_of(&self, service: &Service, version: &IpTerms) -> BTreeSet<IpAddr> {
         let all = self
             .wanted
             .vips

@@ -21,15 +21,15 @@ use crate::model::*;
 
 /// The source and destination ports together. The kernel loads and compares four-byte fields
 /// fastest.
-const BOTH_PORTS: RawField = RawField {
+pub(crate) const BOTH_PORTS: RawField = RawField {
     base: Base::Transport,
     offset: 0,
     len: 4,
 };
 /// The destination port, masked out of the pair.
-const DESTINATION: Expr = Expr::Masked32(BOTH_PORTS, 0xffff);
+pub(crate) const DESTINATION: Expr = Expr::Masked32(BOTH_PORTS, 0xffff);
 /// The IPv4 identification and fragment fields, masked to the More Fragments flag and the offset.
-const IP4_FRAGMENT: Expr = Expr::Masked32(
+pub(crate) const IP4_FRAGMENT: Expr = Expr::Masked32(
     RawField {
         base: Base::Network,
         offset: 4,

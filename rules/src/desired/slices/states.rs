@@ -502,6 +502,7 @@ impl Plan<'_> {
                 of: fingerprint_input(version, payload_len.into()),
                 modulus: u32::MAX,
                 seed: self.wanted.seed,
+                offset: 0,
             };
             rules.push(rule(
                 "The flooded and the relayed copy are identical from the IP header onwards.",

@@ -107,6 +107,16 @@ pub(crate) fn has_fin_or_rst() -> Statement {
     is_not(Expr::Masked32(TCP_FLAGS, FIN | RST), Value::Zero4)
 }
 
+/// Matches the segments that open a connection. The packet must be known to be TCP.
+pub(crate) fn is_syn() -> Statement {
+    is(Expr::Masked32(TCP_FLAGS, FIN | SYN | RST | ACK), value(SYN))
+}
+
+/// Matches a server's answers to a SYN, and its resets. The packet must be known to be TCP.
+pub(crate) fn has_syn_or_rst() -> Statement {
+    is_not(Expr::Masked32(TCP_FLAGS, SYN | RST), Value::Zero4)
+}
+
 /// Returns a pre-filter for the frames from a MAC address.
 pub(crate) fn prefilter_from_mac(mac: MacAddr) -> Statement {
     has(SOURCE_MAC_END, &mac.0[2..])

@@ -49,6 +49,7 @@ impl Plan<'_> {
         sets.extend(self.gateway_sets());
         sets.extend(self.remote_connection_sets());
         sets.extend(self.service_address_maps());
+        sets.extend(self.tried_set());
         sets.push(self.lease());
         sets
     }

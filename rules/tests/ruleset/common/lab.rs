@@ -49,7 +49,7 @@ impl Drop for Threads {
 pub struct Host {
     pub netns: Netns,
     pub mac: MacAddr,
-    wanted: DesiredState,
+    pub wanted: DesiredState,
     _servers: Threads,
 }
 

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
 
 pub mod addresses;
+pub mod comparison;
 pub mod frame;
 pub mod lab;
 pub mod link;
@@ -110,6 +111,8 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
         test_clients: BTreeSet::new(),
         remote_connections: BTreeSet::new(),
         just_moved: false,
+        compared: Vec::new(),
+        watched: Default::default(),
         has_local_dnat: false,
         is_network_routed: false,
         internal_interfaces: Default::default(),
@@ -382,6 +385,7 @@ fn fixed_lease() -> Lease {
 pub fn example_states() -> Vec<(&'static str, DesiredState)> {
     let mut states = states_with_single_ports();
     states.extend(ranges::examples(&states));
+    states.extend(comparison::examples());
     states
 }
 

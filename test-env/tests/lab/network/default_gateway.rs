@@ -52,6 +52,18 @@ fn mistyped_gateway_is_reported_and_fails_doctor() -> Result<()> {
         "{doctor:?}"
     );
 
+    // The new agent does not wait for its startup period, and no host sends an all-clear.
+    let restart = faulty.onemac(&["restart"])?;
+    ensure!(restart.code == 0, "{restart:?}");
+    Incident::new(&lab, CODE, Verdict::Warning)
+        .within(STARTUP_PERIOD / 2)
+        .ensure_reported()?;
+    for host in lab.hosts() {
+        let events = host.events()?;
+        let mut ends = events.iter().filter(|it| it["kind"] == "warning_over");
+        ensure!(!ends.any(|event| event["code"] == CODE), "{events:?}");
+    }
+
     faulty.restore_routes_via("eth0")?;
     incident.ensure_resolved()?;
 

@@ -1,7 +1,7 @@
 //! Tests what happens when a role hook fails, or the thread that runs it.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan};
+use onemac_test_env::{Lab, Plan, warning_says};
 
 use super::{PATIENCE, PORT, run, wait_for_clients};
 
@@ -32,6 +32,47 @@ fn failed_hook_is_named_without_its_variables() -> Result<()> {
     ] {
         ensure!(
             text.contains("/bin/false") && !text.contains("made-up"),
+            "{text}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn each_hook_without_commas_is_reported_without_its_arguments() -> Result<()> {
+    let service = |name, port| {
+        format!(
+            "{{ name: {name}, ports: [{port}], mode: single, role_hooks: [{{ when: [active, \
+             standby], command: [/bin/false -pmade-up-4711] }}] }}"
+        )
+    };
+    let mut plan = Plan::hosts(2);
+    plan.config.more += &format!("services: [{}, {}]\n", service("db", 1), service("web", 2));
+    let lab = Lab::start(&plan)?;
+    let host = lab.host(1);
+
+    for service in ["db", "web"] {
+        lab.wait_until("the hook to be reported", PATIENCE, || {
+            let mut events = host.events()?.into_iter();
+            let words = format!("service {service} failed: /bin/false: ");
+            Ok(warning_says(&host.status()?, "role-hook-failed", &words)
+                && events.any(|it| it["code"] == "role-hook-failed" && it["service"] == service))
+        })?;
+    }
+
+    let config = host.config_path().display().to_string();
+    let report = host.run_dir().join("report.txt");
+    run(host, &["report", &report.display().to_string()])?;
+    for text in [
+        run(host, &["status", "--json"])?,
+        run(host, &["events"])?,
+        host.onemac(&["doctor", &config])?.stdout,
+        host.agent_log(1000),
+        std::fs::read_to_string(report)?,
+    ] {
+        ensure!(
+            text.contains("commas") && !text.contains("made-up"),
             "{text}"
         );
     }

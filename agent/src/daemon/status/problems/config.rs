@@ -13,11 +13,7 @@ impl Detector<'_> {
         let listed = self.peer_names(|host| {
             host.alive && self.has_other_config(host) && !self.is_named_by_hold(&host.name)
         });
-        let unlisted = self
-            .snapshot
-            .agent
-            .unlisted_hosts()
-            .map(|(host, _)| host.clone());
+        let unlisted = self.agent.unlisted_hosts().map(|(host, _)| host.clone());
         let unlisted = unlisted
             .filter(|host| !self.is_named_by_hold(host))
             .collect();
@@ -36,7 +32,7 @@ impl Detector<'_> {
     }
 
     pub(super) fn pending_config(&self) -> Vec<Condition> {
-        let agent = self.snapshot.agent;
+        let agent = self.agent;
         let behind = agent
             .staged()
             .map(|(_, hosts)| Vec::from_iter(hosts))
@@ -57,12 +53,12 @@ impl Detector<'_> {
     }
 
     pub(super) fn has_other_config(&self, host: &HostStatus) -> bool {
-        host.report.config != self.snapshot.agent.config()
+        host.report.config != self.agent.config()
     }
 
     /// Returns the config keys in which any of these hosts differs from this one.
     pub(super) fn differing_keys(&self, hosts: &[String]) -> Vec<String> {
-        let agent = self.snapshot.agent;
+        let agent = self.agent;
         let keys = hosts.iter().flat_map(|host| {
             differing_keys(
                 &agent.configs.active_with_digests().keys,

@@ -7,7 +7,7 @@ use crate::observe::conditions::{Condition, LoadFault};
 
 impl Detector<'_> {
     pub(super) fn load_faults(&self) -> Vec<Condition> {
-        let services = self.snapshot.context.config.services.iter();
+        let services = self.config.services.iter();
         services
             .flat_map(|service| self.load_faults_of(service))
             .collect()
@@ -19,13 +19,13 @@ impl Detector<'_> {
     }
 
     fn overload(&self, service: &Service) -> Option<LoadFault> {
-        let state = self.snapshot.agent.overloads.get(&service.name)?;
+        let state = self.agent.overloads.get(&service.name)?;
         let hosts = state.hosts.overloaded();
         if hosts.is_empty() {
             return None;
         }
 
-        let config = &self.snapshot.context.config;
+        let config = self.config;
         let leader = service
             .follows
             .as_ref()
@@ -44,11 +44,11 @@ impl Detector<'_> {
         if service.balance == Balance::Fixed && service.load_signal.is_none() {
             return None;
         }
-        let agent = self.snapshot.agent;
+        let agent = self.agent;
         let error = agent.overloads.get(&service.name)?.server.signal_error()?;
 
         // A host that gets no clients need not run the server.
-        let host = self.snapshot.context.host.name.as_str();
+        let host = self.host.name.as_str();
         let gets_clients = agent.eligible_hosts(&service.name).contains(&host);
         gets_clients.then(|| LoadFault::NoSignal {
             service: service.name.clone(),

@@ -4,7 +4,6 @@ use onemac_core::node::{HoldReason, HostStatus};
 use onemac_core::report::HostState;
 
 use super::{Detector, about_hosts};
-use crate::observe::conditions::codes::config::SLOW_RULESET_UPDATE;
 use crate::observe::conditions::{Condition, HoldContext};
 
 /// Time within which the hosts normally reach agreement after a failure or join, in multiples of
@@ -12,25 +11,26 @@ use crate::observe::conditions::{Condition, HoldContext};
 const SETTLE_EXPIRIES: u32 = 2;
 /// A peer whose replies are older than this is reported as slow.
 const SLOW_MS: u64 = 250;
+/// Problems are detected every second, so they see at least once that a peer has just left.
+const JUST_LEFT_MS: u64 = 3000;
 
 impl Detector<'_> {
     pub(super) fn hold(&self) -> Option<Condition> {
         let reason = self.core.hold.clone()?;
 
-        let now = self.snapshot.now;
-        let path = self.snapshot.path;
-        let warnings = &self.snapshot.context.warnings;
-        let last_frame = self.snapshot.transports.frame_watch.last_frame_time();
+        let now = self.now;
         let context = HoldContext {
-            interface: Some(path.name.clone()),
-            no_carrier: !path.carrier,
-            silent_s: last_frame.map(|at| (now.since(at).as_millis() as u64).div_ceil(1000)),
+            interface: Some(self.path.name.clone()),
+            no_carrier: !self.path.carrier,
+            silent_s: self
+                .last_frame
+                .map(|at| (now.since(at).as_millis() as u64).div_ceil(1000)),
             differing_keys: match &reason {
                 HoldReason::Config { hosts } => self.differing_keys(hosts),
                 _ => Vec::new(),
             },
             partitioned: self.is_partitioned(),
-            stalled_by_update: warnings.get(&SLOW_RULESET_UPDATE).is_some(),
+            stalled_by_update: self.is_stalled_by_update,
         };
 
         let outage = !self
@@ -73,7 +73,7 @@ impl Detector<'_> {
 
         // If a peer's last reply is older than this, the peer is not receiving at all rather than
         // slow.
-        let limit_ms = self.snapshot.context.config.timing.lease.as_millis() as u64 * 3;
+        let limit_ms = self.config.timing.lease.as_millis() as u64 * 3;
 
         let mut delays_ms = Vec::new();
         let mut one_way = Vec::new();
@@ -135,17 +135,17 @@ impl Detector<'_> {
         self.peer_names(|host| matches(host) && !self.is_named_by_hold(&host.name))
     }
 
-    pub(super) fn lease_and_agreement(&self, lease_ms: u64) -> Vec<Condition> {
+    pub(super) fn lease_and_agreement(&self) -> Vec<Condition> {
         if !self.is_serving() {
             return Vec::new();
         }
 
         let mut conditions = Vec::new();
-        if lease_ms == 0 {
+        if self.lease_ms == 0 {
             conditions.push(Condition::LeaseExpired);
         }
 
-        let since_agreement = self.snapshot.now.since(self.snapshot.agent.last_agreed);
+        let since_agreement = self.now.since(self.agent.last_agreed);
         if !self.core.agreed && since_agreement > self.expiry() * SETTLE_EXPIRIES {
             let hosts = self.peer_names(|host| {
                 let disagrees = host.report.view.is_none() || host.report.view != self.core.view;
@@ -154,6 +154,15 @@ impl Detector<'_> {
             conditions.push(Condition::NoAgreement { hosts });
         }
         conditions
+    }
+
+    /// Returns the peers that are stopping, or have only just stopped.
+    pub(super) fn stopping_hosts(&self) -> Vec<String> {
+        self.peer_names(|host| match host.report.state {
+            HostState::Leaving => host.alive,
+            HostState::Left => host.heard_ms.is_some_and(|ms| ms < JUST_LEFT_MS),
+            HostState::Joining | HostState::Serving | HostState::Draining => false,
+        })
     }
 
     /// Returns whether this host is able to assess its peers. Without a working link, they all

@@ -1,89 +1,128 @@
-//! Detects cluster conditions from the core's state. Their messages are defined in
+//! Detects cluster conditions from plain data, without any I/O. Their messages are defined in
 //! [`crate::observe::conditions`].
 
 mod absence;
 mod config;
+mod delivery;
 mod load;
 mod membership;
 mod network;
 mod services;
 
+use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use onemac_config::{ClusterConfig, Host};
 use onemac_core::node::{HoldReason, HostStatus, Status as CoreStatus};
 use onemac_core::report::HostState;
+use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
+use onemac_decisions::comparison::tally::Finding;
 
 pub(super) use self::absence::departed_hosts;
 pub(super) use self::services::excluded;
-use super::Snapshot;
+use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::daemon::probes::resolution;
 use crate::daemon::secrets;
-use crate::observe::conditions::{Condition, ProbeFault, Severity};
-use crate::observe::problems::Problems;
+use crate::gossip::auth::PeerSecrets;
+use crate::kernel::PathState;
+use crate::observe::conditions::{Condition, FailingHost, Severity};
+use crate::observe::problems::Detected;
+use onemac_director::status::Servers;
 
-impl Snapshot<'_> {
-    /// Returns the list of problems from which the status, the log and the events are made.
-    pub fn problems(&self, core: &CoreStatus) -> Problems {
-        let Snapshot { context, agent, .. } = *self;
-        let secrets_in_use = self.transports.socket.peer_secrets();
-        let detector = Detector {
-            snapshot: self,
-            core,
-        };
+/// The facts that conditions are detected from. Each submodule adds the methods for one area.
+pub(super) struct Detector<'a> {
+    pub now: Time,
+    pub config: &'a ClusterConfig,
+    pub host: &'a Host,
+    pub agent: &'a Agent,
+    pub core: &'a CoreStatus,
+    pub lease_ms: u64,
+    pub is_stalled_by_update: bool,
 
-        let conditions = [
-            Vec::from_iter(detector.hold()),
-            detector.config_mismatches(),
-            detector.hosts_down(),
-            detector.unserved_services(),
-            detector.last_resorts(),
-            detector.impaired_peers(),
-            detector.link_faults(),
-            detector.absent_peers(),
-            detector.lease_and_agreement(self.lease_ms()),
-            detector.unhealthy_services(),
-            detector.unhealthy_real_servers(),
-            detector.load_faults(),
-            detector.pending_config(),
-            detector.rejected_messages(),
-            departed_hosts(core).collect(),
-            Vec::from_iter(secrets::problem(context, core, &secrets_in_use)),
-            self.probes.problems(core, agent),
-            resolution::problems(&context.host.name, core, agent, &context.config),
-        ];
+    pub path: &'a PathState,
+    /// When a frame from another machine last arrived.
+    pub last_frame: Option<Time>,
+    pub probe_port: u16,
+    /// The config file, or `None` in relay mode.
+    pub flooding_config: Option<&'a Path>,
+    pub reachable_without_frames: BTreeSet<&'a str>,
 
-        let mut detected: Vec<Condition> = conditions.into_iter().flatten().collect();
-        detected.retain(|condition| condition.severity() != Severity::Notice);
-        detected.sort_by_key(is_symptom);
+    /// The recent datagrams that were forged, replayed, from unknown senders and undecodable.
+    pub rejected_datagrams: [u64; 4],
+    pub last_unknown_sender: Option<SocketAddr>,
+    pub secret_file: PathBuf,
+    pub own_secrets: Vec<SecretId>,
+    pub peer_secrets: HashMap<String, PeerSecrets>,
 
-        Problems {
-            raised: context.warnings.conditions(),
-            detected,
-        }
-    }
-}
-
-/// Returns whether a condition has many possible causes, which should be listed before it.
-fn is_symptom(condition: &Condition) -> bool {
-    matches!(
-        condition,
-        Condition::Probe(ProbeFault::DroppedOnHost { .. })
-    )
-}
-
-/// The state that conditions are detected from. Each submodule adds the methods for one area.
-struct Detector<'a> {
-    snapshot: &'a Snapshot<'a>,
-    core: &'a CoreStatus,
+    /// The real servers of each service that has any.
+    pub real_servers: Vec<(&'a str, Servers)>,
+    /// The result of the comparison of hosts.
+    pub findings: &'a [Finding],
 }
 
 impl Detector<'_> {
+    /// Returns the problems, with the causes before the symptoms.
+    pub fn detect(&self) -> Detected {
+        let groups = [
+            Vec::from_iter(self.hold()),
+            self.config_mismatches(),
+            self.hosts_down(),
+            self.unserved_services(),
+            self.last_resorts(),
+            self.impaired_peers(),
+            self.link_faults(),
+            self.absent_peers(),
+            self.lease_and_agreement(),
+            self.unhealthy_services(),
+            self.unhealthy_real_servers(),
+            self.load_faults(),
+            self.pending_config(),
+            self.rejected_messages(),
+            departed_hosts(self.core).collect(),
+            Vec::from_iter(self.secret_rotation()),
+            self.delivery_faults(),
+            resolution::problems(&self.host.name, self.core, self.agent, self.config),
+            self.failing_hosts(),
+        ];
+
+        let mut conditions: Vec<Condition> = groups.into_iter().flatten().collect();
+        conditions.retain(|condition| condition.severity() != Severity::Notice);
+        conditions.sort_by_key(Condition::is_symptom);
+
+        Detected {
+            conditions,
+            stopping_hosts: self.stopping_hosts(),
+        }
+    }
+
+    fn secret_rotation(&self) -> Option<Condition> {
+        secrets::problem(
+            &self.host.name,
+            &self.own_secrets,
+            &self.secret_file,
+            self.core,
+            &self.peer_secrets,
+        )
+    }
+
+    fn failing_hosts(&self) -> Vec<Condition> {
+        let hosts = FailingHost::group(self.findings).into_iter();
+        hosts.map(Condition::FailsClients).collect()
+    }
+
+    fn alive(&self) -> impl Iterator<Item = &HostStatus> {
+        self.core.hosts.iter().filter(|host| host.alive)
+    }
+
     fn peers(&self) -> impl Iterator<Item = &HostStatus> {
         self.core
             .hosts
             .iter()
-            .filter(|host| host.name != self.snapshot.context.host.name)
+            .filter(|host| host.name != self.host.name)
     }
 
     fn peer_names(&self, matches: impl Fn(&HostStatus) -> bool) -> Vec<String> {
@@ -94,7 +133,7 @@ impl Detector<'_> {
     }
 
     fn gossip_port(&self) -> u16 {
-        self.snapshot.context.host.gossip.port()
+        self.host.gossip.port()
     }
 
     fn is_serving(&self) -> bool {
@@ -119,7 +158,7 @@ impl Detector<'_> {
 
     /// Returns how long a host can go without a heartbeat before it is considered down.
     fn expiry(&self) -> Duration {
-        setup::timing(&self.snapshot.context.config).expiry()
+        setup::timing(self.config).expiry()
     }
 }
 
@@ -130,3 +169,6 @@ fn about_hosts(
 ) -> Option<Condition> {
     (!hosts.is_empty()).then(|| condition(hosts))
 }
+
+#[cfg(test)]
+mod tests;

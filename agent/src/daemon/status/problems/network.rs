@@ -1,6 +1,6 @@
 //! Detects problems with the links between hosts.
 
-use super::{Detector, Snapshot, about_hosts};
+use super::{Detector, about_hosts};
 use crate::daemon::probes::misses_large_probes;
 use crate::daemon::transports::expects_unknown_senders;
 use crate::observe::conditions::Condition;
@@ -11,13 +11,7 @@ const MISSED_FRAMES: u32 = 100;
 
 impl Detector<'_> {
     pub(super) fn link_faults(&self) -> Vec<Condition> {
-        let Snapshot {
-            now,
-            agent,
-            context,
-            probes,
-            ..
-        } = *self.snapshot;
+        let Detector { now, agent, .. } = *self;
 
         let small_mtu = agent
             .exchange
@@ -26,7 +20,7 @@ impl Detector<'_> {
             .map(String::from)
             .collect();
 
-        let limit = context.config.timing.heartbeat * MISSED_FRAMES;
+        let limit = self.config.timing.heartbeat * MISSED_FRAMES;
         let can_tell = self.is_serving() && now.since(agent.started) > limit;
         let elsewhere = self.peer_names(|host| {
             let last_frame = agent.exchange.last_frame_from(&host.name);
@@ -34,10 +28,10 @@ impl Detector<'_> {
             can_tell
                 && host.alive
                 && sends_no_frames
-                && !probes.is_reachable_without_frames(now, &host.name)
+                && !self.reachable_without_frames.contains(host.name.as_str())
         });
 
-        let interface = context.host.interface.clone();
+        let interface = self.host.interface.clone();
         let conditions = [
             about_hosts(small_mtu, |hosts| Condition::SmallMtu { hosts }),
             about_hosts(elsewhere, |hosts| Condition::NotOnSegment {
@@ -49,12 +43,9 @@ impl Detector<'_> {
     }
 
     pub(super) fn rejected_messages(&self) -> Vec<Condition> {
-        let Snapshot {
-            agent, transports, ..
-        } = *self.snapshot;
-        let [forged, replayed, unknown, undecodable] = transports.refusals.recent();
-        let last_sender = if unknown > 0 && !expects_unknown_senders(agent) {
-            transports.socket.last_unknown_sender()
+        let [forged, replayed, unknown, undecodable] = self.rejected_datagrams;
+        let last_sender = if unknown > 0 && !expects_unknown_senders(self.agent) {
+            self.last_unknown_sender
         } else {
             None
         };

@@ -5,6 +5,7 @@ use onemac_core::report::HostState;
 use onemac_core::service::Ineligible;
 
 use super::Detector;
+use crate::daemon::status::standing::{health_reason, may_lack_endpoint};
 use crate::observe::conditions::{Condition, Excluded, Failover, Unhealthy};
 
 /// Returns the reason, if any, why a host should serve a service only as a last resort.
@@ -76,9 +77,7 @@ impl Detector<'_> {
                     && let Some(failover) = self.failover(host, service)
                 {
                     // The latest local error may be newer than the one in this host's report.
-                    let reason = self
-                        .snapshot
-                        .health_reason(host, service)
+                    let reason = health_reason(self.agent, host, service)
                         .unwrap_or_else(|| reported.clone());
 
                     conditions.push(Condition::ServiceUnhealthy {
@@ -94,12 +93,12 @@ impl Detector<'_> {
     }
 
     pub(super) fn unhealthy_real_servers(&self) -> Vec<Condition> {
-        let services = &self.snapshot.context.config.services;
-
         let mut conditions = Vec::new();
-        for service in services.iter().filter(|service| service.backends.is_some()) {
-            for server in self.snapshot.real_servers.for_service(&service.name).listed {
-                let Some(reason) = server.why else { continue };
+        for (service, servers) in &self.real_servers {
+            for server in &servers.listed {
+                let Some(reason) = server.why.clone() else {
+                    continue;
+                };
                 if server.weight == 0 || !Unhealthy::decode(&reason).is_fault() {
                     continue;
                 }
@@ -109,7 +108,7 @@ impl Detector<'_> {
                     .map(|port| format!(" port {port}"))
                     .unwrap_or_default();
                 conditions.push(Condition::RealServerUnhealthy {
-                    service: service.name.clone(),
+                    service: (*service).to_owned(),
                     server: onemac_director::names::label(
                         server.name.as_deref(),
                         &format!("{}{port}", server.address),
@@ -132,7 +131,7 @@ impl Detector<'_> {
             .alive()
             .any(|host| !host.ineligible.contains_key(service));
 
-        if is_served && self.snapshot.may_lack_endpoint(host, service) {
+        if is_served && may_lack_endpoint(self.config, host, service) {
             return None;
         }
 
@@ -143,9 +142,5 @@ impl Detector<'_> {
             Some(Ineligible::Unhealthy) => Some(Failover::Unserved),
             Some(_) => None,
         }
-    }
-
-    fn alive(&self) -> impl Iterator<Item = &HostStatus> {
-        self.core.hosts.iter().filter(|host| host.alive)
     }
 }

@@ -12,8 +12,8 @@ use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{
-    DesiredState, Lease, MAX_REMOTE_CONNECTIONS, MacAddr, ReadBack, Service, SliceState, Token,
-    ruleset,
+    ComparedPort, DesiredState, Lease, MAX_REMOTE_CONNECTIONS, MacAddr, ReadBack, Service,
+    SliceState, Token, ruleset,
 };
 use tokio::sync::{mpsc as async_mpsc, oneshot};
 
@@ -52,6 +52,8 @@ pub(super) struct State {
     /// Why the kernel rejected the desired rules. If set, the installed rules differ from them.
     refused: Option<String>,
     repairs: u64,
+    /// Whether the kernel has rejected the last change of the watched ports.
+    has_watch_failed: bool,
     misdirected: MisdirectedTraffic,
     shared: Shared,
     xdp_filter: XdpFilter,
@@ -123,6 +125,7 @@ impl State {
             watch: None,
             refused: None,
             repairs: 0,
+            has_watch_failed: false,
             misdirected: MisdirectedTraffic::new(clock::now()),
             shared,
             xdp_filter,
@@ -176,6 +179,7 @@ impl State {
                 Request::Forward(forwards) => self.update_rules(|wanted| {
                     wanted.forwards = merge_forwards(forwards, &wanted.forwards);
                 }),
+                Request::WatchPorts(ports) => self.watch_ports(ports),
                 Request::Routes(routes) => self.set_routes(routes),
                 Request::PacketsToRelay { done } => reply(done, self.rules.packets_to_relay().ok()),
                 Request::AllowProbesFrom(hosts) => self.allow_probes_from(hosts),
@@ -238,6 +242,28 @@ impl State {
         }
     }
 
+    /// Clients can cause this change, so a failure must not lead to a reinstallation. The request
+    /// is repeated in every round of the comparison.
+    fn watch_ports(&mut self, ports: BTreeSet<ComparedPort>) {
+        if ports == self.wanted.watched || self.refused.is_some() {
+            return;
+        }
+
+        let from = self.wanted.clone();
+        self.wanted.watched = ports;
+        let result = unwatched(self.watch.as_ref(), || {
+            self.rules.change_watched_ports(&from, &self.wanted)
+        });
+
+        let had_failed = std::mem::replace(&mut self.has_watch_failed, result.is_err());
+        if let Err(error) = result {
+            self.wanted.watched = from.watched;
+            if !had_failed {
+                tracing::warn!("{error}; a host that fails its clients may go unnoticed");
+            }
+        }
+    }
+
     fn handle_check(&mut self, done: Option<oneshot::Sender<RulesState>>) {
         self.shared.check_queued.store(false, Ordering::Release);
         self.check();
@@ -289,6 +315,7 @@ impl State {
         }
 
         wanted.remote_connections = std::mem::take(&mut self.wanted.remote_connections);
+        wanted.watched = std::mem::take(&mut self.wanted.watched);
         wanted.token = self.wanted.token;
         wanted.just_moved = self.wanted.just_moved;
         wanted.internal_interfaces = std::mem::take(&mut self.wanted.internal_interfaces);

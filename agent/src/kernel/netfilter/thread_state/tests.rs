@@ -140,6 +140,8 @@ fn wanted() -> DesiredState {
         test_clients: Default::default(),
         remote_connections: BTreeSet::new(),
         just_moved: false,
+        compared: Vec::new(),
+        watched: Default::default(),
         has_local_dnat: false,
         is_network_routed: false,
         internal_interfaces: Default::default(),

@@ -87,7 +87,7 @@ pub(crate) struct ServiceRoutes {
     recorded: Persisted<BTreeSet<Route>>,
     /// The routes that the kernel had after the last update.
     installed: BTreeSet<Route>,
-    failing_since: Option<Instant>,
+    failing_since: BTreeMap<Route, Instant>,
 }
 
 impl ServiceRoutes {
@@ -95,7 +95,7 @@ impl ServiceRoutes {
         Ok(ServiceRoutes {
             recorded: Persisted::load(run_dir, FILE)?,
             installed: BTreeSet::new(),
-            failing_since: None,
+            failing_since: BTreeMap::new(),
         })
     }
 
@@ -115,29 +115,26 @@ impl ServiceRoutes {
             self.save();
         }
 
-        let mut first_fault = None;
+        let failed_before = std::mem::take(&mut self.failing_since);
+        let mut faults = Vec::new();
         for route in wanted {
-            if let Err(errno) = self.add_one(links, route, warnings).await {
-                first_fault.get_or_insert_with(|| ClientFault::ServiceRoute {
+            let Err(errno) = self.add_one(links, route, warnings).await else {
+                continue;
+            };
+
+            let since = failed_before
+                .get(route)
+                .copied()
+                .unwrap_or_else(Instant::now);
+            self.failing_since.insert(route.clone(), since);
+            if since.elapsed() >= WARNING_DELAY {
+                faults.push(ClientFault::ServiceRoute {
                     route: route.to_string(),
                     cause: route.explain(errno).into(),
                 });
             }
         }
-
-        let Some(fault) = first_fault else {
-            self.failing_since = None;
-            warnings.clear(&SERVICE_ROUTE_FAILED);
-            return;
-        };
-        if self
-            .failing_since
-            .get_or_insert_with(Instant::now)
-            .elapsed()
-            >= WARNING_DELAY
-        {
-            warnings.raise(fault);
-        }
+        warnings.set_all(&SERVICE_ROUTE_FAILED, faults);
     }
 
     async fn add_one(

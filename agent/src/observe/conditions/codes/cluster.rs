@@ -2,6 +2,7 @@
 
 codes! {
     HOST_DOWN "host-down" ["gone"]
+        { delay: OwnKind, effect: Harmless, nature: Cause, detection: Fast }
         "A host has stopped sending heartbeats"
         "No heartbeat has arrived from the host for longer than its lease can last, so the \
          remaining hosts take over its clients. Its connections are lost, unless it was only \
@@ -12,6 +13,7 @@ codes! {
          and restore connectivity between the gossip addresses.";
 
     HOST_LEFT "host-left" ["left"]
+        { delay: Short, effect: Harmless, nature: Cause, detection: Slow }
         "A host has stopped and has not come back"
         "The host's agent was stopped in an orderly way, for example for a reboot, and nobody had \
          drained the host. The other hosts serve its clients, but the cluster has less redundancy. \
@@ -21,6 +23,7 @@ codes! {
          drain the host before you stop it.";
 
     HOST_NEVER_SEEN "host-never-seen" ["never heard"]
+        { delay: Long, effect: Harmless, nature: Cause, detection: Fast }
         "A configured host has never been seen"
         "The host is listed in the configuration, but no heartbeat has arrived from it since this \
          agent started. The other hosts serve its share of the clients."
@@ -28,12 +31,14 @@ codes! {
          allow the gossip port (UDP) in the firewalls on both hosts.";
 
     HOST_JOINING "host-joining" ["joining"]
+        { delay: Long, effect: Harmless, nature: Cause, detection: Fast }
         "Another host is still joining"
         "The host is sending heartbeats but is not serving clients yet. This is normal for a few \
          seconds after its agent starts."
         "If the warning persists, run `onemac status` on that host to see what it is waiting for.";
 
     HOST_SLOW "host-slow" ["late answers"]
+        { delay: Short, effect: Harmless, nature: Cause, detection: Fast }
         "A host responds too slowly"
         "The host's replies to heartbeats arrive too late for it to keep its lease, so the other \
          hosts serve its clients."
@@ -41,6 +46,7 @@ codes! {
          network with high latency, increase `timing.lease`.";
 
     HOST_CANNOT_RECEIVE "host-cannot-receive" ["deaf host"]
+        { delay: Short, effect: Harmless, nature: Cause, detection: Fast }
         "A host is out of service after a one-way link failure"
         "Heartbeats arrive from the host, but it has released its slices, and the other hosts \
          serve its clients. Usually it receives few frames or none. It may also be losing most of \
@@ -50,6 +56,7 @@ codes! {
          `timing.lease`.";
 
     STARTING "starting" ["holds back"]
+        { delay: Never, effect: Harmless, nature: Cause, detection: Fast }
         "This host is starting up"
         "After it starts, an agent waits for the other hosts before it accepts VIP traffic, so \
          that two hosts never serve the same client."
@@ -57,6 +64,7 @@ codes! {
          time (`expiry_ms` in the status).";
 
     HEARTBEATS_UNACKNOWLEDGED "heartbeats-unacknowledged" ["holds back"]
+        { delay: Hold, effect: MayFail, nature: Cause, detection: Fast }
         "Other hosts do not acknowledge this host"
         "This host receives heartbeats from other hosts, but they do not acknowledge its own. It \
          does not serve, because they may consider it down and be serving its clients."
@@ -64,6 +72,7 @@ codes! {
          lost: check this host's cable, switch port and outbound firewall rules.";
 
     NO_QUORUM "no-quorum" ["holds back"]
+        { delay: Hold, effect: MayFail, nature: Cause, detection: Fast }
         "This host has no quorum"
         "With `partition: majority`, a host serves only while it can reach a majority of the \
          configured hosts, or exactly half of them including the host whose name sorts first. This \
@@ -72,6 +81,7 @@ codes! {
          permanently gone from the configuration.";
 
     HELD_DOWN "held-down" ["holds back"]
+        { delay: Hold, effect: Harmless, nature: Cause, detection: Fast }
         "This host is held down after a failure"
         "This host has lost connectivity or responded too slowly. It stays out of service until \
          its connection has been stable for about a second with the default timing, or until no \
@@ -83,6 +93,7 @@ codes! {
          always delays them, as Wi-Fi does, raise `timing.lease` on every host, for example to 2s.";
 
     LEASE_EXPIRED "lease-expired" ["no lease"]
+        { delay: Short, effect: Failing, nature: Cause, detection: Fast }
         "The lease has expired"
         "The kernel accepts VIP traffic only while the agent keeps renewing a lease, and the agent \
          renews it only while the hosts that it hears acknowledge its heartbeats. The lease has \
@@ -91,6 +102,7 @@ codes! {
          automatically.";
 
     NO_AGREEMENT "no-agreement" ["no agreement"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "The hosts disagree about the membership"
         "The hosts have different views of which hosts are up. Each keeps its current slices, but \
          none takes over more, so the clients of a failed host may get no reply."
@@ -98,12 +110,14 @@ codes! {
          hosts cannot reach each other while a third can reach both.";
 
     LEAVING_LOSES_QUORUM "leaving-loses-quorum" []
+        { delay: Never, effect: Note, nature: Cause, detection: Fast }
         "Stopping this host would cause an outage"
         "With `partition: majority`, the hosts that would remain after this one stops would have \
          no quorum, and would stop serving. Clients are not affected yet."
         "Start another host first, or remove this host from the configuration before you stop it.";
 
     PEER_WARNING "peer-warning" []
+        { delay: Never, effect: MayFail, nature: Cause, detection: Fast }
         "Another host reports a problem"
         "Another host has a local problem that affects its clients, and has sent its warning to \
          the rest of the cluster. It has the same severity here as on that host, whose events \

@@ -2,6 +2,7 @@
 
 codes! {
     CONFIG_MISMATCH "config-mismatch" ["definition"]
+        { delay: Short, effect: Harmless, nature: Cause, detection: Fast }
         "Hosts have different configurations"
         "Hosts with different configurations could divide the clients differently, so only one \
          group of them serves. A configuration that was activated more recently with `onemac \
@@ -10,12 +11,14 @@ codes! {
          follow its advice. A restart with that file would skip its safety checks.";
 
     HOST_NOT_IN_CONFIG "host-not-in-config" ["definition"]
+        { delay: Short, effect: Harmless, nature: Cause, detection: Fast }
         "A running host is not in the configuration"
         "An agent with this cluster's name and secret is running on a host that this host's \
          configuration does not list."
         "Add the host to the config file and run `onemac apply`, or stop its agent.";
 
     CONFIG_PENDING "config-pending" ["definition waits"]
+        { delay: Long, effect: Harmless, nature: Cause, detection: Fast }
         "A new configuration is not active yet"
         "A new configuration becomes active only when every running host has loaded it. Until \
          then, the cluster keeps serving with the old one."
@@ -23,6 +26,7 @@ codes! {
          `onemac apply` on a host that has the new file.";
 
     CONFIG_FILE_CHANGED "config-file-changed" []
+        { delay: Never, effect: Note, nature: Cause, detection: Fast }
         "The config file differs from the running configuration"
         "The config file was edited, damaged or removed after the agent loaded it. Clients are not \
          affected yet. After the next reboot, the agent would use the changed file, or fail to \
@@ -31,18 +35,21 @@ codes! {
          Otherwise undo the edit.";
 
     CONFIG_ADVICE "config-advice" []
+        { delay: Never, effect: Note, nature: Cause, detection: Fast }
         "The configuration is valid but risky"
         "The configuration has a gap that can affect clients during a failure, such as a service \
          without a health check."
         "Follow the advice in the note. `onemac check` prints the same notes.";
 
     DUPLICATE_HOST_NAME "duplicate-host-name" ["holds back"]
+        { delay: Hold, effect: MayFail, nature: Cause, detection: Fast }
         "Two machines use the same host name"
         "Another agent is sending heartbeats with this host's name. Both would serve the same \
          clients, so this host does not serve."
         "Give each machine a unique hostname or `--host` value, and restart the renamed agent.";
 
     SECRET_MISMATCH "secret-mismatch" ["wrong secret"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "Hosts have different secrets"
         "Messages from a configured host fail authentication, so the two hosts cannot form a \
          cluster. A host waits while a host with the other secret is serving."
@@ -51,6 +58,7 @@ codes! {
          --add FILE`.";
 
     SECRET_ROTATION "secret-rotation" ["secret"]
+        { delay: Long, effect: Harmless, nature: Cause, detection: Fast }
         "A secret rotation is in progress"
         "At least one host accepts two secrets. Clients are not affected, but the old secret stays \
          valid until the rotation is finished."
@@ -58,12 +66,14 @@ codes! {
          --drop FILE`, copy the file to every host and reload them.";
 
     SECRET_REUSED "secret-reused" ["secret copied"]
+        { delay: None, effect: Harmless, nature: Cause, detection: Fast }
         "Another cluster uses the same secret"
         "A cluster with a different name on the same segment has this cluster's secret. This host \
          ignores its messages."
         "Give each cluster its own secret with `onemac keygen`.";
 
     SLOW_RULESET_UPDATE "slow-ruleset-update" ["slow update"]
+        { delay: None, effect: Harmless, nature: Cause, detection: Fast }
         "The agent's own nftables update has stalled it"
         "Whenever slices move, Linux before 6.12.66 validates each service's slices once for every \
          port or range that leads to them, and runs nothing else on that CPU meanwhile. This has \
@@ -76,6 +86,7 @@ codes! {
          kernel that validates each chain only once (6.12.66, or 6.19 and later).";
 
     MIXED_VERSIONS "mixed-versions" []
+        { delay: Never, effect: Note, nature: Cause, detection: Fast }
         "Some hosts run an older release"
         "A rolling upgrade is in progress. The hosts work together, but features of the newer \
          protocol are not used with the older hosts."
@@ -83,6 +94,7 @@ codes! {
          connections are kept.";
 
     PROTOCOL_MISMATCH "protocol-mismatch" ["other protocol"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "Hosts use incompatible protocol versions"
         "The hosts run releases that cannot form one cluster, so only the hosts of one release \
          serve."
@@ -90,6 +102,7 @@ codes! {
          the old release stops.";
 
     MESSAGES_UNDECODABLE "messages-undecodable" ["unreadable messages"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "Messages from another host cannot be decoded"
         "Messages passed authentication, but their format is unknown to this release."
         "Run the same version of onemac on all hosts.";

@@ -2,6 +2,7 @@
 
 codes! {
     NO_CARRIER "no-carrier" ["holds back"]
+        { delay: Hold, effect: MayFail, nature: Cause, detection: Fast }
         "The VIP interface has no carrier"
         "The link is down, so this host has stopped serving and the other hosts take over its \
          clients."
@@ -9,6 +10,7 @@ codes! {
          link is back.";
 
     DATA_PATH_DOWN "data-path-down" ["path", "responder"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "This host's interfaces or rules are not in place"
         "The agent could not set up or restore the interfaces, addresses and rules that VIP \
          traffic needs. This host releases its slices and retries every second."
@@ -16,6 +18,7 @@ codes! {
          rejoins automatically.";
 
     NOTHING_RECEIVED "nothing-received" ["holds back"]
+        { delay: Hold, effect: MayFail, nature: Cause, detection: Fast }
         "The VIP interface receives nothing"
         "The link is up, but no frames arrive from any other machine. This host does not serve, \
          because another host may be serving the same clients."
@@ -23,6 +26,7 @@ codes! {
          receives traffic again.";
 
     VIP_TRAFFIC_NOT_RECEIVED "vip-traffic-not-received" ["unreached"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "VIP traffic may not reach a host"
         "Hosts send each other probes addressed to the cluster MAC, and these do not arrive at a \
          host or are dropped there. If other hosts do receive them, they take over its clients, \
@@ -37,6 +41,7 @@ codes! {
          VLANs, reverse path filtering, and that the firewall allows the gossip port on the VIPs.";
 
     RELAYED_PACKETS_DROPPED "relayed-packets-dropped" ["relayed packets dropped"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "The network drops relayed packets"
         "With `link: relay`, one host passes clients' packets on to the others. Test packets show \
          that the network drops them, either because they keep the client's source address, or \
@@ -47,6 +52,7 @@ codes! {
          test addresses 192.0.0.8 and 100::8 like any client.";
 
     TRAFFIC_NOT_MOVED "traffic-not-moved" ["traffic not moved"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "VIP traffic still arrives at a host that is out of service"
         "With `link: relay`, a router keeps sending VIP traffic to a host that is drained or \
          stopping. The host relays it, so clients are served, but only for as long as that host is \
@@ -56,6 +62,7 @@ codes! {
          ARP. Move any route or floating address that points to the host.";
 
     LRO_ENABLED "lro-enabled" ["LRO"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "Large receive offload cannot be turned off"
         "With `link: relay`, the agent turns off large receive offload (LRO), because packets that \
          the NIC has merged cannot be relayed. That has failed, so uploads to the other hosts may \
@@ -64,6 +71,7 @@ codes! {
          the hypervisor's settings.";
 
     BRIDGE_FILTERED "bridge-filtered" ["bridge-filtered"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "The bridge passes its frames to the IP firewall"
         "The service interface is a bridge, and `bridge-nf-call-iptables` is on, as it is with \
          Docker, Kubernetes and the Proxmox firewall. With `link: relay`, only an active/standby \
@@ -73,6 +81,7 @@ codes! {
          floods. Until then, keep every service at `mode: single`.";
 
     GATEWAY_UNREACHABLE "gateway-unreachable" ["router"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Slow }
         "A router does not respond"
         "A next-hop router that used to reply no longer replies to some or all hosts. Clients \
          behind that router may get no replies from those hosts."
@@ -80,6 +89,7 @@ codes! {
          use `onemac drain` to move clients away. If all hosts are affected, check the router.";
 
     NO_DEFAULT_GATEWAY "no-default-gateway" ["no default gateway"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Slow }
         "A host has no working default gateway"
         "Another host's default gateway responds, but this host has no default route for that IP \
          version, or its gateway has never responded. The host keeps its clients, and those behind \
@@ -89,6 +99,7 @@ codes! {
          meantime.";
 
     VIP_CONFLICT "vip-conflict" ["shared address taken"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "Another machine or interface has the VIP"
         "A machine outside the cluster answers ARP or neighbour discovery for a VIP, or the VIP is \
          also configured on another interface of this host. Clients may be sent there instead of \
@@ -98,6 +109,7 @@ codes! {
          realserver apply`.";
 
     ARP_REPLIES_BLOCKED "arp-replies-blocked" []
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "A host's ARP or NDP replies are dropped"
         "A host's replies for the VIP do not reach the other hosts, usually because of dynamic ARP \
          inspection or a hypervisor's anti-spoofing filter. Another host replies in its place if \
@@ -105,6 +117,7 @@ codes! {
         "Configure the switch port or hypervisor to allow the cluster MAC for the VIPs.";
 
     MISDIRECTED_TRAFFIC "misdirected-traffic" ["misdirected"]
+        { delay: None, effect: Failing, nature: Cause, detection: Slow }
         "VIP traffic is sent to one host's own MAC"
         "A router or client sends VIP traffic to this host's own MAC address instead of the \
          cluster MAC. This host relays it to the others, but all of those clients lose service if \
@@ -113,6 +126,7 @@ codes! {
          the cluster MAC, and no route may point to the VIPs through a single host.";
 
     PACKET_LOSS "packet-loss" ["loss"]
+        { delay: None, effect: Failing, nature: Cause, detection: Slow }
         "A link is losing packets"
         "Some of the probes to or from a host are being lost, so some client traffic is probably \
          lost too. If only full-size probes are lost, the warning says so: a link between the \
@@ -122,12 +136,14 @@ codes! {
          meantime.";
 
     MTU_TOO_SMALL "mtu-too-small" ["small MTU"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "Large frames do not reach a host"
         "Small heartbeats reach the host, but frames of more than 500 bytes do not. Large client \
          packets are lost in the same way."
         "Check the MTU of the host's interface and of its switch port.";
 
     HOST_NOT_ON_SEGMENT "host-not-on-segment" ["no frames"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "A host is not on the same segment"
         "The host is reachable by gossip, but its frames do not arrive on this host's VIP \
          interface. Clients may reach only some of the hosts."
@@ -135,6 +151,7 @@ codes! {
          layer 2 segment.";
 
     RETURN_PATH_LOST "return-path-lost" ["way back of IPv4", "way back of IPv6"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "This host has lost a route or address"
         "This host has lost its default route or an address that it needs to reply to clients of \
          one IP version."
@@ -142,6 +159,7 @@ codes! {
          change was intended, run `onemac restart`.";
 
     GOSSIP_ADDRESS_MISSING "gossip-address-missing" ["gossip address"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "This host has lost its gossip address"
         "The address that the other hosts use to reach this one is no longer configured here. The \
          agent could not start again without it."
@@ -149,6 +167,7 @@ codes! {
          reservation.";
 
     GOSSIP_REJECTED "gossip-rejected" ["refused datagrams"]
+        { delay: Short, effect: Harmless, nature: Cause, detection: Fast }
         "Gossip datagrams are being rejected"
         "Datagrams that are replayed or come from unknown addresses are arriving on the gossip \
          port. They are ignored."
@@ -156,6 +175,7 @@ codes! {
          address that it uses.";
 
     BACKUP_HEARTBEAT_FAILED "backup-heartbeat-failed" ["beacon", "beacon sending"]
+        { delay: None, effect: Harmless, nature: Cause, detection: Fast }
         "Layer 2 heartbeats cannot be sent or received"
         "Heartbeats can travel both by UDP gossip and directly on the VIP's segment. The second \
          path is not working, so a gossip failure could now cause a split brain."
@@ -163,6 +183,7 @@ codes! {
          The agent keeps retrying.";
 
     FIREWALL_DROPS_TRAFFIC "firewall-drops-traffic" ["firewall"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "The local firewall drops required traffic"
         "A firewall rule on this host drops gossip, all clients of a service, or the replies to \
          them."
@@ -170,6 +191,7 @@ codes! {
          blocked.";
 
     CONNECTIONS_UNTRACKED "connections-untracked" ["notrack"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "A NOTRACK rule hides a service's connections"
         "A firewall rule on this host exempts a service's TCP connections or UDP sessions from \
          conntrack. While clients move between hosts, a host accepts only the connections that \
@@ -178,6 +200,7 @@ codes! {
          nameserver, keep NOTRACK for UDP port 53 only.";
 
     ROUTING_DISABLED "routing-disabled" ["router off"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Slow }
         "Clients use a VIP as a gateway, but `router` is off"
         "Packets for other networks are arriving at the cluster MAC. They are dropped, because the \
          cluster is not configured as a router."
@@ -185,6 +208,7 @@ codes! {
          host. Otherwise correct the routes of the clients that send these packets.";
 
     REVERSE_PATH_FILTER "reverse-path-filter" ["rp_filter"]
+        { delay: None, effect: Failing, nature: Cause, detection: Slow }
         "Strict reverse path filtering drops clients"
         "`rp_filter` is 1 on the VIP interface and replies to remote clients are routed through \
          another interface, so the kernel drops the requests of those IPv4 clients."

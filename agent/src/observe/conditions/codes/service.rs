@@ -2,6 +2,7 @@
 
 codes! {
     SERVICE_UNHEALTHY "service-unhealthy" ["ill"]
+        { delay: OwnKind, effect: Harmless, nature: Cause, detection: Fast }
         "A health check is failing"
         "The service's health check is failing on a host, or has failed so often that the service \
          is held down there. The host's clients move to healthy hosts, and move back when the \
@@ -11,7 +12,33 @@ codes! {
          and that no local firewall rule blocks it. It must listen on the wildcard address, or on \
          the VIP with `ip_nonlocal_bind` set.";
 
+    HOST_FAILS_CLIENTS "host-fails-clients" ["fails clients"]
+        { delay: Short, effect: MayFail, nature: Symptom, detection: Slow }
+        "One host serves far fewer clients than its peers"
+        "Clients try to reach a port on one host and are not served, while the other hosts serve \
+         theirs. A client counts as served when its TCP handshake completes or it is sent a UDP \
+         reply. The warning counts slices, each of which stands for one or more clients. It does \
+         not know the cause, and moves no clients. It ends when the host serves its share again \
+         or is drained, or after a quarter of an hour with too few clients to tell."
+        "`onemac drain --host NAME` moves the clients to the other hosts, but test first if you \
+         can, because the tests need clients. Deal with any other warning about that host. Then \
+         run these commands there and on a healthy host, and compare. `onemac clients` lists \
+         addresses to use as CLIENT.\n\
+         - Nothing listens on this port, although the check passes on another: `ss -lntup`\n\
+         - An ACL on the switch port or a security group drops the requests: `tcpdump -ni \
+         INTERFACE port PORT` shows none\n\
+         - A firewall rule, or fail2ban on this host alone, drops them: `nft list ruleset`, \
+         `fail2ban-client banned`\n\
+         - A stale port mapping sends them to a container that is gone: `conntrack -L --dst-nat`\n\
+         - Strict reverse-path filtering drops them: `nstat -az TcpExtIPReversePathFilter`\n\
+         - A policy rule or a VPN's route sends the replies elsewhere: `ip route get CLIENT from \
+         VIP`\n\
+         - A static ARP entry for the router is out of date: `ip neighbour show nud permanent`\n\
+         - The server ignores clients from other networks, as dnsmasq does with `local-service`: \
+         `tcpdump -ni INTERFACE host CLIENT` shows requests but no replies";
+
     SERVICE_OVERLOADED "service-overloaded" ["overloaded"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "A server does not keep up with its clients"
         "For several seconds, the server on a host has been dropping requests or has been too \
          busy to answer its health check in time, or the service's `load_signal` command has \
@@ -24,6 +51,7 @@ codes! {
          `onemac clients` and limit its rate.";
 
     LOAD_SIGNAL_MISSING "load-signal-missing" ["load-signal"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "The load of a service is unknown"
         "The service's `load_signal` command fails or prints no percentage, or the service has \
          `balance: load` and the agent finds none of its sockets. The host gradually returns to \
@@ -32,6 +60,7 @@ codes! {
          a container with its own network needs such a command.";
 
     SERVICE_UNSERVED "service-unserved" ["served by no host"]
+        { delay: Short, effect: Failing, nature: Cause, detection: Fast }
         "No host is serving a service"
         "Every host is down, unhealthy or otherwise excluded from the service, so its clients get \
          no reply."
@@ -39,6 +68,7 @@ codes! {
          resume` or `onemac weight`, or fix the service on one of them.";
 
     LAST_RESORT "last-resort" ["last resort"]
+        { delay: Short, effect: Harmless, nature: Cause, detection: Fast }
         "A drained host is still serving"
         "A host that is drained, has weight 0 or is shutting down keeps serving because no other \
          host can take its clients. Stopping it would cause an outage."
@@ -46,6 +76,7 @@ codes! {
          fix the service on one of them.";
 
     ROLE_HOOK_FAILED "role-hook-failed" ["role_hooks"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "A role hook has failed"
         "A command in a service's `role_hooks` failed or timed out when this host took on its \
          current role. The role has changed regardless, so the host may be active without its \
@@ -55,6 +86,7 @@ codes! {
          succeed.";
 
     SERVICE_ADDRESS_FAILED "service-address-failed" ["addresses"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "An address on another interface does not work"
         "Another machine or another program on this host uses one of a service's `addresses`, or \
          the agent cannot add or remove it. Clients of that address may get no reply. The service \
@@ -63,6 +95,7 @@ codes! {
          and for the address in the host's own network configuration.";
 
     SERVICE_ROUTE_FAILED "service-route-failed" ["service routes"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "A service's route cannot be added"
         "The active host of a service cannot add one of its `routes`. Traffic for that \
          destination takes another route, or is dropped. The service does not fail over because \
@@ -71,12 +104,14 @@ codes! {
          must be in the subnet of one of the host's or the service's addresses.";
 
     SERVER_SETUP "server-setup" []
+        { delay: Never, effect: Note, nature: Cause, detection: Fast }
         "A local server or setting does not suit the VIP"
         "A server on this host is not listening on the VIP or would reply from the wrong source \
          address, or a conntrack timeout is too short for idle connections to survive a handover."
         "Change the setting that the note names. `onemac doctor` runs the same checks.";
 
     CONNECTIONS_FROM_VIP "connections-from-vip" ["connections-from-vip"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Slow }
         "Outgoing connections from a VIP fail"
         "A program on a host keeps opening TCP connections with a VIP as their source address. \
          The replies go to the host that owns the remote address, so the connections time out on \
@@ -89,6 +124,7 @@ codes! {
          follows: SERVICE }` unless the file has it already.";
 
     REAL_SERVER_UNHEALTHY "real-server-unhealthy" ["ill"]
+        { delay: OwnKind, effect: Harmless, nature: Cause, detection: Fast }
         "A real server is unhealthy"
         "In director mode, a real server's health check is failing on this director. New \
          connections go to the other real servers until it recovers."
@@ -96,6 +132,7 @@ codes! {
          list` to see the state of the others.";
 
     IPVS_UPDATE_FAILED "ipvs-update-failed" ["ipvs"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "The IPVS table cannot be updated"
         "The agent could not make the kernel's IPVS table match the configuration and the health \
          checks. Connections may go to the wrong real servers, or fail. The agent keeps retrying."
@@ -103,6 +140,7 @@ codes! {
          that no other program manages the same virtual services.";
 
     IPVS_TIMEOUTS_NOT_SET "ipvs-timeouts-not-set" ["ipvs-timeouts"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "The IPVS timeouts were not applied"
         "IPVS has one set of timeouts for the whole host. The agent does not change them while \
          virtual services of other programs exist, so idle connections expire after the existing \
@@ -110,6 +148,7 @@ codes! {
         "Remove the other virtual services, or remove `ipvs_timeouts` from the configuration.";
 
     IPVS_SYNC_FAILED "ipvs-sync-failed" ["ipvs-sync"]
+        { delay: None, effect: Harmless, nature: Cause, detection: Fast }
         "IPVS connection synchronisation is not running"
         "The agent could not start the IPVS sync daemon. The other directors do not learn this \
          host's connections, which will break if it fails."
@@ -117,6 +156,7 @@ codes! {
          program has started. The agent keeps retrying.";
 
     REPLICATION_FULL "replication-full" ["shared connections"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "The directors cannot share all connections with each other"
         "After a change of the real servers, the directors tell each other about the connections \
          and persistent clients that stay on their former server. There are more of these than \
@@ -125,6 +165,7 @@ codes! {
          these connections have closed. In future, change fewer real servers at a time.";
 
     SNAT_PORTS_EXHAUSTED "snat-ports-exhausted" ["snat ports"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "The director is running out of source ports for a real server"
         "With `snat`, every flow to a real server needs one of the director's source ports, and a \
          UDP flow keeps it for 30 seconds or more after its last packet. Most of these ports are \
@@ -133,6 +174,7 @@ codes! {
          directors, or lower the sysctl `net.netfilter.nf_conntrack_udp_timeout`.";
 
     CONNECTION_TABLE_FULL "connection-table-full" ["connections"]
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "The director's connection table is filling up"
         "The table that maps connections to real servers is nearly full. Connections that do not \
          fit can break when real servers or their weights change."

@@ -254,6 +254,8 @@ pub fn desired_state(services: Vec<Service>) -> DesiredState {
         test_clients: Default::default(),
         remote_connections: Default::default(),
         just_moved: false,
+        compared: Vec::new(),
+        watched: Default::default(),
         has_local_dnat: false,
         is_network_routed: false,
         internal_interfaces: Default::default(),
