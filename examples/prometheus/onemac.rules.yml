@@ -146,7 +146,7 @@ groups:
       - alert: OnemacConntrackFull
         expr: onemac_conntrack_entries / onemac_conntrack_entries_limit > 0.9
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           summary: "The conntrack table on {{ $labels.instance }} is more than 90% full"
           description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max. See `onemac explain conntrack-full`."

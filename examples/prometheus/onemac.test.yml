@@ -161,7 +161,7 @@ tests:
       - eval_time: 2m
         alertname: OnemacConntrackFull
         exp_alerts:
-          - exp_labels: { severity: critical, cluster: ns-ams, instance: ns1 }
+          - exp_labels: { severity: warning, cluster: ns-ams, instance: ns1 }
             exp_annotations:
               summary: "The conntrack table on ns1 is more than 90% full"
               description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max. See `onemac explain conntrack-full`."
