@@ -32,6 +32,8 @@ const SLICE_BITS: u32 = 16;
 
 /// After source NAT (100), which gives the replies of containers and real servers the VIP.
 const AFTER_SNAT: i32 = 200;
+/// So many UDP ports get a rule ahead of the map, whose lookup would add half to their cost.
+const FAST_UDP_PORTS: usize = 4;
 const SOURCE_PORT: Expr = Expr::Masked32(BOTH_PORTS, 0xffff_0000);
 
 /// A port of a service, for one protocol and one IP version.
@@ -97,17 +99,25 @@ impl Plan<'_> {
             return Vec::new();
         }
 
-        let dispatch = self.versions().map(|version| {
+        let mut rules = Vec::new();
+        for target in self.fast_targets() {
+            let is_port = is(Field::ThSport, Value::Number2(target.port.number));
+            let matching = join(self.prefilter_from_vip(&target.version), [is_port]);
+            rules.push(self.udp_reply_rule(&target, matching));
+        }
+        rules.extend(self.skip_counted_connections());
+        for version in self.versions() {
             let by_port = Statement::Vmap(SOURCE_PORT, REPLY_PORTS.into());
             let statements = join(self.prefilter_from_vip(&version), [by_port]);
-            rule("Find the chain for the source port.", "", statements)
-        });
+            rules.push(rule("Find the chain for the source port.", "", statements));
+        }
+
         let mut chains = vec![hooked(
             "served",
             HookPoint::Postrouting.with_priority(AFTER_SNAT),
             "records the slices in which clients are served",
             "Replies that are about to leave. The hosts compare what this records.",
-            dispatch.collect(),
+            rules,
         )];
 
         for (number, targets) in self.targets_by_number() {
@@ -121,26 +131,33 @@ impl Plan<'_> {
         chains
     }
 
+    /// Returns no rules without a TCP port, because they would turn on conntrack.
+    fn skip_counted_connections(&self) -> Vec<Rule> {
+        if self
+            .targets()
+            .all(|target| target.port.protocol == Protocol::Udp)
+        {
+            return Vec::new();
+        }
+
+        let rules = self.versions().map(|version| {
+            let is_counted = Statement::HasLabel(Label::Counted);
+            rule(
+                "A connection counts only once, or old ones would hide that new ones fail.",
+                "",
+                join(self.prefilter_from_vip(&version), [is_counted, accept()]),
+            )
+        });
+        rules.collect()
+    }
+
     fn served_rules(&self, targets: &[Target<'_>]) -> Vec<Rule> {
         let (udp, tcp): (Vec<_>, Vec<_>) = targets
             .iter()
             .partition(|target| target.port.protocol == Protocol::Udp);
 
-        let mut rules = Vec::new();
-        for target in udp {
-            let (matching, client) = self.match_reply(target);
-            let actions = [self.record(SERVED, target, client), accept()];
-            rules.push(rule("A UDP reply.", "", join(matching, actions)));
-        }
-        if tcp.is_empty() {
-            return rules;
-        }
-
-        rules.push(rule(
-            "A connection counts only once, or old ones would hide that new ones fail.",
-            "",
-            vec![Statement::HasLabel(Label::Counted), accept()],
-        ));
+        let udp = udp.into_iter();
+        let mut rules: Vec<Rule> = udp.map(|it| self.udp_reply_rule(it, Vec::new())).collect();
         for target in tcp {
             let (matching, client) = self.match_reply(target);
             rules.push(rule(
@@ -159,6 +176,16 @@ impl Plan<'_> {
         rules
     }
 
+    fn udp_reply_rule(&self, target: &Target<'_>, mut statements: Vec<Statement>) -> Rule {
+        let (mut matching, client) = self.match_reply(target);
+        // The pre-filter for a single IPv4 VIP compares all of it.
+        matching.retain(|statement| !statements.contains(statement));
+
+        statements.extend(matching);
+        statements.extend([self.record(SERVED, target, client), accept()]);
+        rule("A UDP reply.", "", statements)
+    }
+
     /// Returns the matches for a target's replies, and the fields that hold their client.
     fn match_reply(&self, target: &Target<'_>) -> (Vec<Statement>, Client) {
         let Target {
@@ -168,18 +195,19 @@ impl Plan<'_> {
             ..
         } = target;
         let vips = Vec::from_iter(self.vips_of(service, version));
+        let number = port.protocol.number();
 
         let is_from_vip = match vips[..] {
-            // The kernel evaluates these matches inline.
+            // These forms are the fastest. They leave out the IP version, because a packet of the
+            // other one would have to have the VIP in the same place.
             [IpAddr::V4(vip)] => {
-                let matching = vec![
-                    has(IP4_PROTOCOL, &[port.protocol.number()]),
-                    version.match_header(),
-                    has(IP4_SADDR, &vip.octets()),
-                ];
+                let matching = vec![has(IP4_SADDR, &vip.octets()), has(IP4_PROTOCOL, &[number])];
                 return (matching, RAW_DESTINATION4);
             }
-            [IpAddr::V6(vip)] => is(version.saddr, Value::Ipv6(vip)),
+            [IpAddr::V6(vip)] => {
+                let matching = vec![has(IP6_NEXT, &[number]), has(IP6_SADDR, &vip.octets())];
+                return (matching, RAW_DESTINATION6);
+            }
             _ if service.vips.is_empty() => version.match_from_vip(),
             _ => is_in(version.saddr, service.vips_set(version)),
         };
@@ -277,9 +305,19 @@ impl Plan<'_> {
         targets.filter(|target| !self.vips_of(target.service, &target.version).is_empty())
     }
 
+    fn fast_targets(&self) -> impl Iterator<Item = Target<'_>> {
+        let udp = self
+            .targets()
+            .filter(|target| target.port.protocol == Protocol::Udp);
+        udp.take(FAST_UDP_PORTS)
+    }
+
+    /// Returns the other targets.
     fn targets_by_number(&self) -> BTreeMap<u16, Vec<Target<'_>>> {
+        let fast: Vec<_> = self.fast_targets().map(|target| target.port).collect();
+
         let mut by_number: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for target in self.targets() {
+        for target in self.targets().filter(|target| !fast.contains(&target.port)) {
             by_number
                 .entry(target.port.number)
                 .or_default()

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use onemac_rules::model::{Family, Statement};
 use onemac_rules::netlink::Netfilter;
 use onemac_rules::{
-    Affinity, DesiredState, Protocol, SIGHTING_RETENTION, Service, Sighting, ruleset,
+    Affinity, ComparedPort, DesiredState, Protocol, SIGHTING_RETENTION, Service, Sighting, ruleset,
 };
 
 use crate::common::comparison::watching_all_ports;
@@ -82,6 +82,11 @@ fn request(lab: &Lab, port: usize) -> SocketAddr {
 fn owner_records_service_and_every_host_records_attempts() {
     for affinity in [Affinity::Client, Affinity::Network, Affinity::ClientPort] {
         let mut lab = Lab::new(true);
+        // Several VIPs need other rules than one.
+        if affinity == Affinity::Network {
+            let more: [IpAddr; 2] = ["192.0.2.54", "2001:db8::54"].map(|vip| vip.parse().unwrap());
+            lab.a.wanted.vips.extend(more);
+        }
         compare(&mut lab.a, affinity);
         compare(&mut lab.b, affinity);
         let DesiredState { slices, seed, .. } = lab.a.wanted;
@@ -97,6 +102,26 @@ fn owner_records_service_and_every_host_records_attempts() {
         }
         assert_eq!(served(&lab.b), Slices::new());
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn udp_ports_beyond_the_first_few_are_recorded_too() {
+    let mut lab = Lab::new(true);
+    compare(&mut lab.a, Affinity::Client);
+
+    let compared = &mut lab.a.wanted.compared;
+    let echo = compared[UDP4].clone();
+    let others = (100..120).map(|number| ComparedPort {
+        number,
+        ..echo.clone()
+    });
+    *compared = others.chain([echo.clone()]).collect();
+    lab.a.reinstall(false);
+
+    request(&lab, UDP4);
+    let ports: Vec<usize> = served(&lab.a).iter().map(|(port, _)| *port).collect();
+    assert_eq!(ports, [20]);
 }
 
 #[test]

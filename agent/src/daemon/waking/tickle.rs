@@ -63,7 +63,9 @@ fn send_syn_acks<'a>(connections: impl Iterator<Item = &'a Connection>) {
         let vip = connection.server.ip();
         let socket = match sockets.entry(vip) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(open_raw_socket(vip)),
+            Entry::Vacant(entry) => entry.insert(open_raw_socket(vip).inspect_err(|error| {
+                tracing::warn!("cannot send SYN-ACKs from {vip} to wake its clients: {error}");
+            })),
         };
 
         let flags = TcpFlags::SYN | TcpFlags::ACK;

@@ -208,9 +208,10 @@ pub(crate) const IP6_DADDR: RawField = RawField {
 
 /// The source of an IPv4 packet without options.
 pub(crate) const PLAIN4: Client = client4(Part::Raw(IP4_SADDR), SPORT);
-/// The source of an IPv6 packet, and the destination of an IPv4 reply, without a protocol check.
+/// The source of an IPv6 packet, and the destination of a reply, without a protocol check.
 pub(crate) const RAW_SOURCE6: Client = client6(Part::Raw(IP6_SADDR), IP6_SADDR, SPORT);
 pub(crate) const RAW_DESTINATION4: Client = client4(Part::Raw(IP4_DADDR), DPORT);
+pub(crate) const RAW_DESTINATION6: Client = client6(Part::Raw(IP6_DADDR), IP6_DADDR, DPORT);
 pub(crate) const SOURCE4: Client = client4(Part::Field(Field::IpSaddr), SPORT);
 pub(crate) const SOURCE6: Client = client6(Part::Field(Field::Ip6Saddr), IP6_SADDR, SPORT);
 /// The client as the destination of a reply.
