@@ -30,6 +30,9 @@ const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 54);
 /// After a start, the agent's probes and the chains for handovers add to the cost for a while.
 const WARM_UP: Duration = Duration::from_secs(8);
 
+/// What the comparison of hosts may add to a target. The least rules have nothing like it.
+const COMPARISON_ALLOWANCE: f64 = 1.05;
+
 /// Measures the CPU time of a request and its reply through a host.
 #[derive(Args)]
 pub struct Options {
@@ -72,9 +75,21 @@ fn one_vip(options: &Options) -> Result<Vec<Target>> {
     let host = bench.lab.host(1);
 
     Ok(vec![
-        bench.measure("UDP at the VIP", Traffic::Echoed(addr::VIP4.into()), 1.12)?,
-        bench.measure("own address", Traffic::Echoed(host.v4().into()), 1.10)?,
-        bench.measure("own IPv6 address", Traffic::Echoed(host.v6().into()), 1.11)?,
+        bench.measure(
+            "UDP at the VIP",
+            Traffic::Echoed(addr::VIP4.into()),
+            1.12 * COMPARISON_ALLOWANCE,
+        )?,
+        bench.measure(
+            "own address",
+            Traffic::Echoed(host.v4().into()),
+            1.10 * COMPARISON_ALLOWANCE,
+        )?,
+        bench.measure(
+            "own IPv6 address",
+            Traffic::Echoed(host.v6().into()),
+            1.11 * COMPARISON_ALLOWANCE,
+        )?,
     ])
 }
 
@@ -83,7 +98,11 @@ fn two_vips(options: &Options) -> Result<Target> {
     let bench = Bench::start(&plan, reference::serving_rules, options)?;
 
     let own_address = bench.lab.host(1).v4().into();
-    bench.measure("own address, two VIPs", Traffic::Echoed(own_address), 1.11)
+    bench.measure(
+        "own address, two VIPs",
+        Traffic::Echoed(own_address),
+        1.11 * COMPARISON_ALLOWANCE,
+    )
 }
 
 fn director(options: &Options) -> Result<Target> {
