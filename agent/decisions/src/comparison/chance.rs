@@ -11,8 +11,9 @@ pub(super) struct Part {
 }
 
 impl Part {
+    /// Returns 0 if there are no slices.
     pub fn fraction(self) -> f64 {
-        f64::from(self.hits) / f64::from(self.slices)
+        f64::from(self.hits) / f64::from(self.slices.max(1))
     }
 }
 

@@ -15,8 +15,8 @@ use super::tally::{Evidence, Finding, SharedFinding};
 
 /// A finding ends when the host does well, or else after this long without a suspicion.
 pub const HOLD_TIME: Duration = Duration::from_secs(5 * 60);
-/// How long a finding is kept for a host that has no slices, as during a restart.
-pub const ABSENCE_TIME: Duration = Duration::from_secs(30);
+/// How long a finding is kept for a host that has no slices, as during a restart or a reboot.
+pub const ABSENCE_TIME: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Default)]
 pub(super) struct Findings(BTreeMap<(String, Port), Entry>);

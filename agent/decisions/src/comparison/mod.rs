@@ -207,7 +207,7 @@ impl Comparison {
             });
             let participants: Vec<_> = participants.collect();
 
-            for (host, samples) in samples(&participants) {
+            for (host, samples) in samples(&participants, table.slice_count()) {
                 match rule::assess(&samples) {
                     Assessment::Unknown => {}
                     Assessment::Well => {

@@ -39,8 +39,12 @@ impl Participant<'_> {
 }
 
 /// Returns each host's samples, beginning with the shortest window. A window leaves out the hosts
-/// that have not been counting for that long.
-pub(super) fn samples<'a>(participants: &[Participant<'a>]) -> Vec<(&'a str, Vec<Sample>)> {
+/// that have not been counting for that long. A host without peers has samples only if it owns
+/// `all_slices`, so that a lost tally is not mistaken for that.
+pub(super) fn samples<'a>(
+    participants: &[Participant<'a>],
+    all_slices: u32,
+) -> Vec<(&'a str, Vec<Sample>)> {
     let mut by_host: Vec<_> = participants
         .iter()
         .map(|participant| (participant.host, Vec::new()))
@@ -52,7 +56,8 @@ pub(super) fn samples<'a>(participants: &[Participant<'a>]) -> Vec<(&'a str, Vec
         let total = sum(counting.map(|participant| participant.side(window)));
 
         for (participant, (_, samples)) in participants.iter().zip(&mut by_host) {
-            if is_counting(&participant) && participant.slices < total.slices {
+            let has_peers = participant.slices < total.slices;
+            if is_counting(&participant) && (has_peers || participant.slices == all_slices) {
                 samples.push(sample(participant, window, seconds, total));
             }
         }

@@ -260,6 +260,16 @@ fn host_that_was_drained_for_its_repair_returns_without_a_warning() {
 }
 
 #[test]
+fn warning_about_the_only_serving_host_lasts_until_its_repair() {
+    let mut world = warned_pair(0, Fault::Refuses);
+    world.set_drained(0, true);
+    world.run_warning(FAULTY, MINUTE);
+
+    world.faults[FAULTY] = None;
+    assert!(world.run_until_none_warns(MINUTE / 2));
+}
+
+#[test]
 fn warning_ends_without_clients() {
     let mut world = warned_pair(0, Fault::Refuses);
     world.set_visitors(1, 0.0);

@@ -47,10 +47,14 @@ impl FailingHost {
             ..
         } = self.evidence;
 
+        // Attempts and successes are counted in slightly different windows.
+        let tried = tried.max(served);
+        let peer_tried = peer_tried.max(peer_served);
+
         let mut what = format!(
-            "{host} fails clients of service {} on port {port}: within {seconds} s, clients tried \
-             {tried} of its slices and were served in {served}, while they tried {peer_tried} of \
-             its peers' slices and were served in {peer_served}",
+            "{host} fails clients of service {} on port {port}: within {seconds} s it served \
+             {served} of the {tried} groups of clients (slices) that tried, while its peers served \
+             {peer_served} of {peer_tried}",
             port.service
         );
         if !self.other_ports.is_empty() {

@@ -31,7 +31,7 @@ const MAX_STEP: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub struct Detected {
     pub conditions: Vec<Condition>,
-    /// The peers that are stopping, or have just stopped. If they are only being restarted, their
+    /// The hosts that are stopping, or have just stopped. If they are only being restarted, their
     /// problems will be back.
     pub stopping_hosts: Vec<String>,
 }
@@ -191,11 +191,8 @@ impl ProblemTracker {
                 continue;
             }
 
-            let is_host_stopping = id
-                .host
-                .as_ref()
-                .is_some_and(|it| stopping_hosts.contains(it));
-            record.mark_absent(step, is_host_stopping);
+            let host = id.host.as_ref().unwrap_or(&self.me);
+            record.mark_absent(step, stopping_hosts.contains(host));
             if !is_held || record.is_hold() {
                 events.extend(record.report_end(id));
             }

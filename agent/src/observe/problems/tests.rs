@@ -312,6 +312,15 @@ fn restart_of_a_peer_ends_no_problem_that_it_still_has() {
 }
 
 #[test]
+fn host_that_is_stopping_sends_no_all_clear_for_itself() {
+    let mut timeline = Timeline::new();
+    timeline.run(MINUTE, &[outage()]);
+
+    timeline.stopping_hosts = names(&["me"]);
+    assert_eq!(timeline.run(MINUTE, &[]), []);
+}
+
+#[test]
 fn full_conntrack_table_gets_an_event_of_its_own() {
     let nearly_full = ClientFault::ConntrackNearlyFull { max: 100 };
     let full = ClientFault::ConntrackFull { max: 100 };

@@ -156,13 +156,16 @@ impl Detector<'_> {
         conditions
     }
 
-    /// Returns the peers that are stopping, or have only just stopped.
+    /// Returns the hosts that are stopping, or have only just stopped. This one may be among them.
     pub(super) fn stopping_hosts(&self) -> Vec<String> {
-        self.peer_names(|host| match host.report.state {
+        let is_stopping = |host: &&HostStatus| match host.report.state {
             HostState::Leaving => host.alive,
             HostState::Left => host.heard_ms.is_some_and(|ms| ms < JUST_LEFT_MS),
             HostState::Joining | HostState::Serving | HostState::Draining => false,
-        })
+        };
+
+        let stopping = self.core.hosts.iter().filter(is_stopping);
+        stopping.map(|host| host.name.clone()).collect()
     }
 
     /// Returns whether this host is able to assess its peers. Without a working link, they all

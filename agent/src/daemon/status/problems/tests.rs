@@ -124,6 +124,16 @@ fn peer_that_leaves_counts_as_stopping_for_a_moment() {
 }
 
 #[test]
+fn this_host_counts_as_stopping_too() {
+    let mut cluster = Cluster::settled();
+    let conversation::Host { agent, now } = &mut cluster.hosts[0];
+    agent.handle(*now, onemac_core::node::Input::Leave);
+
+    cluster.run(Duration::from_secs(1));
+    assert_eq!(cluster.detect(&[], |_| {}).stopping_hosts, ["a"]);
+}
+
+#[test]
 fn lapsed_lease_and_rejected_datagrams_are_detected() {
     let cluster = Cluster::settled();
     assert_eq!(cluster.codes(|facts| facts.lease_ms = 0), ["lease-expired"]);

@@ -24,18 +24,22 @@ codes! {
          can, because the tests need clients. Deal with any other warning about that host. Then \
          run these commands there and on a healthy host, and compare. `onemac clients` lists \
          addresses to use as CLIENT.\n\
-         - Nothing listens on this port, although the check passes on another: `ss -lntup`\n\
-         - An ACL on the switch port or a security group drops the requests: `tcpdump -ni \
-         INTERFACE port PORT` shows none\n\
-         - A firewall rule, or fail2ban on this host alone, drops them: `nft list ruleset`, \
-         `fail2ban-client banned`\n\
-         - A stale port mapping sends them to a container that is gone: `conntrack -L --dst-nat`\n\
-         - Strict reverse-path filtering drops them: `nstat -az TcpExtIPReversePathFilter`\n\
-         - A policy rule or a VPN's route sends the replies elsewhere: `ip route get CLIENT from \
-         VIP`\n\
-         - A static ARP entry for the router is out of date: `ip neighbour show nud permanent`\n\
-         - The server ignores clients from other networks, as dnsmasq does with `local-service`: \
-         `tcpdump -ni INTERFACE host CLIENT` shows requests but no replies";
+         - `ss -lntup` lacks the port: the server does not listen on it, although the check passes \
+         on another.\n\
+         - `tcpdump -ni INTERFACE port PORT` shows no requests: an ACL on the switch port or a \
+         security group drops them.\n\
+         - `nft list ruleset` or `fail2ban-client banned` differs: a firewall rule drops them, or \
+         fail2ban runs on this host alone.\n\
+         - `conntrack -L --dst-nat | grep UNREPLIED` shows clients: a stale port mapping sends \
+         them to a container that is gone.\n\
+         - `ip route get CLIENT` shows another interface: strict reverse-path filtering drops \
+         them. Look at the sysctl `rp_filter`, and for `fib` or `rpfilter` in the firewall.\n\
+         - `ip route get CLIENT from VIP` fails or shows another interface: a policy rule or a \
+         VPN's route takes the replies.\n\
+         - `ip neighbour show nud permanent` lists the router: its static ARP entry may be out of \
+         date.\n\
+         - `tcpdump -ni INTERFACE host CLIENT` shows requests but no replies: the server may \
+         ignore clients from other networks, as dnsmasq does with `local-service`.";
 
     SERVICE_OVERLOADED "service-overloaded" ["overloaded"]
         { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
