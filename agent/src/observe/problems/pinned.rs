@@ -1,8 +1,6 @@
-//! Pins the events of every code, which other programs rely on. `ONEMAC_GOLDEN=write` rewrites
-//! pinned.txt.
+//! Pins the events of every code, which other programs rely on, in pinned.txt.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
 use onemac_core::time::Time;
@@ -57,20 +55,15 @@ fn keys(event: &Event) -> String {
 fn events_keep_their_kinds_keys_and_timing() {
     let raised = examples::raised().into_iter().map(|it| course(&it, true));
     let detected = examples::detected().into_iter();
-    let text: String = raised
-        .chain(detected.map(|it| course(&it, false)))
-        .collect();
 
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/observe/problems/pinned.txt");
-    if std::env::var_os("ONEMAC_GOLDEN").is_some_and(|value| value == "write") {
-        std::fs::write(&file, &text).unwrap();
+    let mut pinned = include_str!("pinned.txt");
+    for actual in raised.chain(detected.map(|it| course(&it, false))) {
+        let Some(rest) = pinned.strip_prefix(&actual) else {
+            panic!("pinned.txt should continue with\n{actual}instead of\n{pinned}");
+        };
+        pinned = rest;
     }
-
-    let pinned = std::fs::read_to_string(&file).unwrap();
-    for (actual, expected) in text.lines().zip(pinned.lines()) {
-        assert_eq!(actual, expected);
-    }
-    assert_eq!(text.lines().count(), pinned.lines().count());
+    assert_eq!(pinned, "");
 }
 
 #[test]
