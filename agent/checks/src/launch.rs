@@ -21,7 +21,7 @@ const NOGROUP: u32 = 65534;
 /// Paths at which util-linux installs setpriv.
 const SETPRIV: [&str; 2] = ["/usr/bin/setpriv", "/bin/setpriv"];
 /// Programs whose first argument is a file to run.
-const INTERPRETERS: [&str; 7] = ["sh", "bash", "dash", "python", "python3", "perl", "sudo"];
+const INTERPRETERS: [&str; 6] = ["sh", "bash", "dash", "python", "python3", "perl"];
 /// Directories that are on the `PATH` of every command.
 const STANDARD_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -138,15 +138,15 @@ pub fn unsplit_command(command: &[String]) -> Option<String> {
     ))
 }
 
-/// Returns the entries that name a file to run: the first, the program behind `env`, and an
-/// interpreter's script.
+/// Returns the entries that name a file to run: the first, the program behind `env` or `sudo`, and
+/// an interpreter's script.
 fn files_to_run(command: &[String]) -> Vec<&str> {
     let Some((program, arguments)) = command.split_first() else {
         return Vec::new();
     };
 
     let next = match program.rsplit('/').next() {
-        Some("env") => arguments.iter().position(|word| !is_assignment(word)),
+        Some("env" | "sudo") => arguments.iter().position(|word| !is_assignment(word)),
         Some(name) if INTERPRETERS.contains(&name) => Some(0),
         _ => None,
     };
@@ -166,8 +166,17 @@ fn is_assignment(word: &str) -> bool {
 
 /// Whether an entry has several words, and is neither the path of a file nor on the `PATH`.
 fn is_unsplit(entry: &str) -> bool {
+    if program_name(entry) == entry {
+        return false;
+    }
+
+    // The command's user may be able to enter a directory that the agent cannot.
+    let is_path = match Path::new("/").join(entry).try_exists() {
+        Ok(exists) => exists,
+        Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
+    };
     let exists_in = |directory: &str| Path::new(directory).join(entry).exists();
-    program_name(entry) != entry && !exists_in("/") && !command_path(None).split(':').any(exists_in)
+    !is_path && !command_path(None).split(':').any(exists_in)
 }
 
 /// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not

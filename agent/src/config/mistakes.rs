@@ -162,6 +162,7 @@ mod tests {
             "load_signal: { command: [/bin/login hunter2] }",
             "load_signal: { command: [/usr/bin/env, A=b c, /bin/login hunter2] }",
             "load_signal: { command: [/bin/sh, /bin/login hunter2] }",
+            "load_signal: { command: [/usr/bin/sudo, /bin/login hunter2] }",
             "mode: single, role_hooks: [{ when: [active], command: [/bin/login hunter2] }]",
         ] {
             let note = notes_for(keys);
@@ -176,7 +177,11 @@ mod tests {
             unsplit_command(&[program.path().display().to_string()]),
             None
         );
-        for command in [&["/bin/echo", "a b"][..], &["/bin/sh", "-c", "/bin/echo a"]] {
+        for command in [
+            &["/bin/echo", "a b"][..],
+            &["/bin/sh", "-c", "/bin/echo a"],
+            &["/usr/bin/sudo", "A=b c", "/bin/echo"],
+        ] {
             let command: Vec<String> = command.iter().map(ToString::to_string).collect();
             assert_eq!(unsplit_command(&command), None);
         }
