@@ -80,6 +80,7 @@ impl AddressKeeper {
             held: Vec::new(),
             withheld: BTreeSet::new(),
             conflicts: BTreeMap::new(),
+            last_faults: Vec::new(),
             probe: JoinSet::new(),
             probe_count: 0,
             announcements: Announcements::default(),
@@ -160,6 +161,8 @@ struct Task {
     withheld: BTreeSet<IpAddr>,
     /// The active addresses for which another machine replied to the last probe.
     conflicts: BTreeMap<IpAddr, AddressFault>,
+    /// What the last complete check found. A failed check does not show that they are gone.
+    last_faults: Vec<AddressFault>,
     /// The next probe, which yields its address and its result.
     probe: JoinSet<(IpAddr, Result<Vec<AddressFault>>)>,
     probe_count: usize,
@@ -305,14 +308,17 @@ impl Task {
 
         let result = timeout(TIMEOUT, self.reconcile(&path.service.name)).await;
         let result = result.unwrap_or_else(|_| Err(failed!("the kernel has not replied")));
-        let mut faults = match result {
-            Ok(faults) => [faults, self.conflicts.values().cloned().collect()].concat(),
-            Err(error) => vec![AddressFault::NotUpdated {
+        let error = match result {
+            Ok(faults) => {
+                self.last_faults = faults;
+                None
+            }
+            Err(error) => Some(AddressFault::NotUpdated {
                 error: error.to_string(),
-            }],
+            }),
         };
-        faults.sort_by_key(AddressFault::address);
-        faults.dedup_by_key(|fault| fault.address());
+        let known = self.last_faults.iter().chain(self.conflicts.values());
+        let faults = AddressFault::one_per_address(known.cloned().chain(error));
 
         let is_ok = faults.is_empty();
         let faults = faults.into_iter().map(ClientFault::ServiceAddress);

@@ -1,5 +1,6 @@
 //! Faults of the addresses that a service has on other interfaces.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -39,6 +40,23 @@ impl AddressFault {
             | Self::Ipv6Disabled { address, .. } => Some(*address),
             Self::NotUpdated { .. } => None,
         }
+    }
+
+    /// Keeps the first fault of each address, and joins the errors that have no address.
+    pub fn one_per_address(faults: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let mut by_address = BTreeMap::new();
+        for fault in faults {
+            match (by_address.get_mut(&fault.address()), fault) {
+                (Some(Self::NotUpdated { error: all }), Self::NotUpdated { error }) => {
+                    *all = format!("{all}; {error}");
+                }
+                (Some(_), _) => {}
+                (None, fault) => {
+                    by_address.insert(fault.address(), fault);
+                }
+            }
+        }
+        by_address.into_values().collect()
     }
 
     pub fn text(&self) -> Text {
@@ -92,7 +110,7 @@ impl fmt::Display for AddressFault {
 
 #[cfg(test)]
 mod tests {
-    use super::AddressFault::*;
+    use super::AddressFault::{self, *};
 
     #[test]
     fn address_faults_keep_their_wire_format() {
@@ -126,5 +144,27 @@ mod tests {
         for (fault, bytes) in cases {
             assert_eq!(postcard::to_stdvec(&fault).unwrap(), bytes);
         }
+    }
+
+    #[test]
+    fn every_address_and_every_error_is_reported() {
+        let error = |text: &str| NotUpdated { error: text.into() };
+        let disabled = |address: &str| Ipv6Disabled {
+            address: address.parse().unwrap(),
+            interface: "e".into(),
+        };
+        let (first, second) = (disabled("2001:db8::1"), disabled("2001:db8::2"));
+
+        let faults = [
+            error("a"),
+            first.clone(),
+            second.clone(),
+            first.clone(),
+            error("b"),
+        ];
+        assert_eq!(
+            AddressFault::one_per_address(faults),
+            [error("a; b"), first, second]
+        );
     }
 }
