@@ -9,12 +9,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::local::hairpin::LOOPBACK;
 use super::slices::lookup::INGRESS_PRIORITY;
 use super::slices::ports::{BOTH_PORTS, DESTINATION, IP4_FRAGMENT, has, verdicts};
 use super::terms::fields::*;
 use super::terms::ip::{IpTerms, TCP, UDP, V4, V6};
 use super::terms::quick::{has_syn_or_rst, is_syn, value};
-use super::{Plan, Service, accept, chain, hooked, is, is_in, join, rule};
+use super::{Plan, Service, accept, chain, hooked, is, is_in, is_not, join, rule};
+use crate::Affinity;
 use crate::model::*;
 
 /// Set in table inet of the slices in which a client was served.
@@ -188,6 +190,17 @@ impl Plan<'_> {
 
     /// Returns the matches for a target's replies, and the fields that hold their client.
     fn match_reply(&self, target: &Target<'_>) -> (Vec<Statement>, Client) {
+        let (mut matching, client) = self.match_source(target);
+
+        // Health checks would be served in ever new slices. With other affinities they fill one or
+        // two, which is not worth a match for every reply.
+        if target.service.affinity == Affinity::ClientPort {
+            matching.push(is_not(Expr::OutputName, Value::Name(LOOPBACK.into())));
+        }
+        (matching, client)
+    }
+
+    fn match_source(&self, target: &Target<'_>) -> (Vec<Statement>, Client) {
         let Target {
             port,
             service,

@@ -52,29 +52,34 @@ fn tried(host: &Host) -> Slices {
     read(host, |rules| rules.tried_slices().unwrap())
 }
 
-/// Sends one request, and returns the client's address.
-fn request(lab: &Lab, port: usize) -> SocketAddr {
-    let client = if matches!(port, TCP4 | UDP4) {
+fn client_for(port: usize) -> IpAddr {
+    if matches!(port, TCP4 | UDP4) {
         client4(1)
     } else {
         client6(1)
-    };
+    }
+}
 
-    lab.client.run(move || {
-        if matches!(port, TCP4 | TCP6) {
-            let mut stream = connect(SocketAddr::new(client, 0)).unwrap();
-            stream.read_exact(&mut [0]).unwrap();
-            return stream.local_addr().unwrap();
-        }
+/// Sends one request, and returns the client's address.
+fn request(lab: &Lab, port: usize) -> SocketAddr {
+    let from = SocketAddr::new(client_for(port), 0);
+    lab.client.run(move || request_from(from, port))
+}
 
-        let socket = UdpSocket::bind((client, 0)).unwrap();
-        socket
-            .set_read_timeout(Some(Duration::from_secs(60)))
-            .unwrap();
-        socket.send_to(b"?", vip(client)).unwrap();
-        socket.recv(&mut [0; 8]).unwrap();
-        socket.local_addr().unwrap()
-    })
+fn request_from(from: SocketAddr, port: usize) -> SocketAddr {
+    if matches!(port, TCP4 | TCP6) {
+        let mut stream = connect(from).unwrap();
+        stream.read_exact(&mut [0]).unwrap();
+        return stream.local_addr().unwrap();
+    }
+
+    let socket = UdpSocket::bind(from).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .unwrap();
+    socket.send_to(b"?", vip(from.ip())).unwrap();
+    socket.recv(&mut [0; 8]).unwrap();
+    socket.local_addr().unwrap()
 }
 
 #[test]
@@ -102,6 +107,19 @@ fn owner_records_service_and_every_host_records_attempts() {
         }
         assert_eq!(served(&lab.b), Slices::new());
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn health_checks_are_not_served_clients_with_client_port_affinity() {
+    let mut lab = Lab::new(true);
+    compare(&mut lab.a, Affinity::ClientPort);
+
+    for port in [TCP4, TCP6, UDP4, UDP6] {
+        let from_vip = SocketAddr::new(vip(client_for(port)).ip(), 0);
+        lab.a.netns.run(move || request_from(from_vip, port));
+    }
+    assert_eq!(served(&lab.a), Slices::new());
 }
 
 #[test]

@@ -71,6 +71,11 @@ impl Findings {
 
     pub fn expire(&mut self, now: Time, situation: &Situation) {
         self.0.retain(|(host, port), entry| {
+            // Without a peer to compare it with, a host is never suspected.
+            if situation.has_all_slices(host, port) {
+                entry.suspected_at = now;
+            }
+
             if !situation.ports.contains(port) || now.since(entry.suspected_at) >= HOLD_TIME {
                 return false;
             }

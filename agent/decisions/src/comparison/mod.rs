@@ -72,6 +72,11 @@ impl Situation {
         table.is_some_and(|table| table.slices_of(host).next().is_some())
     }
 
+    fn has_all_slices(&self, host: &str, port: &Port) -> bool {
+        let table = self.tables.get(&port.service);
+        table.is_some_and(|table| table.slices_of(host).count() == table.slice_count() as usize)
+    }
+
     fn recent_tallies(&self, now: Time) -> impl Iterator<Item = (&str, &Tally)> {
         self.tallies
             .iter()

@@ -88,7 +88,7 @@ pub(super) fn assess(samples: &[Sample]) -> Assessment {
     let least_chance = chances.fold(1.0, f64::min);
 
     if least_chance < CERTAIN
-        && let Some(evidence) = recent.iter().rev().find_map(|it| it.evidence(samples))
+        && let Some(evidence) = recent.iter().rev().find_map(Sample::evidence)
     {
         Assessment::Failing(evidence)
     } else if least_chance < SUSPICIOUS {
@@ -103,7 +103,7 @@ pub(super) fn assess(samples: &[Sample]) -> Assessment {
 impl Sample {
     /// Returns the counts if the missing successes show up as failures. They do not if the peers'
     /// clients have merely reconnected all at once.
-    fn evidence(&self, all: &[Sample]) -> Option<Evidence> {
+    fn evidence(&self) -> Option<Evidence> {
         // A flood renews all records of attempts together, so a shorter window can miss them all.
         if u64::from(self.seconds) <= RETENTION.as_secs() {
             return None;
@@ -117,8 +117,9 @@ impl Sample {
             return None;
         }
 
+        // A flood drowns out the clients' attempts, so that a failing host looks like an idle one.
         let is_confirmed = if self.is_flood()? {
-            self.fails_in_a_flood(all)
+            self.are_peers_busy()
         } else {
             self.exceeds_scanners()?
         };
@@ -152,31 +153,8 @@ impl Sample {
         Some(self.seconds <= FLOOD_WINDOW_S && f64::from(hits) >= f64::from(slices) * FLOOD_PART)
     }
 
-    /// A flood drowns out the clients' attempts. It is a fault nevertheless if the peers serve
-    /// nearly all their slices, or if the host used to serve far more.
-    fn fails_in_a_flood(&self, all: &[Sample]) -> bool {
-        let are_peers_busy = self.peers.served_part().fraction() >= BUSY_PART;
-        are_peers_busy || all.iter().any(|longer| self.has_dropped_since(longer))
-    }
-
-    /// Returns whether the host served at a far higher rate in the rest of a longer window.
-    fn has_dropped_since(&self, longer: &Sample) -> bool {
-        if longer.seconds <= self.seconds {
-            return false;
-        }
-
-        // Milliseconds take the place of slices.
-        let lately = Part {
-            hits: self.host.served,
-            slices: u32::from(self.seconds) * 1000,
-        };
-        let earlier = Part {
-            hits: longer.host.served.saturating_sub(self.host.served),
-            slices: u32::from(longer.seconds - self.seconds) * 1000,
-        };
-
-        lately.fraction() < earlier.fraction() * BEHIND
-            && chance::of_so_few(lately, earlier) < CONFIRMING_FAILURES
+    fn are_peers_busy(&self) -> bool {
+        self.peers.served_part().fraction() >= BUSY_PART
     }
 
     fn does_well(&self) -> bool {

@@ -119,6 +119,24 @@ fn clients_that_reconnect_during_a_syn_flood_raise_no_warning() {
     }
 }
 
+/// Enough clients to fill nearly all of a host's slices do raise one, as the docs say.
+#[test]
+fn rolling_restart_of_servers_during_a_syn_flood_raises_no_warning() {
+    for seed in seeds(2) {
+        for cluster in CLUSTERS {
+            for (clients, within_s) in [(200, 60), (1000, 60), (500, 5)] {
+                let mut world = site(seed, cluster, 0.3);
+                world.scans_per_second = 400.0;
+                for host in [0, 1] {
+                    world.reconnect_clients_of(host, clients, within_s);
+                    world.run_quietly(MINUTE);
+                }
+                world.run_quietly(MINUTE);
+            }
+        }
+    }
+}
+
 #[test]
 fn fault_that_all_hosts_share_raises_no_warning() {
     for cluster in CLUSTERS {
@@ -169,13 +187,24 @@ fn two_failing_hosts_of_four_are_both_reported() {
 }
 
 #[test]
-fn fault_is_found_on_a_busy_site_and_under_a_syn_flood() {
-    for (requests, scans) in [(2000.0, 0.0), (200.0, 0.5), (4.0, 400.0), (4.0, 40.0)] {
+fn fault_is_found_on_a_busy_site_even_under_a_syn_flood() {
+    for (requests, scans) in [(2000.0, 0.0), (200.0, 0.5), (200.0, 400.0)] {
         let mut world = site(0, CLUSTERS[0], requests);
         world.scans_per_second = scans;
         world.faults[FAULTY] = Some(Fault::Refuses);
         assert!(world.run_until_all_warn(FAULTY, MINUTE).is_some());
     }
+}
+
+#[test]
+fn fault_on_a_quiet_site_is_found_once_a_syn_flood_ends() {
+    let mut world = site(0, CLUSTERS[0], 4.0);
+    world.scans_per_second = 400.0;
+    world.faults[FAULTY] = Some(Fault::Refuses);
+    world.run(2 * MINUTE);
+
+    world.scans_per_second = 0.5;
+    assert!(world.run_until_all_warn(FAULTY, MINUTE).is_some());
 }
 
 /// With `--nocapture`, this prints the table in docs/internals/comparison.md.
@@ -263,7 +292,7 @@ fn host_that_was_drained_for_its_repair_returns_without_a_warning() {
 fn warning_about_the_only_serving_host_lasts_until_its_repair() {
     let mut world = warned_pair(0, Fault::Refuses);
     world.set_drained(0, true);
-    world.run_warning(FAULTY, MINUTE);
+    world.run_warning(FAULTY, 2 * HOLD_TIME.as_secs());
 
     world.faults[FAULTY] = None;
     assert!(world.run_until_none_warns(MINUTE / 2));

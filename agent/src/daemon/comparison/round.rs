@@ -39,7 +39,8 @@ impl Rounds {
         (now, outcome)
     }
 
-    /// Returns `None` if the served slices may have overflowed. After an error, the socket is opened again.
+    /// Returns `None` if the served slices may have overflowed. After an error, the socket is
+    /// opened again.
     fn read(&mut self, now: Time) -> Result<Option<Reading>, Error> {
         let mut rules = match self.rules.take() {
             Some(rules) => rules,
