@@ -124,7 +124,7 @@ fn clients_that_reconnect_during_a_syn_flood_raise_no_warning() {
 fn rolling_restart_of_servers_during_a_syn_flood_raises_no_warning() {
     for seed in seeds(2) {
         for cluster in CLUSTERS {
-            for (clients, within_s) in [(200, 60), (1000, 60), (500, 5)] {
+            for (clients, within_s) in [(200, 60), (1000, 60), (300, 5)] {
                 let mut world = site(seed, cluster, 0.3);
                 world.scans_per_second = 400.0;
                 for host in [0, 1] {
