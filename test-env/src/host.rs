@@ -267,7 +267,9 @@ impl Host {
             bail!("{} has an agent already", self.name());
         }
         let name = surroundings.name.unwrap_or_else(|| self.name());
-        let mut command = self.netns.command("env");
+        // The agent gets systemd's limit of open files, and not the one that the lab has raised.
+        let mut command = self.netns.command("prlimit");
+        command.args(["--nofile=1024:", "--"]);
         if let Some(file) = surroundings.boot_id {
             let script = "mount --bind $0 /proc/sys/kernel/random/boot_id && exec \"$@\"";
             command

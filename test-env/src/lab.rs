@@ -16,6 +16,7 @@ use crate::host::Host;
 use crate::network::bridge::Switch;
 use crate::network::netns::Netns;
 use crate::network::topology::{self, SupportNodes};
+use crate::processes::file_limit::raise_file_limit;
 use crate::processes::janitor::{self, Janitor};
 use crate::wait::{FatalError, poll_until};
 
@@ -143,6 +144,7 @@ impl Lab {
             nix::unistd::geteuid().is_root(),
             "the lab must run as root, because it creates network namespaces"
         );
+        raise_file_limit(0)?;
         progress::set_message(format!("building a lab of {hosts} hosts"));
         janitor::sweep();
         let prefix = match &plan.label {

@@ -7,7 +7,6 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::log::Log;
 use super::tcp;
@@ -16,6 +15,7 @@ use crate::measure::drops::DropCounters;
 use crate::measure::machine::{Disturbance, log_retry};
 use crate::network::netns::Netns;
 use crate::network::topology::{addr, client_v4, client_v6};
+use crate::processes::file_limit::raise_file_limit;
 
 /// How long a client waits for a reply before it retries.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -209,7 +209,7 @@ impl Prober {
     }
 
     fn fleet(&self) -> Result<UdpClients> {
-        raise_file_limit(self.clients.len() as u64 + 256)?;
+        raise_file_limit(self.clients.len())?;
         UdpClients::open(&self.clients, server_for)
     }
 }
@@ -266,14 +266,4 @@ fn server_for(client: IpAddr) -> SocketAddr {
         IpAddr::V4(_) => SocketAddr::new(addr::VIP4.into(), 53),
         IpAddr::V6(_) => SocketAddr::new(addr::VIP6.into(), 53),
     }
-}
-
-/// Raises the open file limit, if necessary, to make room for `needed` files.
-fn raise_file_limit(needed: u64) -> Result<()> {
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let wanted = needed.saturating_add(4096).max(soft);
-    if soft < wanted {
-        setrlimit(Resource::RLIMIT_NOFILE, wanted, hard.max(wanted))?;
-    }
-    Ok(())
 }

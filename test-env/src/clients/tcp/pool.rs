@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 use super::PORT;
 use super::connection::{Connection, ConnectionStats};
 use super::report::Report;
-use super::socket::raise_file_limit;
 use crate::clients::numbered::{PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 use crate::failure::SafetyViolation;
 use crate::lab::Lab;
 use crate::network::netns::Netns;
 use crate::network::topology::{addr, client_v4, client_v6};
+use crate::processes::file_limit::raise_file_limit;
 use crate::wait::poll_until;
 
 /// Interval between iterations of the send and receive loop. This is the resolution of the gap

@@ -17,11 +17,12 @@ use onemac_testkit::Rng;
 use parking_lot::Mutex;
 
 use super::PORT;
-use super::socket::{self, raise_file_limit};
+use super::socket;
 use crate::clients::numbered::{PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 use crate::ensure_on_time;
 use crate::network::netns::Netns;
 use crate::network::topology::{addr, client_v4};
+use crate::processes::file_limit::raise_file_limit;
 use crate::wait::poll_until;
 
 /// Resolution of the time measurements.

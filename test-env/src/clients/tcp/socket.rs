@@ -5,9 +5,7 @@ use std::mem::{MaybeUninit, size_of};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, AsRawFd};
 
-use anyhow::{Context, Result};
 use nix::libc;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 
 /// Starts a non-blocking connect from `client`, in the calling thread's namespace. The socket
@@ -62,17 +60,4 @@ pub(super) fn info(socket: &impl AsFd) -> io::Result<Info> {
         segments_out: info.tcpi_segs_out,
         last_data_sent_ms: info.tcpi_last_data_sent,
     })
-}
-
-/// Raises the open file limit to allow for the given number of additional sockets.
-pub(super) fn raise_file_limit(sockets: usize) -> Result<()> {
-    // The process also has other files open, such as DNS server logs, captures and the labs of
-    // concurrent tests.
-    let wanted = u64::try_from(sockets)? + 2048;
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    if soft < wanted {
-        setrlimit(Resource::RLIMIT_NOFILE, wanted, hard.max(wanted))
-            .with_context(|| format!("no room for {wanted} open sockets (ulimit -n)"))?;
-    }
-    Ok(())
 }
