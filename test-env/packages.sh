@@ -4,6 +4,10 @@
 # `su` leaves these out, and dpkg needs them.
 PATH=$PATH:/usr/sbin:/sbin
 
+# What the scripts keep for all checkouts. Not under target/, because some tests run programs as other users, who cannot
+# enter a home directory of mode 0700. Not under /run either, because some tests mount an empty one.
+MACHINE_CACHE=/var/cache/test-env-onemac
+
 # options ARGUMENT...
 # Answers --help with the comment at the head of the script, and refuses options that are not named there. Neither
 # needs root, packages or a compiler. A script can set SCRIPT_HELP to use that text instead.
@@ -27,21 +31,44 @@ options() {
 # compile ARGUMENT...
 compile() { cargo build "$@" >&2; }
 
+# need_program NAME [debug]
+# Builds onemac or onemac-lab, and prints its path. That is a release build, unless `debug` is given or DEBUG is set.
+# Cargo gives the dependencies other features for each selection of packages, so every script selects the same: the workspace
+# for a debug build, as the tests do, and one package for a release build, as the Debian package does.
+need_program() {
+    local package=onemac-test-env
+    [ "$1" != onemac ] || package=onemac
+
+    if [ -n "${2-}${DEBUG-}" ]; then
+        compile --workspace --bin "$1" && realpath "${CARGO_TARGET_DIR:-target}/debug/$1"
+    else
+        compile --release --package "$package" --bin "$1" && realpath "${CARGO_TARGET_DIR:-target}/release/$1"
+    fi
+}
+
 # run_lab SUBCOMMAND ARGUMENT...
-# Installs LAB_PACKAGES, builds onemac and onemac-lab, and replaces this script with the subcommand. Uses the release
-# build, as the package does, unless DEBUG is set.
+# Installs LAB_PACKAGES, builds onemac-lab, and onemac unless ONEMAC_BIN names one, and replaces this script with the subcommand.
 run_lab() {
-    local profile=release dir=release
-    [ -z "${DEBUG-}" ] || profile=dev dir=debug
+    local lab argument arguments=() preceding=''
     options "${@:2}"
     need_root
     need_packages "${BUILD_PACKAGES[@]}" "${LAB_PACKAGES[@]}"
     need_kernel
     need_cargo
-    compile --profile "$profile" -p onemac -p onemac-test-env --bin onemac --bin onemac-lab
+
+    for argument; do
+        if [ "$preceding $argument" = '--baseline previous' ]; then argument=$(test-env/previous-release) || exit; fi
+        arguments+=("$argument")
+        preceding=$argument
+    done
+
+    if [ -z "${ONEMAC_BIN-}" ]; then ONEMAC_BIN=$(need_program onemac) || exit; fi
+    export ONEMAC_BIN
+    lab=$(need_program onemac-lab) || exit
+
     # guest-pause keeps the whole PATH, because test-env/vm installs packages and downloads a kernel.
     [ "$1" = guest-pause ] || PATH=$(declared_path "${LAB_PACKAGES[@]}")
-    exec "${CARGO_TARGET_DIR:-target}/$dir/onemac-lab" "$@"
+    exec "$lab" "${arguments[@]}"
 }
 
 # need_packages PACKAGE...
@@ -231,9 +258,7 @@ declared_alternatives() {
 # Prints a PATH with the programs of these packages, of what every Debian has (essential and required packages), cargo
 # and rustc, and nothing else: a program of a package that nobody declared is not found, on whatever machine.
 declared_path() {
-    # Not under target/: some tests run programs as other users, who cannot enter a home directory of mode 0700.
-    # Not under /run either: some tests mount an empty one.
-    local cache=/var/cache/test-env-onemac packages programs path link name new
+    local cache=$MACHINE_CACHE packages programs path link name new
     mapfile -t packages < <(
         dpkg-query --show --showformat='${Essential} ${Priority} ${Package}\n' | sed -n 's/^yes .* //p; s/^no required //p'
         printf '%s\n' "$@"
@@ -254,7 +279,9 @@ declared_path() {
 }
 
 BUILD_PACKAGES=(build-essential pkg-config libnftnl-dev libmnl-dev libssl-dev)
-# coreutils: stdbuf, timeout; util-linux: setpriv, chrt; mount: mount, umount; iproute2: ip, bridge, ss.
+# shellcheck disable=SC2034 # for the scripts that build a kernel
+KERNEL_PACKAGES=(bc bison flex xz-utils)
+# coreutils: stdbuf, timeout; util-linux: setpriv, chrt, prlimit; mount: mount, umount; iproute2: ip, bridge, ss.
 LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 # What any test may run. The default tier gets no others.
 TEST_PACKAGES=(conntrack curl dnsmasq-base ethtool hostname iptables iputils-ping nginx openssl procps psmisc python3 python3-minimal)
