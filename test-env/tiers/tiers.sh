@@ -26,22 +26,23 @@ tier_filter() {
     esac
 }
 
-# list_tests [ARGUMENT OF NEXTEST...]: prints the binary and the name of each test.
+# list_tests [ARGUMENT OF NEXTEST...]: prints the binary and the name of each test. BUILT_TESTS has nextest's options for the build.
 list_tests() {
-    cargo nextest list --workspace --run-ignored all --message-format human --color never --cargo-quiet "$@" |
+    cargo nextest list "${BUILT_TESTS[@]}" --run-ignored all --message-format human --color never "$@" |
         awk '/^[^ ]/ { binary = substr($1, 1, length($1) - 1) } /^ / && NF == 1 { print binary, $1 }'
 }
 
-# Fails if an entry matches no test, so that a renamed test cannot leave its tier unnoticed.
+# Fails if an entry matches no test, so that a renamed test cannot leave its tier unnoticed, or if a filter would miss a test.
 check_tiers() {
     local tests tier entry status=0
     tests=$(list_tests -E 'all()') || return
-    for tier in default all heavy; do
+    for tier in default all heavy not-on-uml; do
         while read -r entry; do
             grep -qx -e "${entry//\*/.*}" <<<"$tests" && continue
             echo "test-env/tiers/$tier.txt: no test matches '${entry#* }'. Correct or remove that line." >&2
             status=1
         done < <(tier_entries "$tier")
     done
+    test-env/tiers/targets.py --check <<<"$tests" || status=1
     return "$status"
 }
