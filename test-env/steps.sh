@@ -54,10 +54,11 @@ in_background() {
 }
 
 # on_idle_cpu COMMAND...: lets a background job use only the CPU time that the foreground leaves.
-on_idle_cpu() (
-    chrt --idle --pid 0 "$BASHPID"
+on_idle_cpu() {
+    # With TEST_OVERLAP=0, the job runs in the main shell.
+    [ "$BASHPID" = $$ ] || chrt --idle --pid 0 "$BASHPID"
     "$@"
-)
+}
 
 # wait_for JOB...
 wait_for() {
