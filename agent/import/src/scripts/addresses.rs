@@ -49,7 +49,7 @@ pub(super) fn searches(code: &str) -> bool {
         if !simple_commands(line).any(|words| lists_addresses(&words)) {
             continue;
         }
-        if harmless::only_probes(&lines[index..]) || harmless::only_logs(line) {
+        if harmless::only_probes(&lines[index..], &lines) || harmless::only_logs(line) {
             continue;
         }
 

@@ -2,11 +2,12 @@
 
 use super::{base_name, simple_commands};
 
-/// Whether the code starts with an `if` that looks for an address only in order to probe it, as
-/// the check in kubeadm's guide does.
-pub(super) fn only_probes(lines: &[&str]) -> bool {
-    const MAX_LINES: usize = 16;
+/// The longest `if` or function that is examined.
+const MAX_LINES: usize = 16;
 
+/// Whether the lines start with an `if` that looks for an address only in order to probe it, as
+/// the check in kubeadm's guide does. `script` has the functions that they may call.
+pub(super) fn only_probes(lines: &[&str], script: &[&str]) -> bool {
     let code = lines[..lines.len().min(MAX_LINES)]
         .join("\n")
         .replace("\\\n", " ");
@@ -19,7 +20,7 @@ pub(super) fn only_probes(lines: &[&str]) -> bool {
         match statement.trim_start_matches("then").trim() {
             "fi" => return true,
             "" => {}
-            command if is_probe(command, address) => {}
+            command if is_probe(command, address, script) => {}
             _ => return false,
         }
     }
@@ -41,14 +42,33 @@ fn searched_address(condition: &str) -> Option<&str> {
 }
 
 /// Whether a statement only connects to the address, and at most exits if that fails.
-fn is_probe(statement: &str, address: &str) -> bool {
+fn is_probe(statement: &str, address: &str, script: &[&str]) -> bool {
     const SENDS_DATA: [&str; 5] = [" -X", " -d", " --data", " --request", " --post"];
 
     let (probe, on_failure) = statement.split_once("||").unwrap_or((statement, "exit"));
-    let connects = ["curl", "wget", "nc"].contains(&program(probe)) && probe.contains(address);
+    let name = program(probe);
+    let is_client = ["curl", "wget", "nc"].contains(&name) || is_probing_function(name, script);
+    let connects = is_client && probe.contains(address);
     let has_effect = probe.contains("&&") || SENDS_DATA.iter().any(|it| probe.contains(it));
     let exits = program(on_failure).to_ascii_lowercase().contains("exit");
     connects && !has_effect && exits
+}
+
+/// Whether the script defines a function of this name that only probes its first argument.
+fn is_probing_function(name: &str, script: &[&str]) -> bool {
+    let header = format!("{name}() {{");
+    let Some(start) = script.iter().position(|line| *line == header) else {
+        return false;
+    };
+
+    let rest = &script[start + 1..];
+    let Some(length) = rest.iter().take(MAX_LINES).position(|line| *line == "}") else {
+        return false;
+    };
+
+    // Calls of further functions are not followed.
+    let mut statements = rest[..length].iter().flat_map(|line| line.split(';'));
+    statements.all(|statement| statement.is_empty() || is_probe(statement, "$1", &[]))
 }
 
 fn program(command: &str) -> &str {

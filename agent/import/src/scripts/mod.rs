@@ -509,6 +509,21 @@ mod tests {
     }
 
     #[test]
+    fn function_that_only_probes_the_vip_is_harmless() {
+        for (body, call, expected) in [
+            ("curl -s \"$1\" || errorExit down", "try https://$V/", false),
+            ("curl -s \"$1\"\npromote", "try https://$V/", true),
+            ("curl -XPUT \"$1\"", "try https://$V/", true),
+            ("curl -s \"$1\"", "try https://$V/ || reboot", true),
+            ("curl -s \"$1\"", "other https://$V/", true),
+        ] {
+            let text =
+                format!("true\ntry() {{\n{body}\n}}\nif ip a | grep -q $V; then\n{call}\nfi");
+            assert_eq!(line(&text).searches_addresses, expected, "{text}");
+        }
+    }
+
+    #[test]
     fn finds_a_test_for_keepalived() {
         for text in [
             "killall -0 keepalived",
