@@ -10,6 +10,7 @@ mod backends;
 mod gateways;
 mod header;
 mod merge;
+mod shared_scripts;
 mod text;
 mod validate;
 
@@ -29,6 +30,7 @@ use crate::notes::{ImportErrors, Note};
 use crate::subnet::common_bits;
 use allocate::Taken;
 use merge::Draft;
+pub(crate) use shared_scripts::{TrackedScript, TrackedScripts};
 pub(crate) use text::{is_valid_interface, valid_hostname};
 
 /// The parsed contents of a source file, before conversion to a config.
@@ -48,6 +50,8 @@ pub(crate) struct Source {
     pub(crate) directors: Vec<Director>,
     /// The groups of VIPs, with the rules for which host holds each group.
     pub(crate) vip_groups: Vec<VipGroup>,
+    /// The scripts behind the checks of the VIP groups.
+    pub(crate) tracked_scripts: TrackedScripts,
     /// The interface on which client traffic arrives, if known.
     pub(crate) interface: Option<String>,
     /// Offset from the default gossip port, used when the hosts run an additional instance.
@@ -378,6 +382,10 @@ fn render(
         built,
     };
     let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
+    to_review.extend(shared_scripts::notes(
+        &source.tracked_scripts,
+        &config.built,
+    ));
 
     let mut seen = HashSet::new();
     to_review.retain(|note| seen.insert(note.what.clone()));

@@ -5,17 +5,18 @@
 //! skips those whose check fails. The two agree if every failure drops a node below all the others.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::AllFailed;
 
 use super::command::{PER_HOST_ADVICE, shell_join};
+use super::own_address::{self, OwnAddresses};
 use super::tracking::{AT_OWNER_PRIORITY, Kind, Tracker, banned_weight_note};
 use super::vrrp::{DEFAULT_PRIORITY, Instance, OWNER_PRIORITY};
 use super::{Machine, failback, hooked_servers, notify, routes};
-use crate::assemble::{Director, Source, VipGroup};
+use crate::assemble::{Director, Source, TrackedScript, VipGroup};
 use crate::notes::Note;
 
 /// One node's instance of a virtual router.
@@ -23,6 +24,20 @@ pub(super) struct Candidate {
     /// Index of the node among the hosts.
     pub(super) host: usize,
     pub(super) instance: Instance,
+}
+
+impl Candidate {
+    /// Returns this node's tracker with the same command as another node's.
+    pub(super) fn copy_of(&self, tracker: &Tracker) -> Option<&Tracker> {
+        let mut trackers = self.instance.trackers.iter();
+        trackers.find(|own| own.command == tracker.command)
+    }
+
+    /// Returns this node's tracker with the same name as another node's.
+    pub(super) fn counterpart_of(&self, tracker: &Tracker) -> Option<&Tracker> {
+        let mut trackers = self.instance.trackers.iter();
+        trackers.find(|own| own.name == tracker.name)
+    }
 }
 
 /// Determines the rules by which `addresses` fail over between hosts. `node_count` is the number of
@@ -55,7 +70,8 @@ pub(super) fn vip_group(
         preempts(&ranked, source)
     };
 
-    let trackers = &mut choose_trackers(&ranked, source).to_vec();
+    let trackers = &mut choose_trackers(&ranked, node_count, machine, source).to_vec();
+    record_scripts(trackers, source);
     hooked_servers::mark_active_only(trackers, &preferred.scripts, source);
 
     let is_blocked_by_script = trackers
@@ -109,6 +125,22 @@ pub(super) fn vip_group(
         all_failed: all_failed(trackers, delay.is_some(), source),
         unknown,
     })
+}
+
+/// Records the scripts, to find out later which of them several services run.
+fn record_scripts(trackers: &[Tracker], source: &mut Source) {
+    for tracker in trackers {
+        if !matches!(tracker.kind, Kind::Script { .. }) {
+            continue;
+        }
+
+        let entry = source.tracked_scripts.entry(tracker.name.clone());
+        let script = entry.or_insert_with(|| TrackedScript {
+            line: tracker.line,
+            commands: HashSet::new(),
+        });
+        script.commands.insert(tracker.command.clone());
+    }
 }
 
 /// Whether a tracker keeps a backup's priority below the master's: it always fails on a backup, and
@@ -219,7 +251,7 @@ fn master_down(ranked: &[&Candidate], node_count: usize) -> Duration {
     longest
 }
 
-fn is_this_machine(host: &Director, machine: Machine<'_>) -> bool {
+pub(super) fn is_this_machine(host: &Director, machine: Machine<'_>) -> bool {
     match host.address {
         Some(address) => machine.addresses.contains(&address),
         None => host
@@ -326,40 +358,79 @@ fn pairs<'a>(ranked: &'a [&Candidate]) -> impl Iterator<Item = (&'a Instance, &'
 
 /// Returns the trackers of the most preferred node that has any. All hosts run the same check, so
 /// any differences get a note.
-fn choose_trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] {
-    let instances = ranked.iter().map(|candidate| &candidate.instance);
-    let Some(chosen) = instances
-        .clone()
-        .find(|instance| !instance.trackers.is_empty())
-    else {
+fn choose_trackers<'a>(
+    ranked: &[&'a Candidate],
+    node_count: usize,
+    machine: Machine<'_>,
+    source: &mut Source,
+) -> &'a [Tracker] {
+    let mut nodes = ranked.iter().copied();
+    let Some(chosen) = nodes.find(|node| !node.instance.trackers.is_empty()) else {
         return &[];
     };
+    let trackers = &chosen.instance.trackers;
+    let own = OwnAddresses::of(chosen, node_count, machine, source);
 
-    for other in instances.filter(|other| effects(other) != effects(chosen)) {
-        let mut explained = effects(other);
-        if other.priority == OWNER_PRIORITY {
-            for tracker in chosen.trackers.iter().filter(|it| is_weighted_script(it)) {
-                if other.trackers.iter().all(|own| own.name != tracker.name) {
-                    report_script_ignored_by_owner(tracker, other, source);
-                    explained.insert(effect(tracker));
-                }
+    let mut others = ranked.to_vec();
+    others.retain(|node| node.host != chosen.host);
+    for other in &others {
+        report_differences(&chosen.instance, &own, other, source);
+    }
+
+    for tracker in trackers {
+        if others.iter().all(|other| other.copy_of(tracker).is_some()) {
+            own_address::report_common(tracker, &own, &others, source);
+        }
+    }
+    trackers
+}
+
+/// Reports how the trackers of another node differ from those that all hosts get.
+fn report_differences(
+    chosen: &Instance,
+    own: &OwnAddresses,
+    node: &Candidate,
+    source: &mut Source,
+) {
+    let other = &node.instance;
+    let mut explained = effects(other);
+    if explained == effects(chosen) {
+        return;
+    }
+
+    if other.priority == OWNER_PRIORITY {
+        for tracker in chosen.trackers.iter().filter(|it| is_weighted_script(it)) {
+            if other.trackers.iter().all(|own| own.name != tracker.name) {
+                report_script_ignored_by_owner(tracker, other, source);
+                explained.insert(effect(tracker));
             }
         }
-        if explained == effects(chosen) {
-            continue;
-        }
-
-        let what = format_args!(
-            "instance {}: the nodes track different scripts or interfaces: this one tracks {} \
-             where another tracks {}. All hosts run the same `check`, which was taken from the \
-             other node. Make sure that it can succeed on every host. {PER_HOST_ADVICE}",
-            other.name,
-            describe_extra_tracker(other, chosen),
-            describe_extra_tracker(chosen, other)
-        );
-        source.lost.push(Note::new(other.line, what));
     }
-    &chosen.trackers
+
+    for tracker in &chosen.trackers {
+        if node.copy_of(tracker).is_none()
+            && own_address::report_differing(tracker, own, node, source)
+        {
+            if let Some(replaced) = node.counterpart_of(tracker) {
+                explained.remove(&effect(replaced));
+            }
+            explained.insert(effect(tracker));
+        }
+    }
+    if explained == effects(chosen) {
+        return;
+    }
+
+    let what = format_args!(
+        "instance {}: the nodes track different scripts or interfaces: this one tracks {} where \
+         another tracks {}. All hosts run the same `check`, which was taken from the other node. \
+         Make sure that it tests the host on which it runs, or no host takes over when that node \
+         fails. {PER_HOST_ADVICE}",
+        other.name,
+        describe_extra_tracker(other, chosen),
+        describe_extra_tracker(chosen, other)
+    );
+    source.lost.push(Note::new(other.line, what));
 }
 
 fn is_weighted_script(tracker: &Tracker) -> bool {

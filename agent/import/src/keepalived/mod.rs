@@ -19,6 +19,7 @@ mod link;
 mod mail;
 mod nodes;
 mod notify;
+mod own_address;
 mod process;
 mod real_servers;
 mod routes;

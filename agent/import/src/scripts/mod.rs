@@ -6,11 +6,13 @@
 
 mod addresses;
 mod harmless;
+mod named_hosts;
 mod servers;
 
 use std::collections::HashSet;
 use std::path::Path;
 
+pub use named_hosts::NamedHosts;
 use servers::Servers;
 
 /// The command that turns on the systemd drop-in for scripts.
@@ -99,6 +101,15 @@ pub struct Analysis {
     pub(crate) servers: Servers,
     /// The command line and the scripts, without comments.
     pub(crate) code: String,
+}
+
+impl Analysis {
+    /// Searches the analysed `command` and its scripts for hosts.
+    #[must_use]
+    pub fn named_hosts(&self, command: &[String]) -> NamedHosts {
+        // `code` lacks the variables that `env` sets.
+        NamedHosts::in_code(&format!("{}\n{}", command.join(" "), self.code))
+    }
 }
 
 /// Examines a command, its script, and the scripts that these source or call by absolute path.

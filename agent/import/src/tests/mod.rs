@@ -5,6 +5,7 @@ use onemac_config::{
 
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
 
+mod checks;
 mod failover;
 mod hosts;
 mod limits;
