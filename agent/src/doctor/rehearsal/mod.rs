@@ -1,8 +1,10 @@
 //! Rehearses the agent's first start: runs each health check once, as the agent would, and looks
 //! for what a cutover from keepalived would change.
 
+mod calico;
 mod cron;
 mod master;
+mod named_hosts;
 mod network;
 mod wifi;
 
@@ -39,6 +41,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
     }
     network::check(report, site, &local, is_migration);
     wifi::check(report, site);
+    calico::check(report);
     cron::check(report, Path::new("/"), is_migration);
 
     for service in &site.config.services {
@@ -47,6 +50,10 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
         }
         for job in Job::for_service(site.config, service, base) {
             let name = check_name(service, job.index);
+            if let CheckKind::Exec { command, .. } = &job.check.kind {
+                named_hosts::check(report, site, &name, command);
+            }
+
             match plan(&job, &local, &own_command_line, is_migration) {
                 Plan::Run => run(report, &name, &job, unit, is_migration).await,
                 Plan::Skip { why, advice } => {

@@ -119,6 +119,67 @@ fn notes_a_blocked_server_until_the_service_lists_its_ports() -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs root"]
+fn notes_a_check_that_names_one_host() -> Result<()> {
+    const NOTE: &str = "the check of service web names";
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let (first, second) = (lab.host(1), lab.host(2));
+    first.netns().ip("address add 192.0.2.211/24 dev eth0")?;
+
+    let base = fs::read_to_string(first.config_path())?;
+    let configure = |target: &str| {
+        let check = format!("{{ type: exec, command: [/bin/true, 'http://{target}/'] }}");
+        let config = format!("{base}services: [{{ name: web, ports: [80], check: {check} }}]\n");
+        fs::write(first.config_path(), &config)?;
+        fs::write(second.config_path(), &config)
+    };
+
+    for target in ["192.0.2.11", "h1"] {
+        configure(target)?;
+        ensure_noted(second, &format!("{NOTE} {target}, which is the host h1"))?;
+        ensure_not_noted(first, NOTE)?;
+    }
+
+    // The config does not list this address, so only its owner can recognise it.
+    configure("192.0.2.211")?;
+    ensure_noted(first, &format!("{NOTE} 192.0.2.211, which is this host's"))?;
+
+    for target in ["192.0.2.110", "127.0.0.1", &addr::VIP4.to_string()] {
+        configure(target)?;
+        ensure_not_noted(second, NOTE)?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn notes_calico() -> Result<()> {
+    const NOTE: &str = "IP_AUTODETECTION_METHOD";
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let host = lab.host(1);
+    ensure_not_noted(host, NOTE)?;
+
+    for interface in ["cali0123456789a", "vxlan.calico"] {
+        let netns = host.netns();
+        netns.ip(&format!("link add {interface} type veth peer name pod"))?;
+        ensure_noted(host, NOTE)?;
+        netns.ip(&format!("link delete {interface}"))?;
+    }
+    Ok(())
+}
+
+/// Verifies that the rehearsal passes, and does not print this text.
+fn ensure_not_noted(host: &Host, text: &str) -> Result<()> {
+    let output = host.onemac(&["doctor", &host.config_path().display().to_string()])?;
+    ensure!(
+        output.code == 0 && !output.stdout.contains(text),
+        "{}: did not expect `{text}`: {output:?}",
+        host.name()
+    );
+    Ok(())
+}
+
 /// Verifies that the rehearsal passes, and prints this text.
 fn ensure_noted(host: &Host, text: &str) -> Result<()> {
     let output = host.onemac(&["doctor", &host.config_path().display().to_string()])?;
