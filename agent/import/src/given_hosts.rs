@@ -44,6 +44,7 @@ pub(crate) fn apply(
 
         known[index] = Director {
             name: host.name.clone().or(known[index].name.take()),
+            is_named_after_file: host.name.is_none() && known[index].is_named_after_file,
             address: Some(host.address),
             interface: host.interface.clone(),
         };

@@ -85,6 +85,8 @@ pub(crate) struct ServerGateway {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Director {
     pub(crate) name: Option<String>,
+    /// Whether `name` is only that of its file, and so may not be its host name.
+    pub(crate) is_named_after_file: bool,
     /// The host's address, or `None` if the file does not specify it.
     pub(crate) address: Option<IpAddr>,
     /// The interface on which its client traffic arrives, if this host's own file was read.

@@ -117,6 +117,7 @@ fn unused_addresses(
 fn sanitize(director: &Director, vips: &[IpAddr]) -> Director {
     Director {
         name: director.name.as_deref().and_then(valid_hostname),
+        is_named_after_file: director.is_named_after_file,
         address: director
             .address
             .filter(|address| address_fault(*address).is_none() && !vips.contains(address)),

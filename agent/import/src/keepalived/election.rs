@@ -5,13 +5,13 @@
 //! skips those whose check fails. The two agree if every failure drops a node below all the others.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::AllFailed;
 
-use super::command::{PER_HOST_ADVICE, shell_join};
+use super::command::PER_HOST_ADVICE;
 use super::own_address::{self, OwnAddresses};
 use super::tracking::{AT_OWNER_PRIORITY, Kind, Tracker, banned_weight_note};
 use super::vrrp::{DEFAULT_PRIORITY, Instance, OWNER_PRIORITY};
@@ -137,7 +137,7 @@ fn record_scripts(trackers: &[Tracker], source: &mut Source) {
         let entry = source.tracked_scripts.entry(tracker.name.clone());
         let script = entry.or_insert_with(|| TrackedScript {
             line: tracker.line,
-            commands: HashSet::new(),
+            commands: BTreeSet::new(),
         });
         script.commands.insert(tracker.command.clone());
     }
@@ -369,10 +369,10 @@ fn choose_trackers<'a>(
         return &[];
     };
     let trackers = &chosen.instance.trackers;
-    let own = OwnAddresses::of(chosen, node_count, machine, source);
 
     let mut others = ranked.to_vec();
     others.retain(|node| node.host != chosen.host);
+    let own = OwnAddresses::of(chosen, &others, node_count, machine, source);
     for other in &others {
         report_differences(&chosen.instance, &own, other, source);
     }
@@ -424,8 +424,8 @@ fn report_differences(
     let what = format_args!(
         "instance {}: the nodes track different scripts or interfaces: this one tracks {} where \
          another tracks {}. All hosts run the same `check`, which was taken from the other node. \
-         Make sure that it tests the host on which it runs, or no host takes over when that node \
-         fails. {PER_HOST_ADVICE}",
+         Make sure that it can succeed on every host, and that it tests the host on which it \
+         runs. {PER_HOST_ADVICE}",
         other.name,
         describe_extra_tracker(other, chosen),
         describe_extra_tracker(chosen, other)
@@ -468,7 +468,7 @@ fn describe_extra_tracker(instance: &Instance, other: &Instance) -> String {
         .iter()
         .find(|tracker| !other_effects.contains(&effect(tracker)));
     match extra {
-        Some(tracker) => format!("{} (`{}`)", tracker.title(), shell_join(&tracker.command)),
+        Some(tracker) => own_address::with_command(tracker),
         None => "nothing".into(),
     }
 }

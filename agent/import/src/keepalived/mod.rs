@@ -171,6 +171,7 @@ fn read_node(
 
     Ok(Node {
         name: host.map(str::to_owned),
+        is_named_after_file: false,
         source: reader.source,
         instances: reader.instances,
     })

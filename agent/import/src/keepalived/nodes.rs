@@ -18,6 +18,7 @@ const MAX_NODES: usize = 256;
 /// The configuration as one node sees it.
 pub(super) struct Node {
     pub(super) name: Option<String>,
+    pub(super) is_named_after_file: bool,
     pub(super) source: Source,
     pub(super) instances: Vec<Instance>,
 }
@@ -44,6 +45,7 @@ pub(super) fn read(
             let is_unique = files.iter().filter(|other| other.name == file.name).count() == 1;
             if is_unique && files.len() > 1 {
                 node.name = file.name.map(str::to_owned);
+                node.is_named_after_file = true;
             }
             nodes.push(node);
         }
@@ -168,6 +170,7 @@ pub(super) fn hosts(nodes: &[Node], interface: Option<&String>) -> Vec<Director>
     for (node, addresses) in nodes.iter().zip(&lists) {
         hosts.push(Director {
             name: node.name.clone(),
+            is_named_after_file: node.is_named_after_file,
             address: addresses
                 .own
                 .or_else(|| infer_address(&addresses.peers, &listed)),

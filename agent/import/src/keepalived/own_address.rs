@@ -6,30 +6,47 @@
 use std::net::IpAddr;
 
 use super::Machine;
-use super::command::{PER_HOST_ADVICE, shell_join};
+use super::command::shell_join;
 use super::election::{Candidate, is_this_machine};
 use super::tracking::{Kind, Tracker};
 use crate::assemble::{Director, Source};
 use crate::notes::Note;
-use crate::scripts::NamedHosts;
+use crate::scripts::{NamedHosts, is_same_host};
+
+const EFFECT_AND_FIX: &str = "onemac runs the same command on every host, so a check that depends \
+                              on that node fails everywhere when the node fails. On each host, \
+                              create a script at the same path that runs the check with that \
+                              host's own address, and set `command` to that path. A loopback \
+                              address works too, if the server listens there";
 
 /// What is known about the node whose trackers all hosts get.
 pub(super) struct OwnAddresses {
+    /// How notes refer to the node.
+    title: String,
     names: Vec<String>,
+    /// The name of its file, which may be its host name or an ordinary word.
+    file_name: Option<String>,
     addresses: Vec<IpAddr>,
-    /// The VIPs, which every host has.
-    vips: Vec<IpAddr>,
+    /// The names of the other nodes.
+    foreign_names: Vec<String>,
+    /// The VIPs, and the addresses of the other nodes.
+    foreign_addresses: Vec<IpAddr>,
 }
 
 impl OwnAddresses {
     pub(super) fn of(
         node: &Candidate,
+        others: &[&Candidate],
         node_count: usize,
         machine: Machine<'_>,
         source: &Source,
     ) -> Self {
         let host = source.directors.get(node.host).cloned().unwrap_or_default();
-        let mut names = Vec::from_iter(host.name.clone());
+        let (mut names, file_name) = if host.is_named_after_file {
+            (Vec::new(), host.name.clone())
+        } else {
+            (Vec::from_iter(host.name.clone()), None)
+        };
         let mut addresses = Vec::from_iter(host.address);
         addresses.extend(node.instance.source);
 
@@ -52,25 +69,59 @@ impl OwnAddresses {
         vips.extend(node.instance.vips.iter().map(|vip| vip.address));
         addresses.retain(|address| !vips.contains(address));
 
+        let mut foreign_names = Vec::new();
+        let mut foreign_addresses = vips;
+        foreign_addresses.extend(others.iter().filter_map(|other| other.instance.source));
+        for other in source.directors.iter().filter(|other| **other != host) {
+            foreign_names.extend(other.name.clone());
+            foreign_addresses.extend(other.address);
+        }
+
+        let title = match &host.name {
+            Some(name) if node_count > 1 => format!("node {name}"),
+            _ => "one of the nodes".into(),
+        };
         OwnAddresses {
+            title,
             names,
+            file_name,
             addresses,
-            vips,
+            foreign_names,
+            foreign_addresses,
         }
     }
 
+    /// Returns the node's address or name, if the code has it.
     fn find_in(&self, named: &NamedHosts) -> Option<String> {
-        named.find(&self.names, &self.addresses)
+        let found = named.find(&self.names, &self.addresses);
+        found.or_else(|| named.find_in_urls(self.file_name.as_slice()))
     }
 
-    /// Returns an address that only `named` has, and that could be the node's because none of its
-    /// addresses in that IP version is known.
-    fn guess_in(&self, named: &NamedHosts, other: &NamedHosts) -> Option<IpAddr> {
-        let mut only_here = named.addresses.difference(&other.addresses).copied();
-        only_here.find(|address| {
-            let mut known = self.addresses.iter();
-            !self.vips.contains(address) && known.all(|own| own.is_ipv4() != address.is_ipv4())
-        })
+    /// Returns an address or a URL's host that only `named` has. It could be the node's on another
+    /// network, unless it is known to belong elsewhere.
+    fn guess_in(&self, named: &NamedHosts, other: &NamedHosts) -> Option<String> {
+        let mut addresses = named.addresses.difference(&other.addresses);
+        if let Some(address) = addresses.find(|it| !self.foreign_addresses.contains(it)) {
+            return Some(address.to_string());
+        }
+
+        let is_foreign = |host: &str| self.foreign_names.iter().any(|it| is_same_host(host, it));
+        let mut hosts = named.url_hosts.difference(&other.url_hosts);
+        hosts.find(|host| !is_foreign(host)).cloned()
+    }
+
+    /// Describes a script that names `found`, the node's address or name.
+    fn describe(&self, tracker: &Tracker, found: &str) -> String {
+        let kind = if found.parse::<IpAddr>().is_ok() {
+            "address"
+        } else {
+            "host name"
+        };
+        format!(
+            "failover is lost: {} names {found}, the {kind} of {}. {EFFECT_AND_FIX}",
+            with_command(tracker),
+            self.title
+        )
     }
 }
 
@@ -90,19 +141,40 @@ pub(super) fn report_differing(
     let counterpart = other.counterpart_of(tracker);
     let guess = counterpart.and_then(|it| own.guess_in(&named, &named_hosts(it)));
 
-    let effect = if let Some(node) = own.find_in(&named) {
-        format!("failover is lost: every host will check {node}")
-    } else if let Some(address) = guess {
-        format!("failover is lost if {address} is a node's own address: every host will check it")
+    let what = if let Some(found) = own.find_in(&named) {
+        own.describe(tracker, &found)
+    } else if let Some(guess) = guess {
+        format!(
+            "failover is lost if {guess} belongs to {}, because {} names it. {EFFECT_AND_FIX}",
+            own.title,
+            with_command(tracker)
+        )
     } else {
         return false;
     };
 
-    let what = describe(&effect, tracker);
-    if source.lost.iter().all(|note| note.what != what) {
+    // A script gets one note, to which each node adds its own command.
+    let known = source.lost.iter().position(|it| it.what.starts_with(&what));
+    let index = known.unwrap_or_else(|| {
         source.lost.push(Note::new(tracker.line, what));
+        source.lost.len() - 1
+    });
+    if let Some(counterpart) = counterpart {
+        let sentence = describe_counterpart(counterpart, source.directors.get(other.host));
+        let what = &mut source.lost[index].what;
+        if !what.contains(&sentence) {
+            what.push_str(&sentence);
+        }
     }
     true
+}
+
+fn describe_counterpart(tracker: &Tracker, host: Option<&Director>) -> String {
+    let command = shell_join(&tracker.command);
+    match host.and_then(|host| host.name.as_ref()) {
+        Some(name) => format!(". Node {name} runs `{command}`"),
+        None => format!(". Another node runs `{command}`"),
+    }
 }
 
 /// Reports a script that all known nodes run with the same command, if it tests its own node. This
@@ -130,16 +202,14 @@ pub(super) fn report_common(
     }
 
     let in_command = NamedHosts::in_command(&tracker.command);
-    let what = if own.find_in(&in_command).is_some() {
-        let effect = format!("failover is lost: every host will check {node}");
-        describe(&effect, tracker)
+    let what = if let Some(found) = own.find_in(&in_command) {
+        own.describe(tracker, &found)
     } else if others.iter().all(|other| has_same_script(other, tracker)) {
         format!(
-            "failover is lost if the other hosts have the same copy of {} (`{}`), because it names \
+            "failover is lost if the other hosts have the same copy of {}, because it names \
              {node}. Every host would then check that node, so none would take over when it \
              fails. Make sure that each host's copy tests that host",
-            tracker.title(),
-            shell_join(&tracker.command)
+            with_command(tracker)
         )
     } else {
         return;
@@ -152,13 +222,8 @@ fn is_local_only(address: &IpAddr) -> bool {
     address.is_loopback() || matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
-fn describe(effect: &str, tracker: &Tracker) -> String {
-    format!(
-        "{effect}, so none takes over when that node fails. {PER_HOST_ADVICE}. 127.0.0.1 works \
-         too, but only if the server listens there. The check was taken from {} (`{}`)",
-        tracker.title(),
-        shell_join(&tracker.command)
-    )
+pub(super) fn with_command(tracker: &Tracker) -> String {
+    format!("{} (`{}`)", tracker.title(), shell_join(&tracker.command))
 }
 
 fn named_hosts(tracker: &Tracker) -> NamedHosts {

@@ -13,6 +13,7 @@ use std::collections::HashSet;
 use std::path::Path;
 
 pub use named_hosts::NamedHosts;
+pub(crate) use named_hosts::is_same_host;
 use servers::Servers;
 
 /// The command that turns on the systemd drop-in for scripts.
@@ -191,6 +192,29 @@ pub fn without_env(command: &[String]) -> &[String] {
     match program {
         Some(index) if !rest[index].starts_with('-') => &rest[index..],
         _ => command,
+    }
+}
+
+/// Returns the file that a command runs, unless it is one of the distribution's programs.
+pub(crate) fn own_file(command: &[String]) -> Option<&str> {
+    let (program, arguments) = without_env(command).split_first()?;
+    let path = if INTERPRETERS.contains(&base_name(program)) {
+        script_argument(arguments)?
+    } else {
+        program
+    };
+    (path.starts_with('/') && !is_under(path, &SYSTEM)).then_some(path)
+}
+
+/// Whether a command does nothing but look for a process.
+pub(crate) fn only_finds_process(command: &[String]) -> bool {
+    let Some((program, arguments)) = without_env(command).split_first() else {
+        return false;
+    };
+    match base_name(program) {
+        "pidof" | "pgrep" => true,
+        "killall" => arguments.iter().any(|word| word == "-0"),
+        _ => false,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{is_message, mentions, simple_commands};
+use super::{base_name, is_message, mentions, precedes_program, simple_commands};
 
 /// Programs whose arguments name processes or units, which a host may be named after.
 const PROCESS_TOOLS: [&str; 7] = [
@@ -24,8 +24,11 @@ const RESERVED_NAMES: [&str; 3] = ["localhost", "master", "backup"];
 #[derive(Debug, Default)]
 pub struct NamedHosts {
     pub(crate) addresses: BTreeSet<IpAddr>,
-    /// In lower case.
-    names: BTreeSet<String>,
+    /// The names that can only be hosts, because they follow `://`, `@` or `/dev/tcp/`. In lower
+    /// case.
+    pub(crate) url_hosts: BTreeSet<String>,
+    /// The other arguments and assigned values, in lower case.
+    words: BTreeSet<String>,
 }
 
 impl NamedHosts {
@@ -47,11 +50,25 @@ impl NamedHosts {
             found.addresses.extend(addresses);
 
             if !mentions(&words, &PROCESS_TOOLS) {
-                let names = words.iter().map(|word| host_part(word));
-                found.names.extend(names.map(str::to_ascii_lowercase));
+                found.add_names(&words);
             }
         }
         found
+    }
+
+    fn add_names(&mut self, command: &[&str]) {
+        for (index, word) in command.iter().enumerate() {
+            let name = host_part(word).to_ascii_lowercase();
+            if !is_possible_name(&name) {
+                continue;
+            }
+
+            if word.contains('@') || HOST_PREFIXES.iter().any(|prefix| word.contains(prefix)) {
+                self.url_hosts.insert(name);
+            } else if word.contains('=') || !is_program(command, index) {
+                self.words.insert(name);
+            }
+        }
     }
 
     /// Returns the address or the name by which the code refers to this host, if it does.
@@ -61,12 +78,26 @@ impl NamedHosts {
             return Some(address.to_string());
         }
 
-        names.iter().find_map(|name| {
-            let name = name.to_ascii_lowercase();
-            let mut words = self.names.iter();
-            words.find(|word| is_same_host(word, &name)).cloned()
-        })
+        let words = self.url_hosts.union(&self.words);
+        find_name(words, names)
     }
+
+    /// Like [`Self::find`], for names that may be ordinary words, such as `primary`.
+    pub(crate) fn find_in_urls(&self, names: &[String]) -> Option<String> {
+        find_name(self.url_hosts.iter(), names)
+    }
+}
+
+fn find_name<'a>(mut words: impl Iterator<Item = &'a String>, names: &[String]) -> Option<String> {
+    let found = words.find(|word| names.iter().any(|name| is_same_host(word, name)));
+    found.cloned()
+}
+
+fn is_program(command: &[&str], index: usize) -> bool {
+    let Some(previous) = command[..index].last() else {
+        return true;
+    };
+    precedes_program(previous) || ["env", "sudo"].contains(&base_name(previous))
 }
 
 fn addresses_in(word: &str) -> Vec<IpAddr> {
@@ -102,12 +133,19 @@ fn host_part(word: &str) -> &str {
     host_and_port.split(':').next().unwrap_or_default()
 }
 
-/// Whether two names are equal, or one is the other without its domain.
-fn is_same_host(word: &str, name: &str) -> bool {
+fn is_possible_name(word: &str) -> bool {
+    let is_name_char = |c: char| c.is_alphanumeric() || "-._".contains(c);
+    word.contains(char::is_alphabetic)
+        && word.chars().all(is_name_char)
+        && !RESERVED_NAMES.contains(&word)
+}
+
+/// Whether two names are equal, or one is the other without its domain. `word` is in lower case.
+pub(crate) fn is_same_host(word: &str, name: &str) -> bool {
     let is_short_form = |short: &str, full: &str| full.split('.').next() == Some(short);
 
-    let is_possible_name = word.contains(char::is_alphabetic) && !RESERVED_NAMES.contains(&word);
-    is_possible_name && (word == name || is_short_form(word, name) || is_short_form(name, word))
+    let name = name.to_ascii_lowercase();
+    word == name || is_short_form(word, &name) || is_short_form(&name, word)
 }
 
 #[cfg(test)]
@@ -133,6 +171,8 @@ mod tests {
             ("nc -z LB1 80", "lb1"),
             ("dig @lb1 example.org", "lb1"),
             ("pg_isready --host=lb1", "lb1"),
+            ("HOST=lb1", "lb1"),
+            ("echo >/dev/tcp/lb1/80", "lb1"),
             ("curl https://u:p@lb1.example.org:1/?a=b", "lb1.example.org"),
         ] {
             assert_eq!(find(code, "lb1").as_deref(), Some(expected), "{code}");
@@ -151,6 +191,9 @@ mod tests {
             ("logger lb1 at 192.0.2.11 is down", "lb1"),
             ("true # 192.0.2.11", "lb1"),
             ("killall -0 haproxy", "haproxy"),
+            ("nginx", "nginx"),
+            ("/usr/bin/env nginx -t", "nginx"),
+            ("true && nginx; if ! nginx -t; then sudo nginx; fi", "nginx"),
             ("check master", "master"),
             ("ping lb1.example.com", "lb1.example.org"),
         ] {

@@ -5,12 +5,13 @@ use crate::scripts::File;
 use crate::{GivenHost, Machine, Note};
 
 const LOST: &str = "failover is lost";
-const OVERLAP: &str = "at the same time";
+const OVERLAP: &str = "will run at once";
 
 fn find_file(path: &str) -> Option<File> {
     let text = match path {
         "a/own" | "a/same" | "b/same" | "/check-a" => "#!/bin/sh\nnc -z 192.0.2.11 80\n",
         "b/own" | "/check-b" => "#!/bin/sh\nnc -z 192.0.2.12 80\n",
+        "/restart" => "#!/bin/sh\npidof a || a\n",
         "/etc/passwd" => "root:x:0:0\n",
         _ => "",
     };
@@ -33,6 +34,7 @@ fn import_commands(commands: &[&str]) -> Imported {
     let settings = [
         "state MASTER\npriority 110\nunicast_src_ip 192.0.2.11",
         "unicast_src_ip 192.0.2.12",
+        "priority 90\nunicast_src_ip 192.0.2.13",
     ];
     let texts: Vec<String> = commands
         .iter()
@@ -52,30 +54,91 @@ fn containing<'a>(notes: &'a [Note], text: &str) -> Vec<&'a str> {
     texts.filter(|what| what.contains(text)).collect()
 }
 
+/// Returns the only `differs` note for nodes with these commands.
+fn difference(commands: &[&str]) -> String {
+    let mut lost = import_commands(commands).lost;
+    assert_eq!(lost.len(), 1, "{lost:?}");
+    lost.remove(0).what
+}
+
 #[test]
 fn commands_that_name_their_own_nodes_lose_failover() {
-    for (commands, start) in [
+    const ADDRESS: &str = "names 192.0.2.11, the address of node a.";
+    for (commands, reason) in [
         (
-            ["curl http://192.0.2.11:80/", "curl http://192.0.2.12:80/"],
-            ": every host will check 192.0.2.11,",
+            ["curl http://192.0.2.11/", "curl http://192.0.2.12/"],
+            ADDRESS,
         ),
-        (["nc -z a 80", "nc -z b 80"], ": every host will check a,"),
+        (["/check-a", "/check-b"], ADDRESS),
         (
-            ["/check-a", "/check-b"],
-            ": every host will check 192.0.2.11,",
-        ),
-        (
-            ["nc -z 2001:db8::a 80", "nc -z 2001:db8::b 80"],
-            " if 2001:db8::a is a node's own address",
+            ["curl http://a/", "curl http://b/"],
+            "names a, the host name of node a.",
         ),
     ] {
-        let lost = import_commands(&commands).lost;
-        assert_eq!(lost.len(), 1, "{lost:?}");
-        assert!(
-            lost[0].what.starts_with(&format!("{LOST}{start}")),
-            "{lost:?}"
-        );
+        let note = difference(&commands);
+        assert!(note.starts_with("failover is lost: script s (`"), "{note}");
+        assert!(note.contains(reason), "{note}");
     }
+}
+
+#[test]
+fn commands_that_name_different_unknown_hosts_may_lose_failover() {
+    for (own, other) in [
+        ("10.9.0.11", "10.9.0.12"),
+        ("[2001:db8::a]", "[2001:db8::b]"),
+        ("ceph1", "ceph2"),
+    ] {
+        let [first, second] = [own, other].map(|host| format!("curl http://{host}:1967/health"));
+        let note = difference(&[&first, &second]);
+
+        let host = own.trim_matches(['[', ']']);
+        let start = format!("{LOST} if {host} belongs to node a,");
+        assert!(note.starts_with(&start), "{note}");
+    }
+}
+
+#[test]
+fn note_on_lost_failover_has_the_commands_of_all_nodes() {
+    let note = difference(&["/c 192.0.2.11", "/c 192.0.2.12", "/c 192.0.2.13"]);
+    assert!(note.contains("script s (`/c 192.0.2.11`)"), "{note}");
+    assert!(
+        note.ends_with(". Node b runs `/c 192.0.2.12`. Node c runs `/c 192.0.2.13`"),
+        "{note}"
+    );
+}
+
+#[test]
+fn other_differences_get_the_general_advice() {
+    let note = difference(&["/c 1", "/c 2"]);
+    let advice = "can succeed on every host, and that it tests the host on which it runs.";
+    assert!(note.contains(advice), "{note}");
+}
+
+#[test]
+fn file_name_is_not_taken_for_a_host_in_other_words() {
+    for commands in [["/p.sh a", "/p.sh b"], ["/p.sh a"; 2], ["/restart"; 2]] {
+        let imported = import_commands(&commands);
+        assert!(!imported.yaml.contains(LOST), "{}", imported.yaml);
+    }
+}
+
+#[test]
+fn given_host_name_is_recognised_in_any_argument() {
+    let hosts = [("a", "192.0.2.11"), ("b", "192.0.2.12")].map(|(name, address)| GivenHost {
+        name: Some(name.into()),
+        address: address.parse().unwrap(),
+        interface: None,
+    });
+    let options = Options {
+        hosts: &hosts,
+        ..Options::default()
+    };
+    let texts = [("a", "priority 110"), ("b", "")].map(|(name, settings)| {
+        script(&format!("nc -z {name} 80")) + &tracking_instance("one", settings, "192.0.2.80")
+    });
+
+    let lost = nodes::import(&texts, options).1.lost;
+    assert_eq!(containing(&lost, "names a, the host name").len(), 1);
 }
 
 #[test]
@@ -139,7 +202,11 @@ fn other_addresses_do_not_lose_failover() {
         &["nc -z 192.0.2.110 80"][..],
         &["nc -z 192.0.2.80 80"],
         &["nc -z 127.0.0.1 80"],
-        &["nc -z 192.0.2.110 80", "nc -z 192.0.2.120 80"],
+        &["nc -z 192.0.2.80 80", "nc -z 127.0.0.1 80"],
+        &["nc -z 192.0.2.12 80", "nc -z 192.0.2.11 80"],
+        &["curl http://b/", "curl http://a/"],
+        &["curl http://db/1", "curl http://db/2"],
+        &["curl http://localhost/", "curl http://db/"],
         &["nc -z ::1 80", "nc -z ::1 81"],
         &["nc -z 2001:db8::1 80", "nc -z 2001:db8::1 81"],
         &["/any 192.0.2.11 192.0.2.12", "/any 192.0.2.11 192.0.2.12"],
@@ -178,7 +245,7 @@ fn script_of_instances_with_different_rules_overlaps() {
     ] {
         let notes = overlap_notes(FIRST, two, "");
         assert_eq!(notes.len(), 1, "{two:?}");
-        assert!(notes[0].starts_with("script s will run 2 times"));
+        assert!(notes[0].starts_with("2 copies of script s will run at once"));
         assert!(notes[0].contains("(one, two)"), "{notes:?}");
     }
 }
@@ -204,4 +271,69 @@ fn script_that_runs_once_does_not_overlap() {
     ] {
         assert_eq!(overlap_notes(FIRST, two, rest), [""; 0], "{two:?}");
     }
+}
+
+/// Imports a pair with crossed priorities, whose instances track the scripts with these names.
+fn import_crossed(scripts: &str, names: [&str; 2]) -> Imported {
+    let texts = [[150, 100], [100, 150]].map(|priorities| {
+        let [one, two] = [0, 1].map(|index| {
+            let (priority, name) = (priorities[index], names[index]);
+            format!("priority {priority}\ntrack_script {{\n{name}\n}}")
+        });
+        scripts.to_owned()
+            + &instance("one", &one, "192.0.2.1")
+            + &instance("two", &two, "192.0.2.2")
+    });
+    nodes::import(&texts, Options::default()).1
+}
+
+#[test]
+fn remedy_for_overlap_is_a_valid_command_with_a_lock_of_its_own() {
+    const NEW_FILE: &str = "/etc/onemac-s.lock";
+    for (command, lock) in [
+        ("/opt/check.sh 80 'a, b'", "/opt/check.sh"),
+        ("/bin/bash /opt/check.sh", "/opt/check.sh"),
+        ("/usr/bin/curl -o /run/page http://[::1]/", NEW_FILE),
+        ("killall -HUP haproxy", NEW_FILE),
+        ("/usr/bin/pidof haproxy || echo 'is down' >/run/x", NEW_FILE),
+    ] {
+        let imported = import_crossed(&script(command), ["s", "s"]);
+        let note = containing(&imported.to_review, OVERLAP)[0];
+        assert_eq!(note.contains("Create it"), lock == NEW_FILE, "{note}");
+
+        let setting = note.split('`').find(|part| part.starts_with("command: "));
+        let (start, _) = imported.yaml.split_once("\nservices:").unwrap();
+        let remedied = format!(
+            "{start}\nservices: [{{ name: s, ports: [80], check: {{ type: exec, {} }} }}]\n",
+            setting.unwrap()
+        );
+
+        let mut expected = ["/usr/bin/flock", "--close", lock]
+            .map(String::from)
+            .to_vec();
+        expected.extend(first_command(&imported.yaml));
+        assert_eq!(first_command(&remedied), expected);
+    }
+}
+
+fn first_command(yaml: &str) -> Vec<String> {
+    match &parse(yaml).services[0].check[0].kind {
+        onemac_config::CheckKind::Exec { command, .. } => command.clone(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn search_for_a_process_gets_no_note_on_overlap() {
+    for command in ["killall -0 haproxy", "/bin/pidof haproxy", "pgrep -x nginx"] {
+        let imported = import_crossed(&script(command), ["s", "s"]);
+        assert_eq!(containing(&imported.to_review, OVERLAP), [""; 0]);
+    }
+}
+
+#[test]
+fn command_that_keepalived_also_runs_twice_gets_no_note_on_overlap() {
+    let scripts = script("/check") + &script("/check").replace("script s", "script t");
+    let imported = import_crossed(&scripts, ["s", "t"]);
+    assert_eq!(containing(&imported.to_review, OVERLAP), [""; 0]);
 }
