@@ -37,18 +37,22 @@ pub fn check(report: &mut Report, site: &Site<'_>, name: &str, command: &[String
     {
         report.note(
             format!("{name} names {address}, which is this host's own address"),
-            "all hosts run the same command, so it fails on all of them when this host fails, and \
-             none takes over",
+            "all hosts run the same command. Unless the others have that address too, the check \
+             depends on this host, and none takes over when it fails",
             ADVICE,
         );
     }
 }
 
-/// Returns this host's addresses on the service network that the config does not list, such as its
-/// IPv6 address. The rehearsal on another host cannot recognise those.
+/// Returns this host's addresses that the config does not list, such as its IPv6 address or one on
+/// a second network. The rehearsal on another host cannot recognise those.
 fn addresses_unknown_to_peers(site: &Site<'_>) -> Vec<IpAddr> {
-    addresses::list(Some(&site.host.interface))
-        .filter(|address| *address != site.host.gossip.ip())
-        .filter(|address| !site.config.vips.contains(address))
+    let config = site.config;
+    let mut listed = config.vips.clone();
+    listed.push(site.host.gossip.ip());
+    listed.extend(config.service_addresses().map(|(_, entry)| entry.address));
+
+    addresses::list(None)
+        .filter(|address| !listed.contains(address))
         .collect()
 }

@@ -125,7 +125,10 @@ fn notes_a_check_that_names_one_host() -> Result<()> {
     const NOTE: &str = "the check of service web names";
     let lab = Lab::build(&Plan::hosts(2))?;
     let (first, second) = (lab.host(1), lab.host(2));
-    first.netns().ip("address add 192.0.2.211/24 dev eth0")?;
+    let netns = first.netns();
+    netns.ip("address add 192.0.2.211/24 dev eth0")?;
+    netns.ip("link add storage type veth peer name switch")?;
+    netns.ip("address add 10.9.0.11/24 dev storage")?;
 
     let base = fs::read_to_string(first.config_path())?;
     let configure = |target: &str| {
@@ -141,9 +144,11 @@ fn notes_a_check_that_names_one_host() -> Result<()> {
         ensure_not_noted(first, NOTE)?;
     }
 
-    // The config does not list this address, so only its owner can recognise it.
-    configure("192.0.2.211")?;
-    ensure_noted(first, &format!("{NOTE} 192.0.2.211, which is this host's"))?;
+    // The config does not list these addresses, so only their owner can recognise them.
+    for target in ["192.0.2.211", "10.9.0.11"] {
+        configure(target)?;
+        ensure_noted(first, &format!("{NOTE} {target}, which is this host's"))?;
+    }
 
     for target in ["192.0.2.110", "127.0.0.1", &addr::VIP4.to_string()] {
         configure(target)?;
