@@ -693,6 +693,37 @@ impl Host {
         topology::add_default_routes(&self.netns, device)
     }
 
+    /// Returns whether the agent can enable IPv6 forwarding itself, as it does from Linux 6.17 on.
+    ///
+    /// # Errors
+    /// Returns an error if the host's namespace does not exist.
+    pub fn can_force_ipv6_forwarding(&self) -> Result<bool> {
+        let setting = Path::new("/proc/sys/net/ipv6/conf/all/force_forwarding");
+        self.netns.within(|| Ok(setting.exists()))
+    }
+
+    /// Does what the manual asks of an operator whose `nat` services have IPv6 clients.
+    ///
+    /// # Errors
+    /// Returns an error if the sysctl cannot be set.
+    pub fn allow_ipv6_nat(&self) -> Result<()> {
+        if self.can_force_ipv6_forwarding()? {
+            return Ok(());
+        }
+        self.netns.sysctl(&[("net.ipv6.conf.all.forwarding", "1")])
+    }
+
+    /// Runs `change` while the agent is stopped, so that the agent sees only its outcome.
+    ///
+    /// # Errors
+    /// Returns an error if no agent is running or `change` fails.
+    pub fn with_agent_paused<T>(&self, change: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.signal_agent(Signal::SIGSTOP)?;
+        let outcome = change();
+        self.signal_agent(Signal::SIGCONT)?;
+        outcome
+    }
+
     /// Plugs in or unplugs the host's cable while all processes keep running.
     ///
     /// # Errors

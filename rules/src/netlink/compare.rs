@@ -275,6 +275,15 @@ pub(super) fn found_hook(chain: &FoundChain) -> String {
     })
 }
 
+/// Whether each base chain of a table is among those found in the kernel, with the same hook.
+pub(super) fn has_base_chains(wanted: &Table, found: &[FoundChain]) -> bool {
+    let mut base_chains = wanted.chains.iter().filter(|chain| chain.hook.is_some());
+    base_chains.all(|chain| {
+        let namesake = found.iter().find(|found| found.name == chain.name);
+        namesake.is_some_and(|found| found_hook(found) == hook(chain))
+    })
+}
+
 /// Whether a set found in the kernel has the desired declaration. Its elements are ignored.
 pub(super) fn has_same_declaration(wanted: &Set, found: &FoundSet) -> bool {
     let wanted_data = wanted.data.map_or(0, |kind| kind.number_and_len().0);

@@ -359,6 +359,28 @@ impl Netfilter {
         self.commits.has_external_changes(&mut self.socket)
     }
 
+    /// Whether every chain that `ruleset` attaches to an interface is still attached to it. Costs
+    /// one listing of the chains.
+    ///
+    /// Linux 6.1 deletes such a chain when its interface is deleted or leaves the namespace. That is
+    /// no transaction, so [`needs_verification`](Self::needs_verification) does not notice it.
+    pub fn are_chains_attached(&mut self, ruleset: &Ruleset) -> Result<bool, Error> {
+        let Some(table) = ruleset.table(Family::Netdev, self.table) else {
+            return Ok(true);
+        };
+
+        for _ in 0..READ_ATTEMPTS {
+            let listing = read::chains(&mut self.socket, TableId::from(table));
+            if let Some(found) = none_if_interrupted(listing)? {
+                return Ok(compare::has_base_chains(table, &found));
+            }
+        }
+
+        Err(Error::ConcurrentModification {
+            attempts: READ_ATTEMPTS,
+        })
+    }
+
     fn commit(
         &mut self,
         what: &str,

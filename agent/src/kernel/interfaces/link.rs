@@ -155,38 +155,49 @@ impl Events {
     }
 
     /// Waits for a notification about an interface with one of these indices or names. Returns
-    /// `false` if the stream has ended.
-    pub async fn wait_for_change(&mut self, indexes: &[u32], names: &[&str]) -> bool {
-        loop {
-            let Some(message) = self.0.next().await else {
-                return false;
-            };
-            if !concerns(&message, indexes, names) {
-                continue;
-            }
-
-            // Discard any other queued notifications, since one check covers them all.
-            while let Some(Some(_)) = self.0.next().now_or_never() {}
-            return true;
+    /// `None` if the stream has ended.
+    pub async fn wait_for_change(&mut self, indexes: &[u32], names: &[&str]) -> Option<Change> {
+        let mut change = None;
+        while change.is_none() {
+            change = classify(&self.0.next().await?, indexes, names);
         }
+
+        // Take the other queued notifications too, since one check covers them all.
+        while let Some(Some(message)) = self.0.next().now_or_never() {
+            change = change.max(classify(&message, indexes, names));
+        }
+        change
     }
 }
 
-fn concerns(
+/// What has happened to an interface, in the order of severity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Change {
+    Modified,
+    /// It was deleted or has left the namespace, or notifications were lost. It may be back by now,
+    /// even with the same index.
+    Removed,
+}
+
+/// Returns `None` unless the notification concerns an interface with one of these indices or names.
+fn classify(
     message: &NetlinkMessage<RouteNetlinkMessage>,
     indexes: &[u32],
     names: &[&str],
-) -> bool {
+) -> Option<Change> {
     use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
+    let is_watched = |link: &LinkMessage| {
+        indexes.contains(&link.header.index) || names.contains(&parse_interface(link).name.as_str())
+    };
+
     match &message.payload {
-        NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
-            indexes.contains(&link.header.index)
-                || names.contains(&parse_interface(link).name.as_str())
-        }
-        NetlinkPayload::InnerMessage(NewAddress(address) | DelAddress(address)) => {
-            indexes.contains(&address.header.index)
-        }
-        other => matches!(other, NetlinkPayload::Overrun(_)),
+        NetlinkPayload::InnerMessage(NewLink(link)) => is_watched(link).then_some(Change::Modified),
+        NetlinkPayload::InnerMessage(DelLink(link)) => is_watched(link).then_some(Change::Removed),
+        NetlinkPayload::InnerMessage(NewAddress(address) | DelAddress(address)) => indexes
+            .contains(&address.header.index)
+            .then_some(Change::Modified),
+        NetlinkPayload::Overrun(_) => Some(Change::Removed),
+        _ => None,
     }
 }
 

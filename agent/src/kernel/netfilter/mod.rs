@@ -164,6 +164,8 @@ enum Request {
     Check {
         done: Option<oneshot::Sender<RulesState>>,
     },
+    /// Check that the rules have survived the removal of an interface.
+    InterfaceRemoved,
     /// Bring the macvlan interface up if the rules are installed.
     Open {
         done: oneshot::Sender<std::result::Result<(), String>>,
@@ -321,6 +323,12 @@ impl Netfilter {
     /// Checks that the rules are intact and repairs them if not.
     pub async fn check(&self) -> Result<RulesState> {
         self.call(|done| Request::Check { done: Some(done) }).await
+    }
+
+    /// Restores any chains that the kernel has deleted together with their interface, which
+    /// [`Self::check`] does not notice. Later requests are handled after that.
+    pub fn check_after_interface_removal(&self) {
+        let _ = self.requests.send(Request::InterfaceRemoved);
     }
 
     /// Brings the macvlan interface up, provided that the rules are installed.

@@ -55,6 +55,9 @@ pub(super) struct PacketPath {
     /// Whether the rules were just replaced, in which case the netfilter thread verifies them on
     /// its own.
     pub rules_replaced: bool,
+    /// Whether an interface has been removed since the rules were last checked. The kernel may have
+    /// deleted its chains, even if it is back and looks the same.
+    may_lack_chains: bool,
     /// Whether the path has been torn down and must not be set up again.
     pub torn_down: bool,
     /// Total number of ruleset repairs as of the last check.
@@ -123,6 +126,7 @@ impl PacketPath {
             base: None,
             needs_xdp_check: false,
             rules_replaced: false,
+            may_lack_chains: false,
             torn_down: false,
             rule_repairs: 0,
             known_vips: BTreeSet::new(),
@@ -245,6 +249,10 @@ impl Kernel {
             self.regenerate_rules(path, &service, macvlan).await?;
             path.base = Some(base);
             path.needs_xdp_check = true;
+        } else if path.may_lack_chains {
+            path.may_lack_chains = false;
+            self.netfilter.check_after_interface_removal();
+            self.verify_rules(path, &service, host_addresses).await?;
         } else if path.rules_replaced {
             path.rules_replaced = false;
         } else {

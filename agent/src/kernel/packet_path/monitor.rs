@@ -7,8 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::{PacketPath, PathState};
-use crate::config::instance::names;
-use crate::kernel::interfaces::link::Events;
+use crate::kernel::interfaces::link::{Change, Events};
 use crate::kernel::monitors::conntrack;
 use crate::kernel::{Kernel, conntrack_limit};
 use crate::observe::conditions::KernelFault;
@@ -26,12 +25,13 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interfaces whose changes trigger a check.
 struct WatchedInterfaces {
     indexes: [u32; 2],
-    configured_name: String,
+    names: Vec<String>,
 }
 
 /// What ends the monitor's wait.
 enum Wakeup {
     CheckDue,
+    InterfaceRemoved,
     SubscriptionFailed,
 }
 
@@ -87,11 +87,17 @@ impl Kernel {
             tick.tick().await;
         }
 
-        if events.is_none() && watched.is_some() {
+        let is_subscription_due = events.is_none() && watched.is_some();
+        if is_subscription_due {
             match Events::open() {
                 Ok(opened) => *events = Some(opened),
                 Err(error) => tracing::warn!("{error}"),
             }
+        }
+
+        // Without a subscription, a removal may have gone unnoticed.
+        if matches!(wakeup, Wakeup::InterfaceRemoved) || is_subscription_due {
+            self.path.lock().await.may_lack_chains = true;
         }
     }
 
@@ -178,10 +184,17 @@ impl PacketPath {
             return None;
         }
 
+        let mut names = vec![self.configured_name.clone(), self.wanted.macvlan.clone()];
+        if let Some(gateway) = &self.wanted.gateway {
+            names.extend([gateway.interface.clone(), gateway.macvlan.clone()]);
+        }
+        let addresses = self.wanted.addresses.iter();
+        names.extend(addresses.map(|entry| entry.interface.clone()));
+
         let macvlan_index = self.base.as_ref().map_or(0, |base| base.macvlan_index);
         Some(WatchedInterfaces {
             indexes: [self.service.index, macvlan_index],
-            configured_name: self.configured_name.clone(),
+            names,
         })
     }
 }
@@ -195,10 +208,10 @@ async fn wait_for_change(
         return std::future::pending().await;
     };
 
-    let names = [watched.configured_name.as_str(), &names().vip_interface];
-    if events.wait_for_change(&watched.indexes, &names).await {
-        Wakeup::CheckDue
-    } else {
-        Wakeup::SubscriptionFailed
+    let names: Vec<&str> = watched.names.iter().map(String::as_str).collect();
+    match events.wait_for_change(&watched.indexes, &names).await {
+        Some(Change::Modified) => Wakeup::CheckDue,
+        Some(Change::Removed) => Wakeup::InterfaceRemoved,
+        None => Wakeup::SubscriptionFailed,
     }
 }

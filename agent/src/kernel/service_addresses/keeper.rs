@@ -246,8 +246,8 @@ impl Task {
         tokio::select! {
             _ = tick.tick(), if !is_idle => Wakeup::CheckDue,
             Ok(()) = rules.changed() => Wakeup::CheckDue,
-            Some(is_open) = OptionFuture::from(interface_change) => {
-                if is_open { Wakeup::CheckDue } else { Wakeup::SubscriptionEnded }
+            Some(change) = OptionFuture::from(interface_change) => {
+                if change.is_some() { Wakeup::CheckDue } else { Wakeup::SubscriptionEnded }
             }
             Some(Ok((address, Ok(faults)))) = self.probe.join_next() => {
                 Wakeup::Probed(address, faults)

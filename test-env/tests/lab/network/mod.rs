@@ -6,6 +6,7 @@ mod false_alarms;
 mod interfaces;
 mod link_modes;
 mod neighbours;
+mod recreated_interfaces;
 mod router;
 mod second_interface;
 mod segments;

@@ -191,6 +191,7 @@ impl State {
                     self.repair(&error);
                 }
                 Request::Check { done } => self.handle_check(done),
+                Request::InterfaceRemoved => self.check_with_interfaces(),
                 Request::Open { done } => reply(done, self.open_gate()),
                 Request::Remove { done } => {
                     self.lease.set_deadline(None);
@@ -288,10 +289,7 @@ impl State {
     fn rebase(&mut self, mut wanted: DesiredState, sources: &Sources) -> bool {
         set_thread_priority(&wanted);
 
-        // The installed rules are unknown after a failure, or if an interface has changed.
-        let is_known = self.refused.is_none() && !look_up_interfaces(&mut self.wanted.addresses);
-        let installed = is_known.then(|| ruleset(&self.wanted));
-
+        let installed = self.known_rules();
         self.carry_over_runtime_state(&mut wanted, sources);
         self.wanted = wanted;
 

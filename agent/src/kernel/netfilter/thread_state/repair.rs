@@ -35,6 +35,39 @@ impl State {
         }
     }
 
+    /// Like [`Self::check`], but also notices chains that the kernel has deleted together with their
+    /// interface.
+    pub(super) fn check_with_interfaces(&mut self) {
+        self.check();
+
+        if self.refused.is_none() && self.has_lost_chains(&ruleset(&self.wanted)) {
+            self.report_repair(
+                "the kernel deleted some of onemac's nftables chains together with their \
+                 interface; the agent restores them",
+            );
+            self.reinstall();
+        }
+    }
+
+    /// Returns the rules in the kernel, or `None` if they are unknown after a failure or because an
+    /// interface has changed.
+    pub(super) fn known_rules(&mut self) -> Option<Ruleset> {
+        if self.refused.is_some() || look_up_interfaces(&mut self.wanted.addresses) {
+            return None;
+        }
+
+        let installed = ruleset(&self.wanted);
+        if self.has_lost_chains(&installed) {
+            self.replace_token();
+            return None;
+        }
+        Some(installed)
+    }
+
+    fn has_lost_chains(&mut self, installed: &Ruleset) -> bool {
+        !self.rules.are_chains_attached(installed).unwrap_or(false)
+    }
+
     fn restore_missing_rules(&mut self) {
         // Without the secondary fence, the host would accept every client and the switch would
         // learn the cluster MAC. With the fence, the interfaces can stay up and keep their IPv6
@@ -86,13 +119,17 @@ impl State {
 
     fn reinstall(&mut self) -> bool {
         self.repairs += 1;
-        // Replace the token. While the rules were missing, a renewal frame may have leaked onto the
-        // network, where any machine could read it.
-        self.wanted.token = random_token();
+        self.replace_token();
 
         let is_installed = self.install();
         self.shared.state_changed.notify_one();
         is_installed
+    }
+
+    /// While rules were missing, a renewal frame may have leaked onto the network, where any machine
+    /// could read its token.
+    fn replace_token(&mut self) {
+        self.wanted.token = random_token();
     }
 
     /// Installs the desired rules, or takes the macvlan interface down if that fails.
@@ -158,7 +195,7 @@ impl State {
     /// Rechecks the rules before bringing the interfaces up, so that the decision is never based on
     /// a stale result.
     pub(super) fn open_gate(&mut self) -> std::result::Result<(), String> {
-        self.check();
+        self.check_with_interfaces();
         if let Some(reason) = &self.refused {
             return Err(reason.clone());
         }
