@@ -27,6 +27,9 @@ const PROBES: u32 = 2;
 const WAIT: Duration = Duration::from_millis(150);
 /// How long to wait after the first ARP probe, to see whether a host of the cluster replies.
 const FIRST_WAIT: Duration = Duration::from_millis(10);
+/// How often a probe is handed to the kernel while that drops it, and the pause between attempts.
+const SEND_ATTEMPTS: u32 = 20;
+const SEND_PAUSE: Duration = Duration::from_millis(50);
 /// How long announcements rely on one listing of this host's addresses.
 const ADDRESSES_MAX_AGE: Duration = Duration::from_millis(50);
 /// Maximum number of bytes read from each frame.
@@ -87,9 +90,20 @@ async fn probe(wanted: &DesiredState, occasion: Occasion) -> Result<Holders> {
 
     holders.map_err(|error| {
         let device = &wanted.interface;
-        let advice = "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW";
+        let advice = advice_for_failed_probe(&error);
         failed!("cannot check for duplicate VIPs on {device}: {error}; {advice}")
     })
+}
+
+fn advice_for_failed_probe(error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW"
+    } else if is_dropped(error) {
+        "the kernel keeps dropping the probe, so check the interface's link, its queue (`tc -s \
+         qdisc`) and its egress rules (`nft list hooks`)"
+    } else {
+        "check `ip link`"
+    }
 }
 
 async fn run_blocking<T: Send + 'static>(
@@ -165,6 +179,7 @@ fn send_announcements(wanted: &DesiredState, arp_limit: usize) -> io::Result<()>
     let socket = PacketSocket::open(if_nametoindex(wanted.interface.as_str())?, 0)?;
     let mut assigned: BTreeSet<_> = addresses::list(None).collect();
     let mut listed_at = Instant::now();
+    let mut outcome = Ok(());
 
     for vip in &wanted.vips {
         if vip.is_ipv4() && assigned.contains(vip) {
@@ -181,10 +196,11 @@ fn send_announcements(wanted: &DesiredState, arp_limit: usize) -> io::Result<()>
             && let Some(frame) = announcement(wanted.interface_mac, *vip, wanted.cluster_mac)
             && let Some(frame) = with_router_flag(frame, wanted.router)
         {
-            socket.send(&frame)?;
+            // One dropped frame must not cost the other VIPs their announcements.
+            outcome = outcome.and(socket.send(&frame));
         }
     }
-    Ok(())
+    outcome
 }
 
 /// Sends the probes and blocks while collecting the replies.
@@ -214,7 +230,8 @@ pub(super) fn probe_vips(targets: &Targets, occasion: Occasion) -> io::Result<Ho
                     continue;
                 }
             }
-            socket.send(&address_probe(targets.interface_mac, *vip).unwrap_or_default())?;
+            let probe = address_probe(targets.interface_mac, *vip).unwrap_or_default();
+            send_probe(&socket, &probe)?;
 
             if occasion == Occasion::Startup && round == 0 && first_ipv4_vip == Some(vip) {
                 listen(&socket, targets, FIRST_WAIT, &mut found)?;
@@ -224,6 +241,23 @@ pub(super) fn probe_vips(targets: &Targets, occasion: Occasion) -> io::Result<Ho
         listen(&socket, targets, WAIT, &mut found)?;
     }
     Ok(found)
+}
+
+/// Sends a probe, and repeats it for as long as the kernel drops it, up to [`SEND_ATTEMPTS`] times.
+fn send_probe(socket: &PacketSocket, probe: &[u8]) -> io::Result<()> {
+    for _ in 1..SEND_ATTEMPTS {
+        match socket.send(probe) {
+            Err(error) if is_dropped(&error) => std::thread::sleep(SEND_PAUSE),
+            outcome => return outcome,
+        }
+    }
+    socket.send(probe)
+}
+
+/// Whether the kernel has dropped a frame, as it does if a queue is full or the link has only just
+/// come up.
+fn is_dropped(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN))
 }
 
 /// Opens a socket for ARP and neighbour advertisements. Client frames are filtered out, because

@@ -2,6 +2,7 @@
 
 pub mod anycast;
 mod default_gateway;
+mod dropped_probes;
 mod false_alarms;
 mod interfaces;
 mod link_modes;
