@@ -8,6 +8,8 @@ use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
+use crate::processes::process::find_thread;
+
 /// A thread that stays stopped until this value is dropped.
 #[derive(Debug)]
 pub struct PausedThread(Pid);
@@ -18,21 +20,16 @@ impl PausedThread {
     /// # Errors
     /// Returns an error if there is no such thread or it cannot be traced.
     pub fn new(process: Pid, name: &str) -> Result<Self> {
-        for task in fs::read_dir(format!("/proc/{process}/task"))? {
-            let task = task?;
-            if fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name) {
-                let thread = Pid::from_raw(task.file_name().to_string_lossy().parse()?);
-                ptrace::seize(thread, ptrace::Options::PTRACE_O_TRACESYSGOOD)?;
-                ptrace::interrupt(thread)?;
-                let status = waitpid(thread, Some(WaitPidFlag::__WALL))?;
-                ensure!(
-                    matches!(status, WaitStatus::PtraceEvent(..)),
-                    "{name}: {status:?}"
-                );
-                return Ok(Self(thread));
-            }
-        }
-        bail!("process {process} has no thread named {name}")
+        let thread = find_thread(process, name)?;
+        ptrace::seize(thread, ptrace::Options::PTRACE_O_TRACESYSGOOD)?;
+        ptrace::interrupt(thread)?;
+
+        let status = waitpid(thread, Some(WaitPidFlag::__WALL))?;
+        ensure!(
+            matches!(status, WaitStatus::PtraceEvent(..)),
+            "{name}: {status:?}"
+        );
+        Ok(Self(thread))
     }
 
     /// Lets the thread run until it is about to send a message of at least this many bytes.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nix::unistd::Pid;
 use onemac_testkit::Rng;
 use serde_json::Value;
 
@@ -17,6 +18,7 @@ use crate::config::ClusterConfig;
 use crate::host::Host;
 use crate::lab::{Lab, owned_slices};
 use crate::processes::agent::binary;
+use crate::processes::process::find_thread;
 
 /// Timeout for an operation. It is generous because other work may be using both CPUs.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,7 +126,7 @@ impl<'a> Operator<'a> {
         };
         self.execute(operation, issued_on, crowd)
             .and_then(|()| match executed {
-                Some((host, former)) => self.wait_executed(host, &former),
+                Some((host, former)) => self.wait_executed(host, former),
                 None => Ok(()),
             })
             .and_then(|()| {
@@ -281,20 +283,19 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Identifies the agent's current execution by the address at which the kernel has mapped its
-    /// binary.
-    fn execution(&self, number: u8) -> Result<String> {
+    /// Identifies the agent's current execution by the ID of one of its threads. The process
+    /// keeps its own ID when it executes a binary, but all other threads end.
+    fn execution(&self, number: u8) -> Result<Pid> {
         let pid = self
             .lab
             .host(number.into())
             .agent_pid()
             .context("no agent")?;
-        let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
-        Ok(maps.lines().next().unwrap_or_default().to_owned())
+        find_thread(pid, "netfilter")
     }
 
     /// Waits until the agent has re-executed itself from the currently installed binary.
-    fn wait_executed(&self, number: u8, former: &str) -> Result<()> {
+    fn wait_executed(&self, number: u8, former: Pid) -> Result<()> {
         let host = self.lab.host(number.into());
         let program = host.binary_path()?;
         // Compare inodes rather than paths, because the agent has its own mounts and may see a

@@ -173,3 +173,15 @@ fn open_log(path: &Path) -> Result<File> {
         .open(path)
         .with_context(|| format!("could not open the log {}", path.display()))
 }
+
+/// Returns the ID of the thread of `process` that has this name.
+pub(crate) fn find_thread(process: Pid, name: &str) -> Result<Pid> {
+    for task in std::fs::read_dir(format!("/proc/{process}/task"))? {
+        let task = task?;
+        let comm = std::fs::read_to_string(task.path().join("comm"));
+        if comm.is_ok_and(|comm| comm.trim() == name) {
+            return Ok(Pid::from_raw(task.file_name().to_string_lossy().parse()?));
+        }
+    }
+    bail!("process {process} has no thread named {name}")
+}

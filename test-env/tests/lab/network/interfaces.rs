@@ -23,6 +23,8 @@ const LOAD: Load = Load {
     v6: 40,
     interval: Duration::from_millis(40),
 };
+/// Linux 6.1 refuses to rename an interface that is up.
+const RENAME_VIP_INTERFACE: &str = "ip link set onemac0 name mine0 || { ip link set onemac0 down; ip link set onemac0 name mine0; }";
 
 /// A three-host cluster with clients that send numbered requests, and a monitor on the switch's MAC
 /// table.
@@ -173,8 +175,7 @@ fn external_changes_to_vip_interface_are_repaired() -> Result<()> {
         "ip link set onemac0 down",
         "ip link set onemac0 down; ip link set onemac0 up",
         "ip link del onemac0",
-        "ip link set onemac0 name mine0 || { ip link set onemac0 down; ip link set onemac0 name \
-         mine0; }",
+        RENAME_VIP_INTERFACE,
         "ip addr add 10.9.9.9/32 dev onemac0",
         "ip addr del 192.0.2.53/32 dev onemac0; ip addr add 192.0.2.53/24 dev onemac0",
         "ip link set onemac0 mtu 1300",
@@ -196,7 +197,13 @@ fn external_changes_to_vip_interface_are_repaired() -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
     for (blow, n) in blows.iter().zip((0..3).cycle()) {
         let (host, (_, whole)) = (&hosts[n], &before[n]);
-        host.netns().run("sh", &["-c", blow])?;
+        let strike = || host.netns().run("sh", &["-c", blow]);
+        if *blow == RENAME_VIP_INTERFACE {
+            // The agent would bring the interface up again before it has been renamed.
+            host.with_agent_paused(strike)?;
+        } else {
+            strike()?;
+        }
         // Wait longer than the agent's check interval, so that any delayed change becomes visible.
         sleep(Duration::from_millis(1500));
         scene.wait(&format!("{} is whole after `{blow}`", host.name()), || {
@@ -337,6 +344,24 @@ fn vip_interface_goes_down_if_rules_cannot_be_restored() -> Result<()> {
     scene.end(&[(from, closed)])
 }
 
+/// Renames the interface while it is up. Linux 6.1 refuses that, so there it goes down meanwhile.
+fn rename_service_interface(host: &Host, from: &str, to: &str) -> Result<()> {
+    let rename = format!("link set {from} name {to}");
+    if host.netns().ip(&rename).is_ok() {
+        return Ok(());
+    }
+
+    // An agent that saw the interface down would leave the cluster, as it should.
+    host.with_agent_paused(|| {
+        let address = host.v6();
+        host.netns().ip(&format!(
+            "link set {from} down\n{rename}\nlink set {to} up\n\
+             addr replace {address}/64 dev {to} nodad"
+        ))?;
+        host.restore_routes_via(to)
+    })
+}
+
 #[test]
 #[ignore = "needs root"]
 fn follows_renamed_service_interface() -> Result<()> {
@@ -350,7 +375,7 @@ fn follows_renamed_service_interface() -> Result<()> {
         ("lan1", "eth0"),
         ("eth0", "lan0"),
     ] {
-        host.netns().ip(&format!("link set {from} name {to}"))?;
+        rename_service_interface(host, from, to)?;
         scene.wait(&format!("the rules are for {to}"), || {
             let rules = host.netns().run("nft", &["list", "ruleset"])?;
             Ok(rules.contains(&format!("device \"{to}\""))
