@@ -230,6 +230,18 @@ mod tests {
                 "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAgYKD3d3dy5leGFtcGxlLm9yZwEHdW5pY2FzdC-z0nwQSaXaOy8nsxDTsMyU3FvFJGrlRMgS876uUNexWcx06g",
                 include_str!("released/0.8.0-https-site.yaml"),
             ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAggDd2ViCQ93d3cuZXhhbXBsZS5vcmcBB3VuaWNhc3Sjx6p2r4WE6Jfvpei8cSNME70mTJsXeNsa7oSxvrpUfFom8-Y",
+                include_str!("released/0.9.0-site.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAggDZG5zBwtleGFtcGxlLm9yZwEHdW5pY2FzdBTXjWd3IETpBKvR0PMU2pz37VmDOygk77xDx0Jse1V-3uMU3w",
+                include_str!("released/0.9.0-zone.yaml"),
+            ),
+            (
+                "onemac3_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAggDd2ViBQEFcmVsYXnT2J4q3ZS5v4Ifi12wZIsp5_RKzBegu3BKz5sqWEwnMAJoTq69",
+                include_str!("released/0.9.0-wifi.yaml"),
+            ),
         ];
         for (token, file) in released {
             assert_eq!(decode(token).unwrap().0.to_yaml("secret.key"), file);
