@@ -254,6 +254,14 @@ impl Lab {
         self.hosts.iter().try_for_each(Host::start_agent)
     }
 
+    /// Calls [`Host::allow_ipv6_nat`] on every host.
+    ///
+    /// # Errors
+    /// Returns an error if that fails on any host.
+    pub fn allow_ipv6_nat(&self) -> Result<()> {
+        self.hosts.iter().try_for_each(Host::allow_ipv6_nat)
+    }
+
     /// Returns the hosts, ordered by name.
     #[must_use]
     pub fn hosts(&self) -> &[Host] {

@@ -17,7 +17,8 @@ use super::restart::ensure_local_address;
 use crate::doctor::{self, Site};
 use crate::kernel::Kernel;
 use crate::kernel::interfaces::modes;
-use crate::observe::conditions::codes::host::INTERFACE_MODE;
+use crate::kernel::monitors::ipv6_forwarding;
+use crate::observe::conditions::codes::host::{INTERFACE_MODE, IPV6_FORWARDING_DISABLED};
 use crate::observe::conditions::codes::network::{
     CONNECTIONS_UNTRACKED, FIREWALL_DROPS_TRAFFIC, GOSSIP_ADDRESS_MISSING, VIP_CONFLICT,
 };
@@ -76,6 +77,10 @@ impl LocalChecks {
             .is_err()
             .then_some(ClientFault::GossipAddressMissing { address });
         context.warnings.set(&GOSSIP_ADDRESS_MISSING, missing);
+
+        let host = &context.host;
+        let fault = ipv6_forwarding::check(&context.config, &host.name, &host.interface);
+        context.warnings.set(&IPV6_FORWARDING_DISABLED, fault);
 
         if kernel.netfilter.take_external_change() || context.warnings.get(&VIP_CONFLICT).is_some()
         {

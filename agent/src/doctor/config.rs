@@ -23,8 +23,9 @@ use crate::kernel::frames::conflict;
 use crate::kernel::interfaces::internal;
 use crate::kernel::interfaces::link::{Links, ServiceInterface};
 use crate::kernel::interfaces::{ethtool, modes};
+use crate::kernel::monitors::ipv6_forwarding;
 use crate::kernel::{describe_vip_conflict, sysctl, trial};
-use crate::observe::conditions::KernelFault;
+use crate::observe::conditions::{KernelFault, Text};
 use crate::observe::warnings::Warnings;
 use crate::util::addresses::{self, IPV6_MTU};
 use crate::util::error::Failure;
@@ -261,6 +262,7 @@ impl Site<'_> {
         if self.config.router {
             self.check_forwarding(report, &service.name);
         }
+        self.check_ipv6_forwarding(report, &service.name);
         self.check_default_routes(report).await;
         self.check_lro(report, &service.name);
         check_attached_guests(report, links, service).await;
@@ -295,6 +297,17 @@ impl Site<'_> {
                 "enable forwarding; until then, the other hosts forward the traffic of all \
                  clients",
             ),
+        }
+    }
+
+    fn check_ipv6_forwarding(&self, report: &mut Report, interface: &str) {
+        // A running agent reports this itself.
+        if self.agent.is_none()
+            && let Some(fault) = ipv6_forwarding::check(self.config, &self.host.name, interface)
+        {
+            let Text { what, advice } = fault.text();
+            let why = "the agent leaves this setting to you, because it affects the whole host";
+            report.bad(what, why, advice);
         }
     }
 

@@ -96,6 +96,10 @@ pub enum ClientFault {
         /// One of the destinations that cannot be reached.
         remote: SocketAddr,
     },
+    Ipv6NotForwarded {
+        /// Whether `router: true` needs the forwarding, rather than a service with `nat`.
+        is_router: bool,
+    },
 }
 
 /// The reason why an interface cannot use IPv6.
@@ -123,6 +127,7 @@ impl ClientFault {
     pub(super) fn code(&self) -> &'static Code {
         match self {
             Self::Ipv6Unavailable(_) => &host::IPV6_UNAVAILABLE,
+            Self::Ipv6NotForwarded { .. } => &host::IPV6_FORWARDING_DISABLED,
             Self::ConntrackFull { .. } | Self::ConntrackNearlyFull { .. } => &host::CONNTRACK_FULL,
             Self::Firewall { .. } => &network::FIREWALL_DROPS_TRAFFIC,
             Self::GossipAddressMissing { .. } => &network::GOSSIP_ADDRESS_MISSING,
@@ -142,7 +147,7 @@ impl ClientFault {
         }
     }
 
-    pub(super) fn text(&self) -> Text {
+    pub fn text(&self) -> Text {
         match self {
             Self::Ipv6Unavailable(fault) => {
                 let Text { what, advice } = fault.text();
@@ -151,6 +156,7 @@ impl ClientFault {
                     advice,
                 )
             }
+            Self::Ipv6NotForwarded { is_router } => ipv6_forwarding_text(*is_router),
             Self::ConntrackFull { max } => Text::new(
                 format!(
                     "the conntrack table is full ({max} entries), so this host drops new \
@@ -270,6 +276,21 @@ impl ClientFault {
             ),
         }
     }
+}
+
+fn ipv6_forwarding_text(is_router: bool) -> Text {
+    let effect = if is_router {
+        "this host drops the IPv6 packets of clients that use it as their router"
+    } else {
+        "this host's IPv6 clients of services with `method: nat` get no reply"
+    };
+
+    Text::new(
+        format!("net.ipv6.conf.all.forwarding is 0, so {effect}"),
+        "run `sysctl -w net.ipv6.conf.all.forwarding=1` and add the setting to /etc/sysctl.d; the \
+         kernel then ignores router advertisements, so first set `accept_ra=2` on any interface \
+         that gets its address or routes from them",
+    )
 }
 
 fn misdirected_text(sender: MacAddr, cluster_mac: MacAddr, is_relayed: bool) -> Text {

@@ -290,7 +290,8 @@ impl LocalFault {
                      new flows are dropped when none is free"
                 ),
                 "use `method: direct` or `gateway` instead, add real servers, or lower the sysctl \
-                 net.netfilter.nf_conntrack_udp_timeout",
+                 net.netfilter.nf_conntrack_udp_timeout (for TCP, \
+                 net.netfilter.nf_conntrack_tcp_timeout_time_wait)",
             ),
             Self::ConnectionTableFull => Text::new(
                 "this director's connection table is nearly full; connections that do not fit can \

@@ -108,6 +108,7 @@ fn client_faults() -> Vec<ClientFault> {
     let first = FirewallFault::PublishedPortsUntracked { ports: vec![text()] };
     vec![
         Ipv6Unavailable(Ipv6Fault::Disabled { interface: text() }),
+        Ipv6NotForwarded { is_router: false },
         ConntrackFull { max: 1 },
         ConntrackNearlyFull { max: 1 },
         Firewall { first, others: 0, blocked_services: Vec::new() },

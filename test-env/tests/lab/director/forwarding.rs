@@ -422,6 +422,7 @@ fn nat_translates_ports_and_cleans_up() -> Result<()> {
             .map(|text| text.trim().to_owned())
     };
     let before = read()?;
+    lab.allow_ipv6_nat()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2], 4)?;
@@ -531,6 +532,7 @@ fn weight_follows_server_load_feedback() -> Result<()> {
     servers
         .iter()
         .try_for_each(|server| server.set_load("100"))?;
+    lab.allow_ipv6_nat()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2], 4)?;
@@ -584,6 +586,7 @@ fn weight_follows_server_load_feedback() -> Result<()> {
 fn udp_and_large_responses_cross_low_mtu_link() -> Result<()> {
     let plan = low_mtu_plan();
     let lab = Lab::build(&plan)?;
+    lab.allow_ipv6_nat()?;
     let (mut machines, mut servers) = (Vec::new(), Vec::new());
     for number in 1..=2 {
         let machine = RealServer::start(&lab, number)?;

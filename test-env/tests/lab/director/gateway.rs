@@ -94,6 +94,7 @@ fn connection_count(lab: &Lab, host: usize) -> Result<u64> {
 fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     let plan = shared_gateway_plan()?;
     let lab = Lab::build(&plan)?;
+    lab.allow_ipv6_nat()?;
     let servers = (1..=SERVERS)
         .map(|n| RealServer::start_behind_directors(&lab, n))
         .collect::<Result<Vec<_>>>()?;

@@ -4,6 +4,7 @@ mod changed_servers;
 pub mod deploys;
 mod forwarding;
 mod gateway;
+mod ipv6_forwarding;
 mod mutual_directors;
 mod persistence;
 mod realserver;

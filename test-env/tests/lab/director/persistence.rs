@@ -72,6 +72,9 @@ fn clients_stay(method: &str) -> Result<()> {
             .collect::<String>()
     );
     let lab = Lab::build(&plan)?;
+    if method.starts_with("nat") {
+        lab.allow_ipv6_nat()?;
+    }
     let mut servers = (1..=4)
         .map(|n| RealServer::start(&lab, n))
         .collect::<Result<Vec<_>>>()?;

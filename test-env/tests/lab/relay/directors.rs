@@ -23,6 +23,9 @@ fn start(
          type: http, interval: 1s, timeout: 1s, fall: 10 }}, servers: [{servers}] }} }}]\n"
     );
     let lab = Lab::build(&plan)?;
+    if method.contains("method: nat") {
+        lab.allow_ipv6_nat()?;
+    }
     let servers = vec![plug(&lab, 1)?, plug(&lab, 2)?];
     lab.start_agents()?;
     lab.wait_until(

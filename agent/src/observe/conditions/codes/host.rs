@@ -23,6 +23,17 @@ codes! {
          below 1280. This host does not answer IPv6 clients."
         "Enable IPv6 or raise the MTU, then restore the host's own IPv6 address.";
 
+    IPV6_FORWARDING_DISABLED "ipv6-forwarding-disabled" ["IPv6 forwarding"]
+        { delay: None, effect: Failing, nature: Cause, detection: Fast }
+        "IPv6 forwarding is disabled"
+        "This host drops IPv6 packets that it should forward, either to the real servers of a \
+         service with `method: nat` or as a router. For `nat`, the agent enables forwarding itself \
+         on Linux 6.17 or later. Older kernels, such as Debian 12's, have only a global setting, \
+         which the agent leaves to you. IPv4 and other services are not affected."
+        "Set `net.ipv6.conf.all.forwarding=1`, also in `/etc/sysctl.d`. The kernel then ignores \
+         router advertisements and drops the default routes that it has learned from them, so \
+         first set `net.ipv6.conf.INTERFACE.accept_ra=2` on any interface that relies on them.";
+
     RULES_NOT_INSTALLED "rules-not-installed" ["rules"]
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "The nftables rules are not installed"

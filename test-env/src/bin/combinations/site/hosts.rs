@@ -1,7 +1,7 @@
 //! What an operator sets up on a host besides onemac.
 
 use anyhow::Result;
-use onemac_config::{Keyword, Link};
+use onemac_config::{Keyword, Link, Method, Service};
 use onemac_test_env::{Netns, addr};
 
 use super::Site;
@@ -103,6 +103,9 @@ impl Site<'_> {
         if choices.is("router", "on") {
             route_and_masquerade(&host, "oifname eth2")?;
         }
+        if self.any_service(uses_nat) {
+            self.lab.host(number.into()).allow_ipv6_nat()?;
+        }
         if choices.is("firewall", "on") {
             host.run("nft", &[FIREWALL])?;
         }
@@ -153,6 +156,11 @@ impl Site<'_> {
 
         self.start_servers(&name, &format!("h{number}"))
     }
+}
+
+fn uses_nat(service: &Service) -> bool {
+    let backends = service.backends.as_ref();
+    backends.is_some_and(|backends| backends.method == Method::Nat)
 }
 
 fn route_and_masquerade(host: &Netns, packets: &str) -> Result<()> {

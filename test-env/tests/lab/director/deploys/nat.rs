@@ -1,11 +1,12 @@
 //! Tests that NAT neither strands nor cuts clients.
 
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::servers::web::HttpClients;
-use onemac_test_env::{addr, client_v4};
+use onemac_test_env::{addr, client_v4, has_warning};
+use socket2::{Domain, Socket, Type};
 
 use super::site::{self, DNS, PATIENCE, Resolvers, SNAT, WEB, onemac, service};
 
@@ -93,5 +94,40 @@ fn warns_while_snat_is_short_of_ports() -> Result<()> {
     })?;
     lab.wait_until("the warning", PATIENCE, is_warning)?;
     lab.wait_until("the flows to expire", PATIENCE, || Ok(!is_warning()?))?;
+    Ok(())
+}
+
+/// Linux 6.5 and later take the port of a closed connection when they need one. Older kernels run
+/// out of ports, and the operator must be told.
+#[test]
+#[ignore = "needs root"]
+fn closed_connections_free_their_snat_ports_or_raise_the_warning() -> Result<()> {
+    let (lab, _machines) = site::start(&[service(WEB, SNAT, 1)])?;
+    let vip = SocketAddr::from((addr::VIP4, 80));
+
+    // Each director has 511 ports for these clients.
+    let connections = lab.clients().within(|| {
+        for client in client_v4(120) {
+            for port in 100..110 {
+                let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+                socket.bind(&SocketAddr::new(client, port).into())?;
+                socket.connect_timeout(&vip.into(), Duration::from_secs(10))?;
+            }
+        }
+        Ok(())
+    });
+
+    let expects_warning = connections.is_err();
+    lab.wait_until(
+        &format!("the warning to suit {connections:?}"),
+        PATIENCE,
+        || {
+            let mut has_warned = false;
+            for host in lab.hosts() {
+                has_warned |= has_warning(&host.agent_status()?, "snat-ports-exhausted");
+            }
+            Ok(has_warned == expects_warning)
+        },
+    )?;
     Ok(())
 }
