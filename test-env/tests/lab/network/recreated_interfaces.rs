@@ -12,15 +12,13 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 9000;
 
-/// Returns each base chain of the netdev table, with its interface.
+/// Returns the comment and the hook of each base chain in the netdev table.
 fn attached_chains(host: &Host) -> Result<BTreeSet<String>> {
     let listing = host.netns().run("nft", &["list chains netdev"])?;
     let lines: Vec<&str> = listing.lines().map(str::trim).collect();
 
     let declarations = lines.windows(2).filter(|pair| pair[1].contains(" hook "));
-    let chains = declarations.map(|pair| pair.concat());
-    // The comparison of hosts adds and removes this one as it needs it.
-    Ok(chains.filter(|chain| !chain.contains("attempts")).collect())
+    Ok(declarations.map(|pair| pair.join(" ")).collect())
 }
 
 fn ensure_chains(host: &Host, expected: &BTreeSet<String>) -> Result<()> {
