@@ -65,6 +65,9 @@ fi
 %license /usr/share/licenses/onemac
 
 %changelog
+* Sun Jan 03 2027 onemac maintainers <onemac@example.org> - 0.10.0-1
+- See /usr/share/doc/onemac/changelog.gz.
+
 * Sat Jan 02 2027 onemac maintainers <onemac@example.org> - 0.9.0-1
 - See /usr/share/doc/onemac/changelog.gz.
 
