@@ -7,7 +7,7 @@ use onemac_config::{CheckKind, Service};
 
 use super::BuiltService;
 use crate::notes::Note;
-use crate::scripts::{only_finds_process, own_file};
+use crate::scripts::{finds_own_copies, only_finds_process, own_file};
 
 /// Maximum number of services that a note names.
 const MAX_NAMES: usize = 4;
@@ -65,6 +65,15 @@ fn describe(name: &str, script: &TrackedScript, services: &[&str]) -> String {
     let mut names = services[..count.min(MAX_NAMES)].join(", ");
     if count > MAX_NAMES {
         names += ", ...";
+    }
+
+    // A lock would not help, because the command line of a waiting flock has the pattern too.
+    if script.commands.iter().any(|it| finds_own_copies(it)) {
+        return format!(
+            "{count} copies of script {name} will run at once, for the services {names}. `pgrep -f` \
+             then finds the other copies, and can pass although the server has stopped. Start its \
+             pattern with `^`, or use `pgrep -x` with the name of the process"
+        );
     }
 
     // Locking a shared program, such as bash, would make unrelated checks wait for each other.

@@ -206,15 +206,39 @@ pub(crate) fn own_file(command: &[String]) -> Option<&str> {
     (path.starts_with('/') && !is_under(path, &SYSTEM)).then_some(path)
 }
 
-/// Whether a command does nothing but look for a process.
+/// Whether a command does nothing but look for a process, and cannot find another run of itself.
 pub(crate) fn only_finds_process(command: &[String]) -> bool {
     let Some((program, arguments)) = without_env(command).split_first() else {
         return false;
     };
     match base_name(program) {
-        "pidof" | "pgrep" => true,
+        "pidof" => true,
+        "pgrep" => !pgrep_matches_itself(arguments),
         "killall" => arguments.iter().any(|word| word == "-0"),
         _ => false,
+    }
+}
+
+/// Whether pgrep searches whole command lines for a pattern that is also in its own.
+fn pgrep_matches_itself(arguments: &[String]) -> bool {
+    let has_option = |short: char, long: &str| {
+        arguments.iter().any(|word| match word.strip_prefix("--") {
+            Some(name) => name == long,
+            None => word.starts_with('-') && word.contains(short),
+        })
+    };
+
+    let is_anchored = arguments.iter().any(|word| word.starts_with('^'));
+    has_option('f', "full") && !has_option('x', "exact") && !is_anchored
+}
+
+/// Whether a command is a pgrep that takes another run of itself for the process that it seeks.
+pub(crate) fn finds_own_copies(command: &[String]) -> bool {
+    match without_env(command).split_first() {
+        Some((program, arguments)) => {
+            base_name(program) == "pgrep" && pgrep_matches_itself(arguments)
+        }
+        None => false,
     }
 }
 

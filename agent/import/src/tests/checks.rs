@@ -325,9 +325,32 @@ fn first_command(yaml: &str) -> Vec<String> {
 
 #[test]
 fn search_for_a_process_gets_no_note_on_overlap() {
-    for command in ["killall -0 haproxy", "/bin/pidof haproxy", "pgrep -x nginx"] {
+    for command in [
+        "killall -0 haproxy",
+        "/bin/pidof haproxy",
+        "pgrep -x nginx",
+        "pgrep -f ^nginx",
+    ] {
         let imported = import_crossed(&script(command), ["s", "s"]);
         assert_eq!(containing(&imported.to_review, OVERLAP), [""; 0]);
+    }
+}
+
+#[test]
+fn pgrep_that_can_find_its_own_copies_is_told_to_anchor_its_pattern() {
+    for command in [
+        "pgrep -f haproxy",
+        "pgrep -fl haproxy",
+        "pgrep --full haproxy",
+    ] {
+        let imported = import_crossed(&script(command), ["s", "s"]);
+        let notes = containing(&imported.to_review, OVERLAP);
+
+        assert_eq!(notes.len(), 1, "{command}: {notes:?}");
+        assert!(
+            notes[0].contains("`^`") && !notes[0].contains("flock"),
+            "{notes:?}"
+        );
     }
 }
 
