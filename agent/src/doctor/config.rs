@@ -259,10 +259,7 @@ impl Site<'_> {
         service: &ServiceInterface,
     ) {
         check_carrier_and_mtu(report, service);
-        if self.config.router {
-            self.check_forwarding(report, &service.name);
-        }
-        self.check_ipv6_forwarding(report, &service.name);
+        self.check_forwarding(report, &service.name);
         self.check_default_routes(report).await;
         self.check_lro(report, &service.name);
         check_attached_guests(report, links, service).await;
@@ -286,28 +283,31 @@ impl Site<'_> {
     }
 
     fn check_forwarding(&self, report: &mut Report, interface: &str) {
-        match sysctl::require_forwarding(interface, &self.config.vips) {
-            Ok(()) => report.good(
-                "IP forwarding is enabled",
-                "clients use the VIPs as their gateway",
-            ),
-            Err(error) => report.bad(
+        if self.config.router
+            && let Err(error) = sysctl::require_forwarding(interface, &self.config.vips)
+        {
+            report.bad(
                 "IP forwarding is disabled",
                 error.to_string(),
                 "enable forwarding; until then, the other hosts forward the traffic of all \
                  clients",
-            ),
+            );
+            return;
         }
-    }
 
-    fn check_ipv6_forwarding(&self, report: &mut Report, interface: &str) {
-        // A running agent reports this itself.
-        if self.agent.is_none()
-            && let Some(fault) = ipv6_forwarding::check(self.config, &self.host.name, interface)
-        {
-            let Text { what, advice } = fault.text();
-            let why = "the agent leaves this setting to you, because it affects the whole host";
-            report.bad(what, why, advice);
+        match ipv6_forwarding::check(self.config, &self.host.name, interface) {
+            // A running agent reports this itself.
+            Some(_) if self.agent.is_some() => {}
+            Some(fault) => {
+                let Text { what, advice } = fault.text();
+                let why = "the agent leaves this setting to you, because it affects the whole host";
+                report.bad(what, why, advice);
+            }
+            None if self.config.router => report.good(
+                "IP forwarding is enabled",
+                "clients use the VIPs as their gateway",
+            ),
+            None => {}
         }
     }
 

@@ -153,7 +153,16 @@ impl PacketPath {
 impl Kernel {
     /// Brings everything into the desired state and returns a description of each repair.
     pub(super) async fn ensure(&self, path: &mut PacketPath) -> Result<Vec<String>> {
-        let service = self.find_service_interface(path).await?;
+        let found = self.find_service_interface(path).await;
+        if found.is_err() && path.may_lack_chains {
+            // The macvlan outlives a parent that has moved to another namespace. It must not carry
+            // traffic when that returns, because the chains can be restored only afterwards.
+            if let Err(error) = self.gate.close(&path.wanted.vips) {
+                tracing::warn!("cannot take the macvlan interface down: {error}");
+            }
+        }
+
+        let service = found?;
         let has_ipv6 = self.check_ipv6(&path.wanted.vips, &service)?;
         self.check_host_settings(&path.wanted, &service).await?;
 

@@ -77,6 +77,15 @@ fn move_away_and_back(lab: &Lab, host: &Host, interface: &str) -> Result<()> {
     away.delete()
 }
 
+/// Brings eth0 up with the addresses and routes that it has lost.
+fn configure_nic(host: &Host) -> Result<()> {
+    let (v4, v6) = (host.v4(), host.v6());
+    host.netns().ip(&format!(
+        "link set eth0 up\naddr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad"
+    ))?;
+    host.restore_routes_via("eth0")
+}
+
 #[test]
 #[ignore = "needs root"]
 fn chains_return_with_the_service_interface_and_onemac0() -> Result<()> {
@@ -110,14 +119,20 @@ fn chains_return_with_the_service_interface_and_onemac0() -> Result<()> {
     host.with_agent_paused(|| move_away_and_back(&lab, host, "onemac0"))?;
     wait_for_vip(&lab, host, &chains).context("onemac0 was in another namespace")?;
 
+    // onemac0 outlives this, so the agent has to take its VIPs away until eth0 is up again.
+    move_away_and_back(&lab, host, "eth0")?;
+    lab.wait_until("onemac0 to lose its VIP", PATIENCE, || {
+        let addresses = host.netns().run("ip", &["addr", "show", "onemac0"])?;
+        Ok(!addresses.contains(&format!("{}/", addr::VIP4)))
+    })?;
+    configure_nic(host)?;
+    wait_for_vip(&lab, host, &chains).context("eth0 came up after its return")?;
+    wait_until_both_serve(&lab)?;
+
     // This leaves onemac0 as it is, so only the kernel's notification reveals the change.
     host.with_agent_paused(|| {
         move_away_and_back(&lab, host, "eth0")?;
-        let (v4, v6) = (host.v4(), host.v6());
-        host.netns().ip(&format!(
-            "link set eth0 up\naddr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad"
-        ))?;
-        host.restore_routes_via("eth0")
+        configure_nic(host)
     })?;
     wait_for_chains(&lab, host, &chains).context("eth0 was in another namespace")?;
     wait_until_both_serve(&lab)

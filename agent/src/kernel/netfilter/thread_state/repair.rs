@@ -40,12 +40,22 @@ impl State {
     pub(super) fn check_with_interfaces(&mut self) {
         self.check();
 
-        if self.refused.is_none() && self.has_lost_chains(&ruleset(&self.wanted)) {
-            self.report_repair(
-                "the kernel deleted some of onemac's nftables chains together with their \
-                 interface; the agent restores them",
-            );
-            self.reinstall();
+        if self.refused.is_some() {
+            return;
+        }
+
+        match self.rules.are_chains_attached(&ruleset(&self.wanted)) {
+            Ok(true) => {}
+            Ok(false) => {
+                self.report_repair(
+                    "the kernel deleted some of onemac's nftables chains together with their \
+                     interface; the agent restores them",
+                );
+                self.reinstall();
+            }
+            Err(error) => {
+                self.repair(&error);
+            }
         }
     }
 
@@ -57,15 +67,11 @@ impl State {
         }
 
         let installed = ruleset(&self.wanted);
-        if self.has_lost_chains(&installed) {
+        if !self.rules.are_chains_attached(&installed).unwrap_or(false) {
             self.replace_token();
             return None;
         }
         Some(installed)
-    }
-
-    fn has_lost_chains(&mut self, installed: &Ruleset) -> bool {
-        !self.rules.are_chains_attached(installed).unwrap_or(false)
     }
 
     fn restore_missing_rules(&mut self) {
