@@ -345,10 +345,10 @@ impl Op {
     fn to_nft(self, left: Expr) -> &'static str {
         let is_masked = matches!(
             left,
-            Expr::Ip4Fragment | Expr::Ip4FragmentOffset | Expr::Masked16(..) | Expr::Masked32(..)
+            Expr::Ip4Fragment | Expr::Ip4FragmentOffset | Expr::Masked16(..) | Expr::Masked32(..) | Expr::Filled32(..)
         );
         match self {
-            // nft requires an explicit operator after `&`.
+            // nft requires an explicit operator after `&` and `|`.
             Op::Eq if is_masked => "== ",
             Op::Eq => "",
             Op::Ne => "!= ",
@@ -378,6 +378,7 @@ impl Expr {
             Self::Raw(raw) => raw.to_nft(),
             Self::Masked16(raw, mask) => format!("{} & {mask:#x}", raw.to_nft()),
             Self::Masked32(raw, mask) => format!("{} & {mask:#x}", raw.to_nft()),
+            Self::Filled32(raw, bits) => format!("{} | {bits:#x}", raw.to_nft()),
             Self::RawPair(a, b) => format!("{} . {}", a.to_nft(), b.to_nft()),
             Self::ProtocolPort => "meta l4proto . th dport".into(),
             Self::ProtocolSourcePort => "meta l4proto . th sport".into(),

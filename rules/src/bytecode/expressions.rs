@@ -235,6 +235,11 @@ const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
 
 /// Computes `reg & mask`.
 pub(super) fn mask(register: u32, mask: &[u8]) -> Bytecode {
+    bitwise(register, mask, &vec![0; mask.len()])
+}
+
+/// Computes `(reg & mask) ^ xor`.
+pub(super) fn bitwise(register: u32, mask: &[u8], xor: &[u8]) -> Bytecode {
     Bytecode {
         name: c"bitwise",
         attributes: vec![
@@ -243,7 +248,7 @@ pub(super) fn mask(register: u32, mask: &[u8]) -> Bytecode {
             (sys::NFTNL_EXPR_BITWISE_OP, U32(NFT_BITWISE_BOOL)),
             (sys::NFTNL_EXPR_BITWISE_LEN, U32(mask.len() as u32)),
             (sys::NFTNL_EXPR_BITWISE_MASK, Bytes(mask.to_vec())),
-            (sys::NFTNL_EXPR_BITWISE_XOR, Bytes(vec![0; mask.len()])),
+            (sys::NFTNL_EXPR_BITWISE_XOR, Bytes(xor.to_vec())),
         ],
     }
 }

@@ -336,6 +336,10 @@ impl Expr {
                 code.push(load(bytes, REG));
                 code.push(mask(REG, &bits.to_be_bytes()));
             }
+            Self::Filled32(bytes, bits) => {
+                code.push(load(bytes, REG));
+                code.push(bitwise(REG, &(!bits).to_be_bytes(), &bits.to_be_bytes()));
+            }
             Self::RawPair(first, second) => {
                 code.push(load(first, REG));
                 code.push(load(second, next_register(REG, first)));

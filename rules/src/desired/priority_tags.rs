@@ -3,7 +3,7 @@
 //! The kernel removes one tag before the ingress hook, and further priority tags only after it. The
 //! rules cannot see the addresses in such a frame, so it would bypass the slices and the lease.
 
-use super::terms::quick::{value, word};
+use super::terms::quick::{compare_bits, word};
 use super::{drop, is, rule};
 use crate::model::*;
 
@@ -41,6 +41,5 @@ pub(super) fn drop_stacked_tags_first() -> Rule {
 }
 
 fn is_priority_tag(offset: u32) -> Statement {
-    let tag = Expr::Masked32(word(Base::Link, offset), TYPE_AND_ID);
-    is(tag, value(DOT1Q & TYPE_AND_ID))
+    compare_bits(word(Base::Link, offset), TYPE_AND_ID, Op::Eq, DOT1Q)
 }

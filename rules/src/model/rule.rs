@@ -184,6 +184,9 @@ pub enum Expr {
     /// `@base,offset,length & mask`: a masked four-byte raw field, which the kernel evaluates
     /// faster than a two-byte one.
     Masked32(RawField, u32),
+    /// `@base,offset,length | bits`: a four-byte raw field in which these bits are set. This stands
+    /// in for a mask with gaps, which nft 1.1.3 lists as another field, and may then refuse to load.
+    Filled32(RawField, u32),
     /// A concatenation of two raw fields.
     RawPair(RawField, RawField),
     /// `meta l4proto . th dport`: the protocol and destination port.

@@ -64,12 +64,11 @@ impl Plan<'_> {
             .fold(u32::MAX, |mask, end| mask & !(first ^ end));
 
         // nft merges comparisons of adjacent fields without a mask, which only suits `==`.
-        let bits = match common {
-            0 => return None,
-            u32::MAX if op == Op::Eq => Expr::Raw(field),
-            _ => Expr::Masked32(field, common),
-        };
-        Some(Statement::Compare(bits, op, value(first & common)))
+        match common {
+            0 => None,
+            u32::MAX if op == Op::Eq => Some(is(field, value(first))),
+            _ => Some(compare_bits(field, common, op, first)),
+        }
     }
 }
 
@@ -97,19 +96,29 @@ impl IpTerms {
         vec![
             self.match_header(),
             has(IP4_PROTOCOL, &[Protocol::Tcp.number()]),
-            is_not(Expr::Masked32(TCP_FLAGS, FIN | SYN | RST | ACK), value(SYN)),
+            compare_bits(TCP_FLAGS, FIN | SYN | RST | ACK, Op::Ne, SYN),
         ]
+    }
+}
+
+/// Compares the bits of a four-byte field that `mask` selects with the same bits of `word`.
+pub(crate) fn compare_bits(field: RawField, mask: u32, op: Op, word: u32) -> Statement {
+    let has_gaps = mask.leading_zeros() + mask.count_ones() + mask.trailing_zeros() < u32::BITS;
+    if has_gaps {
+        Statement::Compare(Expr::Filled32(field, !mask), op, value(word | !mask))
+    } else {
+        Statement::Compare(Expr::Masked32(field, mask), op, value(word & mask))
     }
 }
 
 /// Matches the segments that close a connection. The packet must be known to be TCP.
 pub(crate) fn has_fin_or_rst() -> Statement {
-    is_not(Expr::Masked32(TCP_FLAGS, FIN | RST), Value::Zero4)
+    compare_bits(TCP_FLAGS, FIN | RST, Op::Ne, 0)
 }
 
 /// Matches the segments that open a connection. The packet must be known to be TCP.
 pub(crate) fn is_syn() -> Statement {
-    is(Expr::Masked32(TCP_FLAGS, FIN | SYN | RST | ACK), value(SYN))
+    compare_bits(TCP_FLAGS, FIN | SYN | RST | ACK, Op::Eq, SYN)
 }
 
 /// Matches a server's answers to a SYN, and its resets. The packet must be known to be TCP.
