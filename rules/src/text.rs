@@ -345,7 +345,11 @@ impl Op {
     fn to_nft(self, left: Expr) -> &'static str {
         let is_masked = matches!(
             left,
-            Expr::Ip4Fragment | Expr::Ip4FragmentOffset | Expr::Masked16(..) | Expr::Masked32(..) | Expr::Filled32(..)
+            Expr::Ip4Fragment
+                | Expr::Ip4FragmentOffset
+                | Expr::Masked16(..)
+                | Expr::Masked32(..)
+                | Expr::Filled32(..)
         );
         match self {
             // nft requires an explicit operator after `&` and `|`.
@@ -366,6 +370,7 @@ impl Verdict {
             Self::Goto(chain) => format!("goto {chain}"),
             Self::Jump(chain) => format!("jump {chain}"),
             Self::Return => "return".into(),
+            Self::Continue => "continue".into(),
         }
     }
 }

@@ -16,7 +16,6 @@ const DNS_PORT: u16 = 53;
 pub fn notes(config: &ClusterConfig) -> Vec<String> {
     let mut notes = onemac_director::advice::notes(config);
     notes.extend(super::mistakes::notes(config));
-    notes.extend(super::update_cost::note(config));
     if config.hosts.len() < 2 {
         return notes;
     }

@@ -9,4 +9,3 @@ mod mistakes;
 pub mod secret;
 mod secret_mode;
 pub mod setup;
-mod update_cost;

@@ -10,17 +10,20 @@ use nix::sys::resource::{Resource, setrlimit};
 /// ones.
 const PRIORITY: i32 = 1;
 
-/// Continuous CPU time, in microseconds, after which the kernel terminates a runaway agent with
-/// SIGXCPU. The host then stops serving when its lease expires.
+/// CPU time without a pause, in microseconds, after which a real-time thread counts as a runaway.
 const RUNAWAY_US: u64 = 10_000_000;
 
 /// Requests round-robin real-time scheduling for this thread and any threads it spawns. The agent
 /// also works without it.
 pub fn raise() -> std::io::Result<()> {
-    schedule(PRIORITY)?;
+    schedule(PRIORITY)
+}
+
+/// Makes the kernel end the agent with SIGKILL if one of its real-time threads runs away. The host
+/// then stops serving when its lease expires.
+pub fn limit_cpu_time() {
     // If the limit cannot be set, a runaway agent keeps running, but its lease still expires.
     let _ = setrlimit(Resource::RLIMIT_RTTIME, RUNAWAY_US, RUNAWAY_US);
-    Ok(())
 }
 
 /// Raises this thread's priority above the other threads of all agents. The lease renewal thread

@@ -286,6 +286,7 @@ impl Verdict {
             Self::Goto(_) => libc::NFT_GOTO,
             Self::Jump(_) => libc::NFT_JUMP,
             Self::Return => libc::NFT_RETURN,
+            Self::Continue => libc::NFT_CONTINUE,
         }) as u32
     }
 
@@ -293,7 +294,7 @@ impl Verdict {
     pub(crate) fn chain(&self) -> Option<&str> {
         match self {
             Self::Goto(chain) | Self::Jump(chain) => Some(chain),
-            Self::Accept | Self::Drop | Self::Return => None,
+            Self::Accept | Self::Drop | Self::Return | Self::Continue => None,
         }
     }
 }

@@ -237,7 +237,7 @@ impl Plan<'_> {
     /// adds to the cost of dropping other hosts' packets.
     ///
     /// Its rules have no verdict, lookup or `meta` expression. Adding any of those makes Linux 6.1
-    /// validate all slice maps, and clients could then cause a stall.
+    /// validate all rules, and clients could then cause a stall.
     pub(super) fn attempts_chain(&self) -> Option<Chain> {
         let mut rules = Vec::new();
         for target in self.targets() {

@@ -63,13 +63,15 @@ pub(crate) use self::relay::misdirected::{MISDIRECTED, MISDIRECTED_RETENTION, RE
 pub use self::relay::probe::{TEST_CLIENT4, TEST_CLIENT6};
 pub(crate) use self::routed::TRANSIT;
 pub use self::service_addresses::ServiceAddress;
+pub(crate) use self::slices::lookup_rules::FAST;
+use self::slices::lookup_rules::{FastLookup, SlowLookup, Source, drop_unmapped_slice};
+pub(crate) use self::slices::maps::{CHAINS, SETTLED, SLICES, STATES};
 use self::slices::remote_connections;
 pub use self::slices::remote_connections::MAX_REMOTE_CONNECTIONS;
 pub(crate) use self::slices::remote_connections::{REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6};
 use self::slices::service;
 pub use self::slices::service::{Affinity, Service, SliceState};
-pub(crate) use self::slices::service::{RELAYS, SLICES, kind_and_service};
-use self::terms::fields::Client;
+pub(crate) use self::slices::service::{RELAYS, kind_and_service};
 pub(crate) use self::terms::ip::{
     CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
 };
@@ -356,17 +358,18 @@ impl<'a> Plan<'a> {
     fn chains(&self) -> Vec<Chain> {
         let mut chains = vec![self.ingress()];
         if !self.vips4.is_empty() {
-            chains.push(self.vip4());
-            chains.push(self.arp_request_chain());
+            chains.extend(self.vip4());
+            chains.extend(self.arp_request_chains());
         }
         if !self.vips6.is_empty() {
-            chains.push(self.vip6());
+            chains.extend(self.vip6());
         }
 
         chains.extend(self.routed());
         chains.extend(self.address_chains());
         chains.extend(self.port_chains());
         chains.extend(self.services());
+        chains.extend(self.relay_lookup_chains());
 
         chains.extend(self.slice_states());
         chains.extend(self.relay_chains());
@@ -408,40 +411,6 @@ impl<'a> Plan<'a> {
             offset: 0,
         }
     }
-
-    /// Builds the statements that hash the client address of matching packets and look up the
-    /// slice's verdict in the catch-all service.
-    fn slice_lookup(&self, matching: Vec<Statement>, client: Client) -> Vec<Statement> {
-        self.slice_lookup_for(
-            &self.catch_all,
-            matching,
-            client.by_address(self.catch_all.affinity),
-        )
-    }
-
-    /// Like [`Self::slice_lookup`], but for any service. The counter adds a cost to rejected
-    /// packets, so it is the only counter on their path.
-    fn slice_lookup_for(
-        &self,
-        service: &Service,
-        mut matching: Vec<Statement>,
-        client: HashInput,
-    ) -> Vec<Statement> {
-        matching.extend([
-            Statement::Counter,
-            Statement::Vmap(self.slice_of(client), service.slices_map()),
-        ]);
-        matching
-    }
-}
-
-/// Returns the final rule of every slice lookup, which drops slices that are missing from the map.
-pub(super) fn drop_unmapped_slice() -> Rule {
-    rule(
-        "Drop packets of a slice that is missing from the map, so that it never has two owners.",
-        "guard: slice is not in the map",
-        vec![Statement::Counter, drop()],
-    )
 }
 
 fn chain(name: &str, comment: &str, why: &str, rules: Vec<Rule>) -> Chain {
@@ -509,10 +478,10 @@ fn jump(chain: &str) -> Statement {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    pub(super) fn wanted() -> DesiredState {
+    pub(crate) fn wanted() -> DesiredState {
         DesiredState {
             table: TABLE,
             interface: "eth0".into(),

@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use super::terms::fields::*;
-use super::{PACKET_HOST, Plan, chain, drop, goto, is, is_not, rule};
+use super::{
+    FastLookup, PACKET_HOST, Plan, SlowLookup, Source, chain, drop, goto, is, is_not, rule,
+};
 use crate::model::*;
 
 const ROUTED: &str = "routed";
@@ -116,18 +118,21 @@ impl Plan<'_> {
 
         let mut rules = Vec::new();
         for version in self.versions() {
-            let is_error = vec![version.match_icmp_error(), version.unfragmented.clone()];
-            let why = "An ICMP error can come from any router, and quotes a packet to the client.";
-            rules.push(rule(
-                why,
-                "ICMP error: look up the slice by the quoted destination",
-                self.slice_lookup(is_error, version.quoted),
-            ));
-            rules.push(rule(
-                "Hash the client's address.",
-                "look up the slice by source",
-                self.slice_lookup(vec![version.match_protocol()], version.source),
-            ));
+            let by_quote = SlowLookup {
+                why: "An ICMP error can come from any router, and quotes a packet to the client.",
+                comment: "ICMP error: look up the slice by the quoted destination",
+                matching: vec![version.match_icmp_error(), version.unfragmented.clone()],
+                client: version.quoted.by_address(self.catch_all.affinity),
+            };
+            rules.push(self.slow_lookup(&self.catch_all, by_quote));
+
+            rules.extend(self.fast_lookups([FastLookup {
+                why: "Hash the client's address.",
+                comment: "look up the slice by source",
+                matching: vec![version.match_protocol()],
+                service: &self.catch_all,
+                source: Source::address(&version),
+            }]));
         }
         rules.push(rule(
             "Not IP, or an IP version that has no VIP.",

@@ -413,10 +413,13 @@ impl Edit {
     }
 }
 
-/// Adds or removes a chain without touching the rest of its table. No rule may refer to the chain.
+/// Changes a chain without touching the rest of its table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ChainEdit {
     Add(Chain),
+    /// Adds the rules to a chain that exists and is empty.
+    Fill(Chain),
+    /// Removes a chain to which no rule refers.
     Remove(String),
 }
 
@@ -439,6 +442,18 @@ impl Ruleset {
         self.tables
             .iter()
             .find(|t| t.family == family && t.name == name)
+    }
+}
+
+impl Set {
+    /// Returns the chains that the elements of a verdict map lead to.
+    pub(crate) fn target_chains(&self) -> impl Iterator<Item = &str> {
+        self.elements
+            .iter()
+            .filter_map(|element| match &element.data {
+                Some(Data::Verdict(verdict)) => verdict.chain(),
+                _ => None,
+            })
     }
 }
 

@@ -28,7 +28,7 @@ pub enum Statement {
     /// `expr @set`: matches if the set contains the value.
     In(Expr, String),
     /// `expr vmap @map`: applies the map's verdict for the value. If there is none, evaluation
-    /// continues.
+    /// continues with the next rule.
     Vmap(Expr, String),
     /// `add @set { expr }`: adds the value to the set. Evaluation continues unless the set is full.
     Add(String, Expr),
@@ -396,4 +396,6 @@ pub enum Verdict {
     Jump(String),
     /// Evaluation returns to the rule after the jump.
     Return,
+    /// Evaluation continues with the rule's next statement. This is only of use in a map.
+    Continue,
 }

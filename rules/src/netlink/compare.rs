@@ -411,15 +411,22 @@ fn show_data(element: &FoundElement) -> String {
             .as_deref()
             .map(|d| format!(" : {}", crate::text::hex(d)))
             .unwrap_or_default(),
-        Some((number, _)) if *number == Verdict::Drop.number() => " : drop".into(),
-        Some((number, _)) if *number == Verdict::Accept.number() => " : accept".into(),
-        Some((number, chain)) if *number == Verdict::Goto(String::new()).number() => {
-            format!(" : goto {chain}")
-        }
-        Some((number, chain)) if *number == Verdict::Jump(String::new()).number() => {
-            format!(" : jump {chain}")
-        }
-        Some((number, _)) => format!(" : verdict {number}"),
+        Some((number, chain)) => format!(" : {}", show_verdict(*number, chain)),
+    }
+}
+
+fn show_verdict(number: u32, chain: &str) -> String {
+    let verdicts = [
+        Verdict::Accept,
+        Verdict::Drop,
+        Verdict::Goto(chain.into()),
+        Verdict::Jump(chain.into()),
+        Verdict::Return,
+        Verdict::Continue,
+    ];
+    match verdicts.iter().find(|verdict| verdict.number() == number) {
+        Some(verdict) => verdict.to_nft(),
+        None => format!("verdict {number}"),
     }
 }
 

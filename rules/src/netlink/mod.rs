@@ -245,6 +245,18 @@ impl Netfilter {
         })
     }
 
+    /// Adds sets without their elements, in a single transaction.
+    pub(crate) fn add_empty_sets(
+        &mut self,
+        table_id: TableId<'_>,
+        sets: &[&Set],
+    ) -> Result<(), Error> {
+        self.commit("install the ruleset", |transaction| {
+            sets.iter()
+                .try_for_each(|set| transaction.set(table_id, set))
+        })
+    }
+
     /// Removes the `old` elements from a map and adds the `new` ones, in a single transaction. It
     /// fails if a key has other data than expected, but not if an old element has expired.
     pub(crate) fn swap_elements(

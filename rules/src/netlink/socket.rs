@@ -399,6 +399,18 @@ fn receive_error(what: &str, errno: Errno) -> Error {
 }
 
 #[cfg(test)]
+impl Socket {
+    /// Gives the socket the send buffer that it would have in an unprivileged container.
+    pub(crate) fn limit_as_in_container(&mut self) {
+        const DEFAULT_WMEM_MAX: usize = 212_992;
+
+        setsockopt(&self.fd(), sockopt::SndBufForce, &DEFAULT_WMEM_MAX).unwrap();
+        self.send_limit = Some(getsockopt(&self.fd(), sockopt::SndBuf).unwrap());
+        self.send_buffer = usize::MAX;
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

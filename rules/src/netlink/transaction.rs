@@ -204,7 +204,7 @@ impl Transaction {
         )
     }
 
-    /// Adds or removes a chain, with its rules.
+    /// Adds, fills or removes a chain.
     pub(crate) fn edit_chain(
         &mut self,
         table_id: TableId<'_>,
@@ -215,6 +215,7 @@ impl Transaction {
                 self.chain(table_id, chain)?;
                 self.add_rules(table_id, &chain.name, &chain.rules)
             }
+            ChainEdit::Fill(chain) => self.add_rules(table_id, &chain.name, &chain.rules),
             ChainEdit::Remove(chain) => {
                 self.flush_chain(table_id, chain)?;
                 self.delete_chain(table_id, chain)

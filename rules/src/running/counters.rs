@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    desired::{DELIVERED, FOREIGN, RELAYS, SLICES, kind_and_service},
+    desired::{DELIVERED, FAST, FOREIGN, RELAYS, SETTLED, STATES, kind_and_service},
     model::Family,
     netlink::{Error, Netfilter, read},
 };
@@ -43,8 +43,9 @@ impl Netfilter {
         read::each_counter(&mut self.socket, table, &mut |chain, names, counter| {
             for name in names {
                 let (kind, service) = kind_and_service(name);
+                let is_lookup = matches!(kind, SETTLED | STATES) || kind.starts_with(FAST);
                 let count = match kind {
-                    SLICES => &mut services.entry(service.to_owned()).or_default().all,
+                    _ if is_lookup => &mut services.entry(service.to_owned()).or_default().all,
                     RELAYS => &mut services.entry(service.to_owned()).or_default().relayed,
                     DELIVERED => {
                         // All services share the target, so the rule's own chain names the service.

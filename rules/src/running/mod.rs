@@ -5,6 +5,8 @@
 
 mod batches;
 mod comparison;
+#[cfg(test)]
+mod container_tests;
 mod counters;
 mod persistence;
 mod probes;
@@ -13,6 +15,7 @@ mod renewal;
 mod server_lookup;
 mod server_traffic;
 mod shared_maps;
+mod splitting;
 
 pub use self::comparison::Sighting;
 pub use self::counters::PacketCounts;
@@ -23,28 +26,15 @@ pub use self::renewal::Renewal;
 pub use self::shared_maps::{SharedEdit, SharedKey, SharedMap, SharedValue};
 use crate::{
     desired::{self, DesiredState},
-    model::{ChainEdit, Edit, Family},
+    model::{ChainEdit, Family},
     netlink::{Error, Netfilter, read},
 };
-
-/// Maximum number of changed elements per transaction. If any process is listening for changes,
-/// the kernel holds a page for each element until the transaction ends.
-const MAX_BATCH_ELEMENTS: usize = 16_384;
-/// The same for a move of slices. Each of its transactions makes the kernel validate the maps of
-/// all services, so their number must not grow with the services. This is enough to replace 1,024
-/// slices in each of 64 services.
-const MAX_MOVE_ELEMENTS: usize = 131_072;
-/// The machine's memory for each element of a move, so that those pages take at most an eighth of it.
-/// A listener in any network namespace causes them, so there is no telling whether one exists.
-const MEMORY_PER_MOVE_ELEMENT: u64 = 8 * 4096;
-/// Upper bound for the size of a slice's element in a transaction.
-const ELEMENT_BYTES: usize = 128;
 
 impl Netfilter {
     /// Updates slice states and the connections on other hosts, renews the lease, and adds or
     /// removes temporary chains, all in one transaction. Only the differences between `from` and
-    /// `to` are touched. A change to many thousands of slices is split into several transactions at
-    /// service boundaries.
+    /// `to` are touched. A change to many thousands of slices is split into several transactions.
+    /// All elements of one slice change in the same one.
     ///
     /// `from` must match the kernel's state. A slice whose verdict differs from `from` goes
     /// unnoticed, but a missing slice, connection or table fails the whole update. The kernel is
@@ -64,9 +54,15 @@ impl Netfilter {
     /// remove the connections in a later update, since nothing else uses them.
     /// [`DesiredState::just_moved`] does the same for a packet on its way to conntrack.
     pub fn change(&mut self, from: &DesiredState, to: &DesiredState) -> Result<(), Error> {
-        let edits =
+        let mut groups =
             desired::edits(from, to).map_err(|service| Error::ServiceNotInstalled { service })?;
-        let transactions = self.pack_into_transactions(edits);
+        let common = groups.remove(0);
+
+        // Connections on other hosts do not count towards the limit. However many there are, they
+        // must be in place when their slices change.
+        let mut transactions = splitting::pack(groups, self.batch_elements());
+        transactions[0].splice(..0, common);
+
         let local_client_edits = desired::local::clients::edits(from, to);
         let chain_edits = desired::chain_edits(from, to);
 
@@ -86,7 +82,7 @@ impl Netfilter {
             let due_chains: Vec<_> = chain_edits
                 .iter()
                 .filter(|edit| match edit {
-                    ChainEdit::Add(_) => is_first,
+                    ChainEdit::Add(_) | ChainEdit::Fill(_) => is_first,
                     ChainEdit::Remove(_) => is_last,
                 })
                 .map(|edit| (inet, edit.clone()))
@@ -101,50 +97,6 @@ impl Netfilter {
         Ok(())
     }
 
-    /// Packs the groups from [`desired::edits`] into one or more transactions. No group is split.
-    fn pack_into_transactions(&self, groups: Vec<Vec<Edit>>) -> Vec<Vec<Edit>> {
-        // Connections on other hosts do not count towards the limit. However many there are, they
-        // must change together with their slices.
-        let mut groups = groups.into_iter();
-        let mut current = groups.next().unwrap_or_default();
-        let mut elements = 0;
-
-        let limit = self.move_elements();
-
-        let mut transactions = Vec::new();
-        for service_edits in groups {
-            let added = count_elements(&service_edits);
-            if elements + added > limit {
-                transactions.push(std::mem::take(&mut current));
-                elements = 0;
-            }
-            current.extend(service_edits);
-            elements += added;
-        }
-
-        transactions.push(current);
-        transactions
-    }
-
-    /// Returns the number of changed elements per transaction of a move.
-    fn move_elements(&self) -> usize {
-        let memory = nix::sys::sysinfo::sysinfo().map_or(0, |machine| machine.ram_total());
-        let affordable = (memory / MEMORY_PER_MOVE_ELEMENT) as usize;
-        self.limit_to_send_buffer(affordable.clamp(MAX_BATCH_ELEMENTS, MAX_MOVE_ELEMENTS))
-    }
-
-    /// Returns the number of changed elements per transaction.
-    fn batch_elements(&self) -> usize {
-        self.limit_to_send_buffer(MAX_BATCH_ELEMENTS)
-    }
-
-    fn limit_to_send_buffer(&self, elements: usize) -> usize {
-        match self.socket.send_limit {
-            Some(bytes) => elements.min(bytes / ELEMENT_BYTES),
-            None => elements,
-        }
-    }
-
     /// Whether the table that contains the mask has been removed or replaced. This is the cheapest
     /// check available.
     pub fn rules_missing(&mut self) -> Result<bool, Error> {
@@ -152,9 +104,4 @@ impl Netfilter {
         let comment = read::table_userdata(&mut self.socket, table)?;
         Ok(comment.is_none_or(|comment| comment.is_empty()))
     }
-}
-
-fn count_elements(edits: &[Edit]) -> usize {
-    let sizes = edits.iter().map(|edit| edit.out.len() + edit.into.len());
-    sizes.sum()
 }

@@ -448,7 +448,9 @@ fn missing_slice_does_not_fall_back_to_default_service() {
             .install(&ruleset(&wanted))
             .unwrap();
         let mut wire = Link::new(&wanted);
-        run("nft", &["flush", "map", "netdev", "onemac", "slices_dns"]);
+        for map in ["settled_dns", "states_dns"] {
+            run("nft", &["flush", "map", "netdev", "onemac", map]);
+        }
         let cases = numbered();
         let passed = passed(&mut wire, &cases);
         for (n, case) in cases.iter().enumerate() {

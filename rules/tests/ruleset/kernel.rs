@@ -406,11 +406,10 @@ fn large_ruleset_installs_in_one_transaction() {
     });
 }
 
-/// The kernel validates all maps in each transaction, so a change is split only to limit the memory
-/// for a listener's notifications.
+/// A change is split to limit the memory for a listener's notifications.
 #[test]
 #[ignore = "needs root"]
-fn large_slice_change_uses_few_transactions() {
+fn only_large_slice_changes_are_split() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let named = |n: u16| Service {
@@ -446,10 +445,20 @@ fn large_slice_change_uses_few_transactions() {
             netfilter.generation().unwrap() - before
         };
 
-        // With 512 MB of memory, these would take 1, 2, 5 and 5 transactions.
-        assert_eq!([100, 1024].map(&mut transactions), [1, 1]);
-        let largest = [4096, 0].map(transactions);
-        assert!(largest.iter().all(|count| *count <= 3), "{largest:?}");
+        // A slice that changes has an old and a new element in each of three maps, and a
+        // transaction has at most 16,384 elements.
+        let mut assert_split = |slices: u32, changed_slices: u32| {
+            let fewest = (9 * changed_slices * 6).div_ceil(16_384);
+            let count = transactions(slices);
+            assert!(
+                (fewest..2 * fewest).contains(&count),
+                "{count} for {slices}"
+            );
+        };
+        assert_split(100, 100);
+        assert_split(1024, 924);
+        assert_split(0, 1024);
+        assert_split(4096, 4096);
     });
 }
 
@@ -592,7 +601,7 @@ fn temporary_chains_exist_only_while_needed() {
 
 #[test]
 #[ignore = "needs root"]
-fn only_large_fresh_installs_are_batched() {
+fn only_large_installs_are_batched() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let mut transactions = |slices, more: u16| {
@@ -614,6 +623,7 @@ fn only_large_fresh_installs_are_batched() {
             netfilter.generation().unwrap() - before
         };
         assert_eq!(transactions(1024, 0), 1);
+        assert!(transactions(1024, 20) > 2, "new maps are filled first");
         assert_eq!(
             transactions(4096, 3),
             1,
@@ -647,7 +657,7 @@ fn rejected_change_is_rolled_back() {
         assert_eq!(
             (what.as_str(), *errno),
             (
-                "remove elements from set netdev onemac slices",
+                "remove elements from set netdev onemac settled",
                 Errno::ENOENT
             )
         );

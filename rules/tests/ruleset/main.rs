@@ -17,6 +17,7 @@ mod jhash;
 mod kernel;
 mod lease;
 mod marks;
+mod missing_slices;
 mod packets;
 mod priority_tags;
 mod probes;

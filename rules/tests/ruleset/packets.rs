@@ -344,7 +344,9 @@ fn slice_ownership_changes_immediately() {
 #[ignore = "needs root"]
 fn drops_slices_missing_from_the_map() {
     with_rules(|mut wire, _| {
-        run("nft", &["flush", "map", "netdev", "onemac", "slices"]);
+        for map in ["settled", "states"] {
+            run("nft", &["flush", "map", "netdev", "onemac", map]);
+        }
         let question = ip6(mine6(), GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
         for frame in [
             for_cluster(ETH_IP, &ip4(mine4(), VIP4, UDP, 0, &[0; 20])),

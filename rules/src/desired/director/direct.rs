@@ -252,9 +252,8 @@ impl Plan<'_> {
     /// Builds the chain that sends accepted frames to a directly routed service or delivers them
     /// locally.
     ///
-    /// It is a base chain so that no slice leads to the slot maps. Linux 6.1 validates everything
-    /// that a map element can reach once for each element, so taking over the slices would outlast
-    /// the lease.
+    /// It is a base chain so that no slice state leads to the slot maps. Linux 6.1 would validate
+    /// them once for each path through the slice lookups and the states, and outlast the lease.
     pub(crate) fn dispatch_chain(&self) -> Chain {
         let is_untagged = is_not(DESTINATION_MAC, Value::Raw(self.dispatch_tag().0.to_vec()));
         let untagged = rule(

@@ -1,8 +1,8 @@
 //! Keeps ranges of ports as ranges, in every set and map that is keyed by port.
 //!
 //! A hash with an element for each port is the fastest lookup, and is used while the ranges are
-//! small. But the kernel allocates and announces each element, and Linux 6.1 validates all slices
-//! behind a map once for each element, whenever any slice moves.
+//! small. But the kernel allocates and announces each element, and Linux 6.1 validates the rules
+//! behind a map once for each element, whenever any program adds a rule.
 //!
 //! The other modules therefore take their keys from [`Plan::port_keys`] and [`Plan::port_entries`],
 //! and write their rules as for a hash. [`intervals`] then replaces the sets whose keys are ranges.
@@ -17,7 +17,7 @@ use super::{Plan, Service};
 use crate::model::*;
 
 /// Maximum number of elements that all ranges together may add to a hash, beyond two for each range.
-/// Linux 6.1 needs one to eight million instructions to validate each.
+/// Linux 6.1 needs up to two million instructions to validate each.
 const MAX_EXPANDED_PORTS: usize = 16;
 
 /// Whether the services' ranges are too large for an element per port. Adjacent ports count as a

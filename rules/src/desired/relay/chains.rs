@@ -14,8 +14,8 @@ use crate::desired::terms::fields::*;
 use crate::desired::terms::ip::IpTerms;
 use crate::desired::{
     HOSTS, INCOMING, LEASED, MOVING, ND_SOLICIT, PACKET_HOST, PACKET_OTHER, Plan, RELAYING, SHARED,
-    SUCCESSOR, Service, SliceState, TAKING, TARGETS6, WITH_PORTS, accept, chain, drop, goto, is,
-    is_in, is_not, join, jump, rule,
+    SUCCESSOR, Service, TAKING, TARGETS6, WITH_PORTS, accept, chain, drop, goto, is, is_in, is_not,
+    join, jump, rule,
 };
 use crate::model::*;
 
@@ -42,29 +42,13 @@ const URGENT_POINTER: RawField = RawField {
 };
 const COPY_TAG: u16 = u16::from_be_bytes(*b"om");
 
-impl Service {
-    /// Returns the verdict for a slice in relay mode.
-    pub(crate) fn relay_verdict(&self, slice: u32) -> Verdict {
-        let chain = match (self.state(slice), self.tracked) {
-            (SliceState::Relaying(_), _) if self.cut => return Verdict::Drop,
-            (SliceState::Foreign, true) if !self.copy_targets(slice).is_empty() => {
-                self.via(FOREIGN)
-            }
-            (SliceState::Foreign, _) | (SliceState::Moving, false) => self.object_name(FOREIGN),
-            (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => {
-                self.object_name(LEASED)
-            }
-            (SliceState::Shared, true) => self.via(SHARED),
-            (SliceState::Successor, true) => self.via(SUCCESSOR),
-            (SliceState::Moving, true) => self.via(MOVING),
-            (SliceState::Taking, _) => self.via(TAKING),
-            (SliceState::Relaying(_), _) => self.via(RELAYING),
-            (SliceState::Incoming, _) => self.via(INCOMING),
-        };
-        Verdict::Goto(chain)
-    }
+/// Written into the destination address of a packet that may belong to an existing connection. No
+/// sender can choose it, because the slice lookup has overwritten that address.
+const EXISTING_FLOW: MacAddr = MacAddr([0, 0, 0, 0, 0, 0xff]);
 
-    fn via(&self, state: &str) -> String {
+impl Service {
+    /// Returns the name of the chain through which the packets of a slice in this state enter.
+    pub(crate) fn via(&self, state: &str) -> String {
         self.object_name(&format!("{VIA}{state}"))
     }
 
@@ -236,7 +220,7 @@ impl Plan<'_> {
         )
     }
 
-    /// Builds the chains that the slice map refers to while a slice is moving or has connections on
+    /// Builds the chains that apply while a slice is moving or has connections on
     /// several hosts.
     fn entry_chains(&self, service: &Service) -> Vec<Chain> {
         let mut chains = Vec::new();
@@ -400,20 +384,30 @@ impl Plan<'_> {
     }
 
     /// Returns rules that apply `then` to packets that may belong to an existing connection or
-    /// session.
+    /// session. They share one verdict, because Linux 6.1 would validate its target for each.
     fn for_existing_flows(&self, service: &Service, then: &Statement) -> Vec<Rule> {
-        let why = "It may belong to a connection on any host that has owned the slice.";
-        let mut alternatives = vec![Statement::TcpNotSyn];
-        alternatives.extend(Self::match_session_protocols(service));
-        alternatives.extend(self.icmp_errors());
-
-        let mut rules = Vec::new();
-        for matching in alternatives {
-            rules.push(rule(why, "", vec![matching, then.clone()]));
+        let mut alternatives = vec![vec![Statement::TcpNotSyn]];
+        let sessions = Self::match_session_protocols(service);
+        for matching in sessions.into_iter().chain(self.icmp_errors()) {
+            alternatives.push(vec![matching]);
         }
         if !self.vips4.is_empty() {
-            rules.push(rule(why, "", join(later_fragment(), [then.clone()])));
+            alternatives.push(later_fragment().into());
         }
+
+        let why = "It may belong to a connection on any host that has owned the slice.";
+        let mut rules = Vec::new();
+        for matching in alternatives {
+            let flag = Statement::SetMac(Field::EtherDaddr, EXISTING_FLOW);
+            rules.push(rule(why, "", join(matching, [flag])));
+        }
+
+        let is_flagged = is(Field::EtherDaddr, Value::Mac(EXISTING_FLOW));
+        rules.push(rule(
+            "One of those rules has matched.",
+            "may belong to an existing connection",
+            vec![is_flagged, then.clone()],
+        ));
         rules
     }
 

@@ -1,12 +1,12 @@
 //! The slice lookup, which hashes an incoming frame to its slice and gets the verdict from the
-//! slice map.
+//! maps of its service.
 
 use crate::desired::priority_tags::drop_stacked_tags;
 use crate::desired::terms::fields::*;
 use crate::desired::terms::ip::{IpTerms, V4, V6};
 use crate::desired::{
-    IPPROTO_ICMPV6, ND_SOLICIT, PACKET_HOST, Plan, TARGETS6, VIPS4, accept, chain, drop,
-    drop_unmapped_slice, goto, is, is_in, is_not, join, rule,
+    FastLookup, IPPROTO_ICMPV6, ND_SOLICIT, PACKET_HOST, Plan, SlowLookup, Source, TARGETS6, VIPS4,
+    accept, chain, drop, goto, is, is_in, is_not, join, rule,
 };
 use crate::model::*;
 
@@ -65,12 +65,14 @@ impl Plan<'_> {
             self.match_vip4(),
             is_not(IP4_PROTOCOL, Value::Raw(vec![IPPROTO_ICMP])),
         ];
-        let mut rules = vec![rule(
-            "Fast path for most packets: IPv4 without options (0x45), for a VIP (daddr), not \
-             ICMP (protocol), hashed by the client (saddr).",
-            "IPv4 fast path (to a VIP, no IP options, not ICMP): look up the slice by source",
-            self.slice_lookup(is_common_case, PLAIN4),
-        )];
+        let mut rules = self.fast_lookups([FastLookup {
+            why: "Fast path for most packets: IPv4 without options (0x45), for a VIP (daddr), not \
+                  ICMP (protocol), hashed by the client (saddr).",
+            comment: "IPv4 fast path (to a VIP, no IP options, not ICMP): look up the slice by source",
+            matching: is_common_case,
+            service: &self.catch_all,
+            source: Source::address(&V4),
+        }]);
         rules.push(rule(
             "Other packets for a VIP take the slow path: ICMP, and packets with options.",
             "",
@@ -99,12 +101,14 @@ impl Plan<'_> {
             is_not(Field::Ip6NextHeader, Value::Raw(vec![DESTINATION_OPTIONS])),
             is_not(Expr::L4Proto, IPPROTO_ICMPV6),
         ];
-        let mut rules = vec![rule(
-            "Fast path for IPv6. l4proto skips extension headers. Delivery probes have a \
-             destination options header (0x3c).",
-            "IPv6 fast path: look up the slice by source",
-            self.slice_lookup(is_common_case, SOURCE6),
-        )];
+        let mut rules = self.fast_lookups([FastLookup {
+            why: "Fast path for IPv6. l4proto skips extension headers. Delivery probes have a \
+                  destination options header (0x3c).",
+            comment: "IPv6 fast path: look up the slice by source",
+            matching: is_common_case,
+            service: &self.catch_all,
+            source: Source::address(&V6),
+        }]);
         rules.push(rule(
             "Other packets for a VIP take the slow path: ICMPv6, and packets with destination \
              options.",
@@ -172,79 +176,67 @@ impl Plan<'_> {
         )
     }
 
-    pub(crate) fn vip4(&self) -> Chain {
-        Chain {
-            name: "vip4".into(),
-            hook: None,
-            comment: "slow path for packets to an IPv4 VIP".into(),
-            why: "Slow path for packets to an IPv4 VIP.".into(),
-            rules: self.slow_path(&V4),
-        }
+    pub(crate) fn vip4(&self) -> Vec<Chain> {
+        let comment = "slow path for packets to an IPv4 VIP";
+        let why = "Slow path for packets to an IPv4 VIP.";
+        self.slow_path(chain("vip4", comment, why, self.probe_rules(&V4)), &V4)
     }
 
-    pub(crate) fn vip6(&self) -> Chain {
-        Chain {
-            name: "vip6".into(),
-            hook: None,
-            comment: "slow path for packets to an IPv6 VIP".into(),
-            why: "Slow path for packets to an IPv6 VIP, including neighbour solicitations.".into(),
-            rules: self.slow_path(&V6),
-        }
+    pub(crate) fn vip6(&self) -> Vec<Chain> {
+        let comment = "slow path for packets to an IPv6 VIP";
+        let why = "Slow path for packets to an IPv6 VIP, including neighbour solicitations.";
+        self.slow_path(chain("vip6", comment, why, self.probe_rules(&V6)), &V6)
     }
 
-    /// Returns the slow-path rules of `vip4` and `vip6`. If the quoted packet is too short to read,
-    /// it does not match and falls through to the rule that hashes the source.
-    fn slow_path(&self, version: &IpTerms) -> Vec<Rule> {
-        let mut rules = self.probe_rules(version);
-
+    /// Adds the slice lookups to `vip4` or `vip6`. If the quoted packet is too short to read, it
+    /// does not match and falls through to the rule that hashes the source.
+    fn slow_path(&self, mut chain: Chain, version: &IpTerms) -> Vec<Chain> {
         // The kernel reads the ICMP type from every fragment, even those in which these bytes
         // are payload.
         let error = vec![version.match_icmp_error(), version.unfragmented.clone()];
-        rules.extend(self.by_quoted_port(&error, version));
-        rules.push(rule(
-            "An ICMP error can come from any router, so hash the destination of the quoted packet.",
-            "ICMP error: look up the slice by the quoted destination",
-            self.slice_lookup(error, version.quoted),
-        ));
+        chain.rules.extend(self.by_quoted_port(&error, version));
 
-        rules.extend([
-            rule(
-                "Hash the source of everything else: echo requests, fragments, and errors without \
-                 a readable quoted packet.",
-                "look up the slice by source",
-                self.slice_lookup(Vec::new(), version.source),
-            ),
-            drop_unmapped_slice(),
-        ]);
-        rules
+        let affinity = self.catch_all.affinity;
+        let by_quote = SlowLookup {
+            why: "An ICMP error can come from any router, so hash the destination of the quoted \
+                  packet.",
+            comment: "ICMP error: look up the slice by the quoted destination",
+            matching: error,
+            client: version.quoted.by_address(affinity),
+        };
+        let by_source = SlowLookup {
+            why: "Hash the source of everything else: echo requests, fragments, and errors \
+                  without a readable quoted packet.",
+            comment: "look up the slice by source",
+            matching: vec![version.match_protocol()],
+            client: version.source.by_address(affinity),
+        };
+        self.end_with_slow_lookups(chain, &self.catch_all, vec![by_quote, by_source])
     }
 
-    pub(crate) fn arp_request_chain(&self) -> Chain {
+    pub(crate) fn arp_request_chains(&self) -> Vec<Chain> {
         if self.wanted.is_relay_mode() {
             let rules = vec![self.leave_to_agent(Vec::new())];
-            return chain(
+            return vec![chain(
                 "vip_arp",
                 "ARP for a VIP: the agent replies",
                 "ARP requests for a VIP.",
                 rules,
-            );
+            )];
         }
 
-        Chain {
-            name: "vip_arp".into(),
-            hook: None,
-            comment: "ARP for a VIP: only the owner of the sender's slice replies".into(),
-            why: "ARP for a VIP. The owner of the sender's slice answers, while its lease is \
-                  valid."
-                .into(),
-            rules: vec![
-                rule(
-                    "Hash the sender's address.",
-                    "look up the slice by the ARP sender",
-                    self.slice_lookup(Vec::new(), ARP_SENDER4),
-                ),
-                drop_unmapped_slice(),
-            ],
-        }
+        let requests = chain(
+            "vip_arp",
+            "ARP for a VIP: only the owner of the sender's slice replies",
+            "ARP for a VIP. The owner of the sender's slice answers, while its lease is valid.",
+            Vec::new(),
+        );
+        let by_sender = SlowLookup {
+            why: "Hash the sender's address.",
+            comment: "look up the slice by the ARP sender",
+            matching: vec![is(Expr::Protocol, ARP)],
+            client: ARP_SENDER4.by_address(self.catch_all.affinity),
+        };
+        self.end_with_slow_lookups(requests, &self.catch_all, vec![by_sender])
     }
 }

@@ -2,6 +2,8 @@
 
 pub(super) mod addresses;
 pub(super) mod lookup;
+pub(super) mod lookup_rules;
+pub(super) mod maps;
 pub(super) mod port_services;
 pub(super) mod ports;
 pub(super) mod remote_connections;

@@ -14,8 +14,8 @@ use crate::desired::terms::ip::{IpTerms, V4, V6};
 use crate::desired::terms::quotes::Quote;
 use crate::desired::terms::sets::{capacity_for, fixed};
 use crate::desired::{
-    PORTS, Plan, Service, VIPS4_RAW, VIPS6, WITH_PORTS, chain, drop_unmapped_slice, goto, is,
-    is_in, join, rule,
+    FastLookup, PORTS, Plan, Service, SlowLookup, Source, VIPS4_RAW, VIPS6, WITH_PORTS, chain,
+    drop_unmapped_slice, goto, is, is_in, join, rule,
 };
 use crate::model::*;
 
@@ -175,18 +175,19 @@ impl Plan<'_> {
     /// Returns the rules that look up the client's slice for packets with ports. The common case,
     /// packets without options or extension headers, comes first.
     fn slice_lookups(&self, services: &[(ProtocolMatch, &Service)]) -> Vec<Rule> {
-        let mut rules = Vec::new();
+        let mut fast = Vec::new();
         if !self.vips4.is_empty() {
             for &(protocols, service) in services {
-                rules.extend(self.fast_port_lookup4(protocols, service));
+                fast.extend(self.fast_port_lookup4(protocols, service));
             }
         }
         if !self.vips6.is_empty() {
             for &(protocols, service) in services {
-                rules.extend(self.fast_port_lookup6(protocols, service));
+                fast.extend(self.fast_port_lookup6(protocols, service));
             }
         }
 
+        let mut rules = self.fast_lookups(fast);
         for version in self.versions() {
             for &(protocols, service) in services {
                 let Some(to_vip) = self.match_service_vip(service, &version) else {
@@ -207,31 +208,43 @@ impl Plan<'_> {
         rules
     }
 
-    fn fast_port_lookup4(&self, protocols: ProtocolMatch, service: &Service) -> Option<Rule> {
+    fn fast_port_lookup4<'a>(
+        &self,
+        protocols: ProtocolMatch,
+        service: &'a Service,
+    ) -> Option<FastLookup<'a>> {
         let matching = vec![
             has(IP4_FIRST, &[IP4_PLAIN]),
             protocols.matches_plain4(),
             self.match_plain_vip(service, &V4)?,
             is(IP4_FRAGMENT, Value::Zero4),
         ];
-        Some(rule(
-            "IPv4 without options (0x45), for a VIP (daddr), not a fragment, hashed by \
-             the client (saddr).",
-            "fast path: look up the slice by source",
-            self.slice_lookup_for(service, matching, PLAIN4.with_port(service.affinity)),
-        ))
+        Some(FastLookup {
+            why: "IPv4 without options (0x45), for a VIP (daddr), not a fragment, hashed by the \
+                  client (saddr).",
+            comment: "fast path: look up the slice by source",
+            matching,
+            service,
+            source: Source::with_port(&V4),
+        })
     }
 
-    fn fast_port_lookup6(&self, protocols: ProtocolMatch, service: &Service) -> Option<Rule> {
+    fn fast_port_lookup6<'a>(
+        &self,
+        protocols: ProtocolMatch,
+        service: &'a Service,
+    ) -> Option<FastLookup<'a>> {
         let matching = vec![
             protocols.matches(Expr::Field(Field::Ip6NextHeader)),
             self.match_plain_vip(service, &V6)?,
         ];
-        Some(rule(
-            "The same for IPv6 without extension headers, which excludes fragments.",
-            "fast path: look up the slice by source",
-            self.slice_lookup_for(service, matching, SOURCE6.with_port(service.affinity)),
-        ))
+        Some(FastLookup {
+            why: "The same for IPv6 without extension headers, which excludes fragments.",
+            comment: "fast path: look up the slice by source",
+            matching,
+            service,
+            source: Source::with_port(&V6),
+        })
     }
 
     /// Returns the rules that dispatch the ICMP errors matched by `error`, based on the packet they
@@ -385,13 +398,13 @@ impl Plan<'_> {
 
         let mut chains = Vec::new();
         for service in self.services_with_ports().chain(catch_all) {
-            chains.push(self.service_chain(service));
-            chains.push(self.service_errors_chain(service));
+            chains.extend(self.service_chains(service));
+            chains.extend(self.service_errors_chains(service));
         }
         chains
     }
 
-    fn service_chain(&self, service: &Service) -> Chain {
+    fn service_chains(&self, service: &Service) -> Vec<Chain> {
         // Delivery probes traverse this chain if the service covers all ports of a VIP, or is a
         // catch-all service that hashes ports.
         let gets_probes = service.ports.is_none() || service.matches_all_ports();
@@ -405,46 +418,58 @@ impl Plan<'_> {
             }
         }
 
-        for version in self.versions() {
-            let client = version.source.with_port(service.affinity);
-            let lookup = self.slice_lookup_for(service, vec![version.match_protocol()], client);
-            rules.push(rule(
-                "Hash the client's address.",
-                "look up the slice by source",
-                lookup,
-            ));
-        }
-        rules.push(drop_unmapped_slice());
-
-        chain(
+        let mut chain = chain(
             &service.chain(),
             "slow path of a service's slice lookup",
             "Slow path for this service.",
             rules,
-        )
+        );
+        let why = "Hash the client's address.";
+        let comment = "look up the slice by source";
+
+        // All packets of a whole VIP, or of a protocol without ports, come this way.
+        if service.matches_all_ports() || !service.portless.is_empty() {
+            let lookups = self.versions().map(|version| FastLookup {
+                why,
+                comment,
+                matching: vec![version.match_protocol()],
+                service,
+                source: Source::with_port(&version),
+            });
+            chain.rules.extend(self.fast_lookups(lookups));
+            chain.rules.push(drop_unmapped_slice());
+            return vec![chain];
+        }
+
+        let lookups = self.versions().map(|version| SlowLookup {
+            why,
+            comment,
+            matching: vec![version.match_protocol()],
+            client: version.source.with_port(service.affinity),
+        });
+        self.end_with_slow_lookups(chain, service, lookups.collect())
     }
 
-    fn service_errors_chain(&self, service: &Service) -> Chain {
-        let mut rules = Vec::new();
+    fn service_errors_chains(&self, service: &Service) -> Vec<Chain> {
+        let mut lookups = Vec::new();
         for version in self.versions() {
             for quote in version.hashed_quotes(service.affinity) {
-                let matching = join([version.match_protocol()], quote.matching);
-                let client = quote.client.with_port(service.affinity);
-                rules.push(rule(
-                    "Hash the client's address.",
-                    "ICMP error: look up the slice by the quoted destination",
-                    self.slice_lookup_for(service, matching, client),
-                ));
+                lookups.push(SlowLookup {
+                    why: "Hash the client's address.",
+                    comment: "ICMP error: look up the slice by the quoted destination",
+                    matching: join([version.match_protocol()], quote.matching),
+                    client: quote.client.with_port(service.affinity),
+                });
             }
         }
-        rules.push(drop_unmapped_slice());
 
-        chain(
+        let errors = chain(
             &service.errors_chain(),
             "looks up the slice of a service's ICMP errors",
             "ICMP errors about this service's packets.",
-            rules,
-        )
+            Vec::new(),
+        );
+        self.end_with_slow_lookups(errors, service, lookups)
     }
 
     /// Builds the map from a destination port to the chain of its services.

@@ -1,11 +1,11 @@
-//! Slice states, and the elements that represent them in the slice map.
+//! Services and the states of their slices, and the map edits that change those states.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::desired::relay::chains::VIA;
+use super::maps::Handling;
+use crate::desired::Route;
 use crate::desired::terms::ip::IpTerms;
-use crate::desired::{INCOMING, LEASED, MOVING, RELAYING, Route, SHARED, SUCCESSOR, TAKING};
 use crate::model::*;
 
 /// State of a slice on this host, which determines what happens to its packets.
@@ -153,7 +153,7 @@ impl Service {
 
     /// Whether the rules drop all packets of this slice unconditionally.
     pub fn rejects(&self, slice: u32) -> bool {
-        self.slice_element(slice).data == Some(Data::Verdict(Verdict::Drop))
+        self.handling(slice) == Handling::Drop
     }
 
     /// Whether both services produce the same maps and chains.
@@ -188,11 +188,6 @@ impl Service {
         self.object_name(version.pick(["addresses4", "addresses6"]))
     }
 
-    /// Name of the map from every slice to the verdict on its packets.
-    pub(crate) fn slices_map(&self) -> String {
-        self.object_name(SLICES)
-    }
-
     /// Name of the map from relayed slices to the MAC addresses of their new owners.
     pub(crate) fn relays_map(&self) -> String {
         self.object_name(RELAYS)
@@ -225,58 +220,15 @@ impl Service {
         }
     }
 
-    /// Returns a slice's element in the slice map.
-    pub(crate) fn slice_element(&self, slice: u32) -> Element {
-        let verdict = if self.routes.is_some() {
-            self.relay_verdict(slice)
-        } else {
-            self.flooding_verdict(slice)
-        };
-        Element::with_verdict(Key::Slice(slice), verdict)
-    }
-
-    /// Returns the verdict for a slice in the link modes that flood.
-    fn flooding_verdict(&self, slice: u32) -> Verdict {
-        let chain = match (self.state(slice), self.tracked) {
-            (SliceState::Foreign, _) | (SliceState::Moving, false) => return Verdict::Drop,
-            (SliceState::Relaying(_), _) if self.cut => return Verdict::Drop,
-            (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => LEASED,
-            (SliceState::Shared, true) => SHARED,
-            (SliceState::Successor, true) => SUCCESSOR,
-            (SliceState::Taking, _) => TAKING,
-            (SliceState::Moving, true) => MOVING,
-            (SliceState::Relaying(_), _) => RELAYING,
-            (SliceState::Incoming, _) => INCOMING,
-        };
-        Verdict::Goto(self.object_name(chain))
-    }
-
     /// Returns a slice's element in the relay map, or `None` if the slice is not being relayed.
     pub(crate) fn relay_element(&self, slice: u32) -> Option<Element> {
         let to = self.relay_target(slice)?;
         Some(Element::with_data(Key::Slice(slice), Data::Mac(to)))
     }
-
-    /// Returns the slice state that a verdict in the slice map represents. `chain` is empty if the
-    /// verdict has no target chain.
-    pub(crate) fn state_of(chain: &str, relay: Option<MacAddr>) -> SliceState {
-        match kind_and_service(chain).0.trim_start_matches(VIA) {
-            LEASED => SliceState::Own,
-            SHARED => SliceState::Shared,
-            SUCCESSOR => SliceState::Successor,
-            TAKING => SliceState::Taking,
-            MOVING => SliceState::Moving,
-            INCOMING => SliceState::Incoming,
-            RELAYING => relay.map_or(SliceState::Foreign, SliceState::Relaying),
-            _ => SliceState::Foreign,
-        }
-    }
 }
 
 /// The service whose objects have no name suffix.
 const DEFAULT: &str = "default";
-/// Name prefix of the map from every slice to the verdict on its packets.
-pub(crate) const SLICES: &str = "slices";
 /// Name prefix of the map from relayed slices to their new owners.
 pub(crate) const RELAYS: &str = "relays";
 
@@ -285,11 +237,15 @@ pub(crate) fn kind_and_service(object: &str) -> (&str, &str) {
     object.split_once('_').unwrap_or((object, DEFAULT))
 }
 
-/// Returns the edits to a service's slice, relay and holder maps needed to get from `from` to `to`.
+/// Returns the edits to all of a service's maps that are needed to get from `from` to `to`.
 pub(crate) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
     let change = ServiceChange::new(from, to);
 
     let mut edits = vec![
+        change.edit(to.settled_map(), Service::settled_element),
+        change.edit(to.states_map(), |service, slice| {
+            Some(service.state_element(slice))
+        }),
         change.edit(to.slices_map(), |service, slice| {
             Some(service.slice_element(slice))
         }),
@@ -377,11 +333,17 @@ mod tests {
         );
         let keys =
             |elements: &[Element]| elements.iter().map(|e| e.key.to_nft()).collect::<Vec<_>>();
-        let [slices, relays] = edits(&from, &to).try_into().unwrap();
+        let [settled, states, slices, relays] = edits(&from, &to).try_into().unwrap();
         assert_eq!(
-            (keys(&slices.out), keys(&slices.into)),
-            (vec!["2".into(), "4".into()], vec!["2".into(), "4".into()])
+            (keys(&settled.out), keys(&settled.into)),
+            (vec!["2".into()], vec![])
         );
+        for map in [states, slices] {
+            assert_eq!(
+                (keys(&map.out), keys(&map.into)),
+                (vec!["2".into(), "4".into()], vec!["2".into(), "4".into()])
+            );
+        }
         assert_eq!(
             (keys(&relays.out), keys(&relays.into)),
             (vec!["3".into(), "4".into()], vec!["2".into(), "3".into()])
@@ -413,7 +375,7 @@ mod tests {
         for name in ["default", "dns", "a-b", "slices"] {
             assert_eq!(
                 kind_and_service(&Service::catch_all(name, true).slices_map()),
-                (SLICES, name)
+                ("slices", name)
             );
         }
     }

@@ -1,4 +1,7 @@
-//! The chains that the slice map jumps to, one for each slice state.
+//! The chains that the slice lookup leads to, one for each slice state.
+//!
+//! Each must end in a verdict. It must also set the destination MAC address of a frame that it
+//! accepts or sends, because the lookup may have overwritten that.
 
 use crate::desired::director::direct::LOCAL;
 use crate::desired::relay::chains::skip_group_frames;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::fields::{IP4_DADDR, ND_TARGET};
 use crate::desired::{
-    ARRIVED_EARLY, ARRIVED_FLOODED, ARRIVED_RELAYED, ICMP_ERRORS, ND_ANNOUNCING, Plan, Service,
-    TARGETS6, VIPS4, VIPS4_RAW, VIPS6,
+    ARRIVED_EARLY, ARRIVED_FLOODED, ARRIVED_RELAYED, ICMP_ERRORS, ND_ANNOUNCING, Plan, TARGETS6,
+    VIPS4, VIPS4_RAW, VIPS6,
 };
 use crate::model::*;
 
@@ -35,7 +35,7 @@ impl Plan<'_> {
         sets.extend(self.service_vip_sets());
         sets.extend(self.port_maps());
         for service in self.all() {
-            sets.extend(self.slices(service));
+            sets.extend(self.service_maps(service));
             sets.extend(self.holder_sets(service));
         }
         sets.extend(fingerprint_sets());
@@ -135,26 +135,6 @@ impl Plan<'_> {
             why,
         ));
         sets
-    }
-
-    /// Builds the slice and relay maps of a service.
-    fn slices(&self, service: &Service) -> [Set; 2] {
-        [
-            self.slice_map(
-                service.slices_map(),
-                DataType::Verdict,
-                "state of each slice: goto leased if this host owns it",
-                "The verdict for each slice. Packets of a missing slice are counted and dropped.",
-                |slice| Some(service.slice_element(slice)),
-            ),
-            self.slice_map(
-                service.relays_map(),
-                DataType::Mac,
-                "MAC address to which each slice is relayed",
-                "The MAC address of the new owner of each slice that is being handed over.",
-                |slice| service.relay_element(slice),
-            ),
-        ]
     }
 
     /// Builds a map that is keyed by slice. `element` returns a slice's element, if it has one.

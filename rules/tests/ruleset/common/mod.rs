@@ -453,6 +453,24 @@ pub fn states_with_single_ports() -> Vec<(&'static str, DesiredState)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
+        // Every kind of fast lookup in relay mode, and VIPs whose common bits are not adjacent.
+        (
+            "relay-services",
+            DesiredState {
+                slices: 16,
+                router: true,
+                lease: Some(fixed_lease()),
+                services: services()
+                    .into_iter()
+                    .map(|service| Service {
+                        affinity: Affinity::ClientPort,
+                        routes: Some(Default::default()),
+                        ..service
+                    })
+                    .collect(),
+                ..wanted(&["192.0.2.1", "192.0.2.5", "2001:db8::1", "2001:db8::5"])
+            },
+        ),
         // Few slices keep the expected listing short.
         (
             "v4-v6",

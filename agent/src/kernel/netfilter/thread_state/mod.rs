@@ -145,6 +145,8 @@ impl State {
         // Set the priority only after `open` has started the lease thread, which would otherwise
         // inherit it and might lack permission to raise its own.
         set_thread_priority(&self.wanted);
+        // Until now, this thread had real-time priority however long the installation took.
+        priority::limit_cpu_time();
 
         let mut queue = VecDeque::new();
         while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
@@ -297,11 +299,11 @@ impl State {
         // commit reads the rules back.
         self.install_with(|rules, wanted| {
             if let Some(installed) = installed
-                && let Ok(true) = rules.update(&installed, wanted)
+                && let Ok(true) = rules.update_in_batches(installed, wanted)
             {
                 return Ok(());
             }
-            rules.replace(wanted)
+            rules.replace_in_batches(wanted)
         })
     }
 

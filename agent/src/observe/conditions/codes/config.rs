@@ -75,14 +75,14 @@ codes! {
     SLOW_RULESET_UPDATE "slow-ruleset-update" ["slow update"]
         { delay: None, effect: Harmless, nature: Cause, detection: Fast }
         "The agent's own nftables update has stalled it"
-        "Whenever slices move, Linux before 6.12.66 validates each service's slices once for every \
-         port or range that leads to them, and runs nothing else on that CPU meanwhile. This has \
-         held up the agent for so long that its lease was at risk. If the lease expires, the host \
-         stops serving, and may stall again each time it rejoins. The warning ends five minutes \
-         after the last stall."
-        "Lower `slices`: the time is proportional to it, and 256 is enough for a few hosts. You can \
-         also list fewer separate ports (one wide range costs as much as one port), remove large \
-         verdict maps of other programs, raise `timing.lease`, or install a \
+        "Whenever a rule is added, as in a handover or a reload, Linux before 6.12.66 validates the \
+         rules of each service once for every port or range that leads to them, and also the rules \
+         of all other programs. It runs nothing else on that CPU meanwhile. This has held up the \
+         agent for so long that its lease was at risk. If the lease expires, the host stops \
+         serving, and may stall again each time it rejoins. The warning ends five minutes after the \
+         last stall."
+        "List fewer services or separate ports (one wide range costs as much as one port), lower \
+         `slices`, remove large rulesets of other programs, raise `timing.lease`, or install a \
          kernel that validates each chain only once (6.12.66, or 6.19 and later).";
 
     MIXED_VERSIONS "mixed-versions" []

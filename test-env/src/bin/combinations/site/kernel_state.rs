@@ -30,7 +30,14 @@ const VOLATILE: &[&str] = &[
 const TRANSIENT: &[&str] = &["fe80::", "chain connections:"];
 
 /// The elements of these maps depend on which hosts own a slice, or have connections in it.
-const SLICE_MAPS: &[&str] = &["slices", "map relays", "map answers", "map holder"];
+const SLICE_MAPS: &[&str] = &[
+    "slices",
+    "map settled",
+    "map states",
+    "map relays",
+    "map answers",
+    "map holder",
+];
 
 #[derive(Default)]
 pub struct KernelState(BTreeSet<String>);
