@@ -21,39 +21,46 @@ use onemac_testkit::{progress, say};
 /// duplicate replies.
 #[derive(Args)]
 pub struct Options {
-    /// Number of long-lived connections.
+    /// Number of long-lived connections. A fifth as many new ones are opened each second.
     #[arg(long, value_name = "N", default_value_t = 500)]
     connections: usize,
     /// Queries per second.
     #[arg(long, value_name = "N", default_value_t = 2000)]
     queries: u32,
+    /// The link modes, each of which gets a run of its own.
+    #[arg(
+        long,
+        value_name = "MODE,...",
+        value_delimiter = ',',
+        default_value = "unicast,relay"
+    )]
+    link: Vec<String>,
+    /// A lease other than the default, for a kernel on which the older release would lose that.
+    #[arg(long, value_name = "DURATION")]
+    lease: Option<String>,
 }
 
-/// Returns a script in which each host switches binaries twice. While both releases are running,
-/// hosts of each release are drained and all hosts reload a changed configuration.
+/// Returns a script in which each host is upgraded and rolled back. `Upgrade` does both, in turns.
 fn script() -> Script {
-    let mixed = [
-        Operation::Drain(1),
-        Operation::Resume(1),
-        Operation::Drain(3),
-        Operation::Resume(3),
-        Operation::Reload(Change::Weight(4, 2)),
-    ];
-    let mut moves = vec![Operation::Upgrade(1), Operation::Upgrade(2)];
-    moves.extend(mixed);
+    use Operation::{Drain, Reload, Restart, Resume, Upgrade};
+
+    // While both releases are running, hosts of each are drained, and all reload a changed config.
+    let mut moves = vec![Upgrade(1), Upgrade(2)];
+    moves.extend([Drain(1), Resume(1), Drain(3), Resume(3)]);
+    moves.extend([Reload(Change::Weight(4, 2)), Upgrade(3), Upgrade(4)]);
+
+    // The old release finds other slices than it left: more on h4, and none on h2.
+    moves.extend([Drain(2), Upgrade(4), Upgrade(2)]);
+    // So does the new release, when it returns.
+    moves.extend([Resume(2), Upgrade(4), Upgrade(2)]);
+
     moves.extend([
-        Operation::Upgrade(3),
-        Operation::Upgrade(4),
-        Operation::Drain(2),
-        Operation::Resume(2),
+        Upgrade(4),
+        Upgrade(1),
+        Reload(Change::Weight(4, 1)),
+        Restart(2),
     ]);
-    moves.extend([
-        Operation::Upgrade(4),
-        Operation::Upgrade(1),
-        Operation::Reload(Change::Weight(4, 1)),
-        Operation::Restart(2),
-    ]);
-    moves.extend([Operation::Upgrade(3), Operation::Upgrade(2)]);
+    moves.extend([Upgrade(3), Upgrade(2)]);
     Script { seed: 1, moves }
 }
 
@@ -83,20 +90,43 @@ fn queries(plan: &Plan, script: &Script, per_second: u32) -> Result<(Results, Du
 
 pub fn run(options: Options) -> Result<ExitCode> {
     let _line = progress::show();
-    let (plan, script) = (Plan::hosts(4).default_timing(), script());
+
+    let mut missed = Vec::new();
+    for link in &options.link {
+        let mut plan = Plan::hosts(4).default_timing().link(link);
+        plan.config.lease.clone_from(&options.lease);
+
+        say!("\nlink: {link}");
+        for target in missed_targets(&plan, &options)? {
+            missed.push(format!("link: {link}: {target}"));
+        }
+    }
+
+    for target in &missed {
+        eprintln!("Target missed: {target}");
+    }
+    Ok(if missed.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
+
+fn missed_targets(plan: &Plan, options: &Options) -> Result<Vec<String>> {
+    let script = script();
     let load = Connections {
         interval: Duration::from_millis(100),
         ..Connections::with_connections(options.connections)
     };
     let traffic = Traffic {
         load,
-        newcomers: 100,
+        newcomers: u32::try_from(options.connections.div_ceil(5))?,
         seed: script.seed,
     };
     let mut missed = Vec::new();
 
     say!("{} connections\n{COLUMN_HEADERS}", options.connections);
-    let report = trial::run_operations(&plan, &script, traffic, |row| {
+    let report = trial::run_operations(plan, &script, traffic, |row| {
         say!("{row}");
         missed.extend(
             row.ensure_no_disruption()
@@ -108,7 +138,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
     say!("Final state: {report}");
 
     let death = trial::run_host_failure(
-        &plan,
+        plan,
         &[Operation::Upgrade(1), Operation::Upgrade(3)],
         traffic,
     )?;
@@ -120,7 +150,7 @@ pub fn run(options: Options) -> Result<ExitCode> {
             .map(|error| error.to_string()),
     );
 
-    let (results, took) = queries(&plan, &script, options.queries)?;
+    let (results, took) = queries(plan, &script, options.queries)?;
     say!(
         "\n{} queries during the same operations in {:.0} s, {} lost",
         results.sent(),
@@ -133,12 +163,5 @@ pub fn run(options: Options) -> Result<ExitCode> {
             .err()
             .map(|error| error.to_string()),
     );
-    for goal in &missed {
-        eprintln!("Target missed: {goal}");
-    }
-    Ok(if missed.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(missed)
 }

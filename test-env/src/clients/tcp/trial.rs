@@ -172,6 +172,8 @@ fn warm_up(lab: &Lab) -> Result<()> {
         lab.clients(),
         Load {
             addresses: 100,
+            // One echo is enough, and more would overload a slow kernel.
+            interval: Duration::from_secs(1),
             ..Load::with_connections(200)
         },
     )?;
