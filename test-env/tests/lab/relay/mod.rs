@@ -10,6 +10,7 @@ mod failures;
 mod frames;
 mod gateways;
 mod hypervisors;
+mod mail_pair;
 pub mod misdirected;
 mod networks;
 mod operations;
