@@ -3,8 +3,11 @@
 //! processes lose their leases and declare each other down. `test-env/bench/hostile --only hogs`
 //! checks that they do not.
 
+use std::time::Duration;
+
 use nix::libc;
 use nix::sys::resource::{Resource, setrlimit};
+use nix::time::{ClockId, clock_gettime};
 
 /// The lowest real-time priority, which is above all normal processes and below all other real-time
 /// ones.
@@ -24,6 +27,13 @@ pub fn raise() -> std::io::Result<()> {
 pub fn limit_cpu_time() {
     // If the limit cannot be set, a runaway agent keeps running, but its lease still expires.
     let _ = setrlimit(Resource::RLIMIT_RTTIME, RUNAWAY_US, RUNAWAY_US);
+}
+
+/// Whether this thread has used a fifth of the CPU time of a runaway. A few times that work could
+/// then get the agent killed.
+pub fn is_near_cpu_limit() -> bool {
+    let used = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
+    used.is_ok_and(|used| used > Duration::from_micros(RUNAWAY_US / 5))
 }
 
 /// Raises this thread's priority above the other threads of all agents. The lease renewal thread

@@ -52,6 +52,8 @@ pub(super) struct State {
     /// Why the kernel rejected the desired rules. If set, the installed rules differ from them.
     refused: Option<String>,
     repairs: u64,
+    /// Whether the first installation took so long that updates must not have real-time priority.
+    is_slow: bool,
     /// Whether the kernel has rejected the last change of the watched ports.
     has_watch_failed: bool,
     misdirected: MisdirectedTraffic,
@@ -125,6 +127,7 @@ impl State {
             watch: None,
             refused: None,
             repairs: 0,
+            is_slow: priority::is_near_cpu_limit(),
             has_watch_failed: false,
             misdirected: MisdirectedTraffic::new(clock::now()),
             shared,
@@ -144,7 +147,7 @@ impl State {
     ) {
         // Set the priority only after `open` has started the lease thread, which would otherwise
         // inherit it and might lack permission to raise its own.
-        set_thread_priority(&self.wanted);
+        self.set_thread_priority(&self.wanted);
         // Until now, this thread had real-time priority however long the installation took.
         priority::limit_cpu_time();
 
@@ -203,6 +206,19 @@ impl State {
                 }
             }
         }
+    }
+
+    /// Drops this thread to normal priority if updates take long, so that it cannot starve the
+    /// agent's event loop or the servers for seconds.
+    fn set_thread_priority(&self, wanted: &DesiredState) {
+        let total_slices = wanted.services.len() * wanted.slices as usize;
+
+        // If the agent has no real-time priority or cannot regain it, the thread continues without it.
+        let _ = if total_slices > MANY_SLICES || self.is_slow {
+            onemac_checks::drop_realtime_priority()
+        } else {
+            priority::raise()
+        };
     }
 
     /// Whether a request can be skipped. `queue` has the requests that follow it.
@@ -289,7 +305,7 @@ impl State {
 
     /// Installs the rules for a new configuration, keeping the slice states.
     fn rebase(&mut self, mut wanted: DesiredState, sources: &Sources) -> bool {
-        set_thread_priority(&wanted);
+        self.set_thread_priority(&wanted);
 
         let installed = self.known_rules();
         self.carry_over_runtime_state(&mut wanted, sources);
@@ -605,19 +621,6 @@ fn adopt_previous_state(wanted: &mut DesiredState, mut previous: ReadBack) -> Le
         }
     }
     leftover
-}
-
-/// Drops this thread to normal priority if the desired ruleset is large, so that it cannot starve
-/// the agent's event loop or the servers for seconds.
-fn set_thread_priority(wanted: &DesiredState) {
-    let total_slices = wanted.services.len() * wanted.slices as usize;
-
-    // If the agent has no real-time priority or cannot regain it, the thread continues without it.
-    let _ = if total_slices > MANY_SLICES {
-        onemac_checks::drop_realtime_priority()
-    } else {
-        priority::raise()
-    };
 }
 
 /// Returns the expiry time, on the protocol clock, of a lease found in the kernel. This is the
