@@ -1,7 +1,7 @@
 //! Golden tests for invalid configs. Each `broken/NNN-name.yaml` must produce exactly the errors in
 //! `broken/NNN-name.txt`.
 //!
-//! Run `ONEMAC_BLESS=1 cargo test -p onemac-config --test integration broken` to update the
+//! Run `ONEMAC_BLESS=1 cargo test --workspace --test integration broken` to update the
 //! expected output. Review every change carefully, because an operator may have to read that
 //! message at three in the morning.
 

@@ -35,7 +35,7 @@ fn every_sysctl_is_documented() {
 /// director. All cases are also loaded into the kernel, by
 /// `text_and_netlink_install_identical_rules`.
 ///
-/// `ONEMAC_GOLDEN=write cargo test -p onemac-rules --test ruleset text` rewrites the files.
+/// `ONEMAC_GOLDEN=write cargo test --workspace --test ruleset text` rewrites the files.
 #[test]
 fn text_matches_golden_files() {
     let cases = BTreeMap::from_iter(example_states());

@@ -50,7 +50,7 @@ mod tests {
 
     const INTRODUCTION: &str = "# Warning codes
 
-<!-- Generated from agent/src/observe/conditions/codes/. To update: ONEMAC_WRITE_DOCS=1 cargo test -p onemac --lib conditions -->
+<!-- Generated from agent/src/observe/conditions/codes/. To update: ONEMAC_WRITE_DOCS=1 cargo test --workspace --lib conditions -->
 
 Every warning has a stable code. `onemac status` shows it in square brackets, and `onemac status --json` has it in the `code`
 field. `onemac explain CODE` prints the explanation on this page. Scripts should match on the code, because the wording of a
