@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use onemac_config::{ClusterConfig, Host, Keyword as _, Method, Protocol, Track};
+use onemac_config::{ClusterConfig, Host, Keyword as _, Protocol, Track};
 use onemac_core::node::ConnectionTracking;
 use onemac_decisions::comparison::ports::{Port, compared_ports};
 pub use onemac_decisions::core_config::{
@@ -365,14 +365,6 @@ fn ports(service: &onemac_config::Service) -> Vec<(onemac_rules::Protocol, PortR
         }
     }
     ports
-}
-
-/// Returns the services that have real servers, with their forwarding methods.
-pub fn forwarded_services(config: &ClusterConfig) -> Vec<(&str, Method)> {
-    let services = config.services.iter();
-    services
-        .filter_map(|service| Some((service.name.as_str(), service.backends.as_ref()?.method)))
-        .collect()
 }
 
 #[cfg(test)]

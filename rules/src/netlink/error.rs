@@ -154,6 +154,12 @@ pub enum Error {
         /// Name of the service.
         service: String,
     },
+    /// A set that was to be read does not exist.
+    #[error("cannot read the set \"{name}\", which is not installed")]
+    SetNotInstalled {
+        /// Name of the set.
+        name: String,
+    },
     /// A name that cannot be passed to the kernel.
     #[error("\"{name}\" is not a valid nftables name: it contains a zero byte or is too long")]
     BadName {

@@ -249,7 +249,7 @@ pub(crate) fn elements(
 }
 
 /// Like [`elements`], for a set that packets fill. They change it during the listing in any case, so
-/// a concurrent transaction is no reason to fail.
+/// a concurrent transaction is no reason to fail. A missing set is.
 pub(crate) fn changing_elements(
     socket: &mut Socket,
     table_id: TableId<'_>,
@@ -261,8 +261,10 @@ pub(crate) fn changing_elements(
         found.push(unsafe { copy_element(element) });
     });
 
-    super::none_if_interrupted(listing)?;
-    Ok(found)
+    match super::none_if_interrupted(listing)? {
+        Some(false) => Err(Error::SetNotInstalled { name: set.into() }),
+        Some(true) | None => Ok(found),
+    }
 }
 
 /// An element of a map that packets fill with marks.
@@ -369,13 +371,14 @@ pub(crate) fn remaining_timeouts(
     Ok(found)
 }
 
-/// Calls `each` for every element of a set. The element is valid until `each` returns.
+/// Calls `each` for every element of a set, and returns whether the set exists. The element is
+/// valid until `each` returns.
 pub(crate) fn each_element(
     socket: &mut Socket,
     table_id: TableId<'_>,
     set: &str,
     each: &mut dyn FnMut(*mut sys::nftnl_set_elem),
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     let what = format!("list the elements of set {table_id} {set}");
     let selector = object::elements(table_id, set, &[])?;
 
@@ -405,8 +408,7 @@ pub(crate) fn each_element(
             }
             true
         },
-    )?;
-    Ok(())
+    )
 }
 
 pub(crate) fn chains(socket: &mut Socket, table_id: TableId<'_>) -> Result<Vec<FoundChain>, Error> {

@@ -13,12 +13,10 @@ use onemac_core::node::{Change, Input, Sources};
 use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Requester;
 use onemac_decisions::refusal::CommandResult;
-use onemac_rules::DesiredState;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
 use super::Driver;
-use crate::config::setup;
 use crate::control::server::{ControlRequest, ReplySender};
 use crate::director::initial_state;
 use crate::util::clock;
@@ -140,11 +138,14 @@ impl Driver {
             return;
         };
 
-        let wanted = initial_state(&new.config, &new.host, &self.context.secrets);
+        let secrets = &self.context.secrets;
+        let previous = initial_state(&self.context.config, &self.context.host, secrets);
+        let wanted = initial_state(&new.config, &new.host, secrets);
+
         let hosts = new.config.hosts.iter().map(|host| host.gossip.ip());
         self.kernel
             .set_external_addresses(wanted.vips.clone(), hosts.collect());
-        if self.has_rules_for(&new.config, &wanted) {
+        if wanted == previous {
             self.adopt(*new);
             return;
         }
@@ -163,19 +164,6 @@ impl Driver {
             task,
             deadline,
         });
-    }
-
-    /// Whether the rules of the previous configuration also fit `config`, whose desired state is
-    /// `wanted`.
-    fn has_rules_for(&self, config: &ClusterConfig, wanted: &DesiredState) -> bool {
-        let before = &self.context.config;
-        wanted.vips == before.vips
-            && wanted.services == setup::kernel_services(before)
-            && wanted.interface == self.context.host.interface
-            && setup::forwarded_services(config) == setup::forwarded_services(before)
-            && wanted.prefixes == before.vip_prefixes
-            && wanted.addresses == setup::service_addresses(before)
-            && wanted.gateway == setup::gateway(before)
     }
 
     /// Switches the rest of the I/O layer to a configuration that the kernel is set up for.

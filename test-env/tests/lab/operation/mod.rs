@@ -7,6 +7,7 @@ mod doctor;
 mod monitoring;
 mod on_call;
 mod progress;
+mod random_reloads;
 mod refusals;
 mod reload;
 mod screenshots;
