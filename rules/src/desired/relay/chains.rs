@@ -163,7 +163,8 @@ impl Plan<'_> {
     fn other_mac_chain(&self) -> Chain {
         let is_own = is(Field::EtherSaddr, Value::Mac(self.wanted.interface_mac));
         let is_broadcast = is(Expr::PacketType, PACKET_BROADCAST);
-        let mut rules = vec![
+        let mut rules = Vec::from_iter(self.reply_back_from_reentry());
+        rules.extend([
             rule("A local client's packet.", "", vec![is_own, back()]),
             rule(
                 "A copy for many previous owners.",
@@ -171,7 +172,7 @@ impl Plan<'_> {
                 vec![is_broadcast, from_peer(), back()],
             ),
             rule("ARP.", "", vec![is(Expr::Protocol, ARP), back()]),
-        ];
+        ]);
 
         for version in self.versions() {
             rules.push(rule(

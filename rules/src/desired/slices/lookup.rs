@@ -80,7 +80,10 @@ impl Plan<'_> {
         ));
 
         rules.push(self.replies_to_local_clients(&V4));
-        rules.extend(self.reply_back_from_reentry());
+        // In relay mode, such a frame does not get past the chain for other MAC addresses.
+        if !self.wanted.is_relay_mode() {
+            rules.extend(self.reply_back_from_reentry());
+        }
         rules.extend(self.for_relaying_router(IP));
 
         rules.push(rule(

@@ -97,6 +97,30 @@ fn active_standby_warns_and_keeps_its_connections() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn standby_with_a_container_reaches_the_vip() -> Result<()> {
+    let service = "{ name: default, mode: single, hosts: [h1, h2], preempt: true }";
+    let lab = bridged(two_host_plan(service).link("relay"), "1")?;
+    let standby = lab.host(2);
+    let container = routed_container(&lab, standby)?;
+    standby.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
+    let masquerade = "table ip nat { chain out { type nat hook postrouting priority srcnat; \
+                      ip saddr 10.99.0.2 masquerade; }; }";
+    standby.netns().run("nft", &[masquerade])?;
+    let _servers = serve(&lab)?;
+
+    for filtering in ["1", "0"] {
+        filter_all(&lab, filtering)?;
+        lab.wait_until("h1 to serve the container", PATIENCE, || {
+            let vip = (VIPS[0], PORT).into();
+            Ok(fetch_tcp(&container, any_source(VIPS[0]), vip, 100_000, SILENCE * 4)? == "h1")
+        })?;
+        wait_local_clients_served_by(&lab, standby, "h1")?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
 fn active_active_is_told_of_the_risk_and_stops() -> Result<()> {
     const RISK: &str = "stops serving on the bridge br0 if net.bridge.bridge-nf-call-iptables";
     let lab = bridged(two_host_plan("").link("relay"), "0")?;
