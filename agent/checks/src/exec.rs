@@ -17,6 +17,7 @@ use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
 
+use crate::argument_mask::ArgumentMask;
 use crate::deadline::Deadline;
 use crate::failure::{Cause, CommandError, Failure, MAX_EXCERPT_LEN, Note, Step, excerpt, io_text};
 use crate::hook_log::HookLog;
@@ -173,6 +174,7 @@ pub(crate) async fn run(
     let (mut running, mut output) = start(command, user, input).map_err(Cause::Setup)?;
     let mut captured = CapturedOutput {
         log: input.log(),
+        mask: ArgumentMask::new(command),
         ..CapturedOutput::default()
     };
 
@@ -431,17 +433,20 @@ struct CapturedOutput {
     last: Vec<u8>,
     total: usize,
     log: Option<HookLog>,
+    mask: ArgumentMask,
 }
 
 impl CapturedOutput {
     fn add(&mut self, bytes: &[u8]) {
+        self.total += bytes.len();
+        let bytes = &self.mask.apply(bytes);
+
         if let Some(log) = &mut self.log {
             log.add(bytes);
         }
 
-        let room = MAX_EXCERPT_LEN.saturating_sub(self.total).min(bytes.len());
-        self.first.extend_from_slice(&bytes[..room]);
-        self.total += bytes.len();
+        let room = MAX_EXCERPT_LEN - self.first.len();
+        self.first.extend(bytes.iter().take(room));
 
         self.last.extend_from_slice(bytes);
         let excess = self.last.len().saturating_sub(MAX_EXCERPT_LEN);

@@ -22,6 +22,7 @@
     )
 )]
 
+mod argument_mask;
 mod bounded;
 mod checker;
 mod deadline;

@@ -40,6 +40,29 @@ fn failed_hook_is_named_without_its_variables() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn wrapper_does_not_reveal_the_arguments_of_a_command_without_commas() -> Result<()> {
+    let lab = Lab::start(&plan("/usr/bin/timeout, '5', /bin/false -pmade-up-4711"))?;
+    let host = lab.host(1);
+    lab.wait_until("the hook to fail", PATIENCE, || {
+        Ok(warning_says(
+            &host.status()?,
+            "role-hook-failed",
+            "/bin/false",
+        ))
+    })?;
+
+    for text in [
+        run(host, &["status"])?,
+        run(host, &["events"])?,
+        host.agent_log(1000),
+    ] {
+        ensure!(!text.contains("made-up"), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
 fn each_hook_without_commas_is_reported_without_its_arguments() -> Result<()> {
     let service = |name, port| {
         format!(
