@@ -72,7 +72,7 @@ fn describe(name: &str, script: &TrackedScript, services: &[&str]) -> String {
         return format!(
             "{count} copies of script {name} will run at once, for the services {names}. `pgrep -f` \
              then finds the other copies, and can pass although the server has stopped. Start its \
-             pattern with `^`, or use `pgrep -x` with the name of the process"
+             pattern with `^` and the program's full path, or use `pgrep -x` with the name of the process"
         );
     }
 

@@ -224,12 +224,17 @@ fn pgrep_matches_itself(arguments: &[String]) -> bool {
     let has_option = |short: char, long: &str| {
         arguments.iter().any(|word| match word.strip_prefix("--") {
             Some(name) => name == long,
-            None => word.starts_with('-') && word.contains(short),
+            // The letters after an option such as -u are its value.
+            None => word.strip_prefix('-').is_some_and(|letters| {
+                let mut options = letters.chars().take_while(|it| !"dgGPstuUF".contains(*it));
+                options.any(|option| option == short)
+            }),
         })
     };
 
-    let is_anchored = arguments.iter().any(|word| word.starts_with('^'));
-    has_option('f', "full") && !has_option('x', "exact") && !is_anchored
+    // Neither `^haproxy` nor `[h]aproxy` matches the command line that it is part of.
+    let excludes_itself = arguments.iter().any(|word| word.starts_with(['^', '[']));
+    has_option('f', "full") && !has_option('x', "exact") && !excludes_itself
 }
 
 /// Whether a command is a pgrep that takes another run of itself for the process that it seeks.

@@ -330,6 +330,7 @@ fn search_for_a_process_gets_no_note_on_overlap() {
         "/bin/pidof haproxy",
         "pgrep -x nginx",
         "pgrep -f ^nginx",
+        "pgrep -f '[n]ginx'",
     ] {
         let imported = import_crossed(&script(command), ["s", "s"]);
         assert_eq!(containing(&imported.to_review, OVERLAP), [""; 0]);
@@ -341,6 +342,7 @@ fn pgrep_that_can_find_its_own_copies_is_told_to_anchor_its_pattern() {
     for command in [
         "pgrep -f haproxy",
         "pgrep -fl haproxy",
+        "pgrep -f -unginx worker",
         "pgrep --full haproxy",
     ] {
         let imported = import_crossed(&script(command), ["s", "s"]);
