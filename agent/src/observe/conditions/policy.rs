@@ -52,7 +52,7 @@ impl Condition {
             Self::Probe(
                 ProbeFault::HostNotReached { host, .. }
                 | ProbeFault::ClusterMacLearned { host, .. }
-                | ProbeFault::DroppedOnHost { host },
+                | ProbeFault::DroppedOnHost { host, .. },
             ) if host == me => Delay::OwnKind,
             Self::Probe(ProbeFault::ForeignHost { .. } | ProbeFault::RelayUnavailable { .. }) => {
                 Delay::Short

@@ -176,7 +176,7 @@ impl<'a> Scope<'a> {
         match fault {
             ProbeFault::HostNotReached { host, .. }
             | ProbeFault::ClusterMacLearned { host, .. }
-            | ProbeFault::DroppedOnHost { host }
+            | ProbeFault::DroppedOnHost { host, .. }
             | ProbeFault::RepliesBlocked { host, .. } => whole.host(host),
             ProbeFault::NoDefaultGateway { host, version, .. } => {
                 whole.host(host).subject(version_name(*version))

@@ -208,7 +208,10 @@ fn delayed_end_counts_the_occurrences() {
 fn problems_that_are_reported_elsewhere_get_only_a_start_time() {
     let conditions = [
         held(HoldReason::Listening { missing: vec![] }),
-        Condition::Probe(ProbeFault::DroppedOnHost { host: "me".into() }),
+        Condition::Probe(ProbeFault::DroppedOnHost {
+            host: "me".into(),
+            kept_services: Vec::new(),
+        }),
         Condition::Peer {
             hosts: names(&["b"]),
             fault: ReportedFault::Known(ClientFault::InboundLoss),

@@ -1,12 +1,15 @@
-//! Tests that sessions leave a gateway that has lost its uplink, instead of staying for
+//! Tests hosts that lose a tracked link. Sessions must leave such a gateway, instead of staying for
 //! `drain_timeout`.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
+use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan, addr};
+use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::faults::pair::drop_at_switch;
+use onemac_test_env::{Lab, Plan, addr, has_warning, warning_says};
 
 use super::{PATIENCE, PORT, add_uplink, run, set_uplink};
 
@@ -136,4 +139,43 @@ fn sessions_stay_on_a_drained_gateway_until_it_loses_the_link() -> Result<()> {
     gateways.wait_for_session("h1")?;
     gateways.lab.host(1).netns().ip("link del uplink")?;
     gateways.wait_for_session("h2")
+}
+
+/// No host can serve all clients, and the status must not claim that one does.
+#[test]
+#[ignore = "needs root"]
+fn host_without_ipv6_is_said_to_keep_its_clients_while_its_peer_has_no_link() -> Result<()> {
+    const CODE: &str = "vip-traffic-not-received";
+    let mut plan = Plan::hosts(2);
+    plan.config.more += "services: [{ name: default, mode: single, track_interfaces: [uplink] }]\n";
+    let lab = Lab::build(&plan)?;
+    for host in lab.hosts() {
+        add_uplink(&lab, host)?;
+    }
+    lab.start_agents()?;
+    lab.wait_settled()?;
+
+    let wait_for_words = |words: &str| {
+        lab.wait_until(words, PATIENCE, || {
+            let status = lab.host(2).status()?;
+            ensure!(warning_says(&status, CODE, words), "{}", status["warnings"]);
+            Ok(true)
+        })
+    };
+    drop_at_switch(&lab, "oifname h1 ether type ip6")?;
+    let _clients = Prober::new(lab.clients(), 0, 20).watch(Duration::from_millis(200))?;
+    wait_for_words("other hosts are serving its clients")?;
+
+    set_uplink(&lab, lab.host(2), "down")?;
+    wait_for_words("h1 keeps the clients of default")?;
+
+    // The hosts notice missing neighbour advertisements within 13 s.
+    sleep(Duration::from_secs(20));
+    let status = lab.host(2).status()?;
+    ensure!(!has_warning(&status, "arp-replies-blocked"), "{status}");
+    ensure!(
+        !warning_says(&status, CODE, "other hosts are serving"),
+        "{status}"
+    );
+    Ok(())
 }

@@ -26,12 +26,14 @@ pub fn problems(me: &str, core: &Status, agent: &Agent, config: &ClusterConfig) 
         .iter()
         .filter(|host| host.report.state.is_serving() && !host.report.no_delivery);
     let serving: Vec<&str> = serving.map(|host| host.name.as_str()).collect();
+    let unreached = alive.iter().filter(|host| host.report.no_delivery);
+    let unreached: Vec<&str> = unreached.map(|host| host.name.as_str()).collect();
 
     let mut problems = all.foreign_hosts();
     for host in &alive {
         problems.extend(default_router_faults(&host.name, agent));
     }
-    problems.extend(all.blocked_replies(&serving, config));
+    problems.extend(all.blocked_replies(&serving, &unreached, config));
     // Skip routers if this host has lost the service network, because then it cannot reach any of
     // them.
     if !matches!(
@@ -99,7 +101,14 @@ impl HostResults<'_> {
             .collect()
     }
 
-    fn blocked_replies(&self, serving: &[&str], config: &ClusterConfig) -> Vec<ProbeFault> {
+    /// The `unreached` hosts get no VIP traffic. That explains why they miss requests or replies,
+    /// and has its own warning.
+    fn blocked_replies(
+        &self,
+        serving: &[&str],
+        unreached: &[&str],
+        config: &ClusterConfig,
+    ) -> Vec<ProbeFault> {
         let blocked: BTreeSet<&str> = self
             .hosts
             .values()
@@ -108,22 +117,29 @@ impl HostResults<'_> {
             .collect();
         let proxy = select_proxy(serving, &blocked);
 
-        let faults = blocked.iter().map(|host| {
+        let mut faults = Vec::new();
+        for host in &blocked {
+            let mut missed_by = self.hosts_where(|results| results.cannot_send.contains_key(*host));
+            missed_by.retain(|peer| !unreached.contains(&peer.as_str()));
+            if missed_by.is_empty() || unreached.contains(host) {
+                continue;
+            }
+
             let is_arp = self.hosts.values().any(|results| {
                 results
                     .cannot_send
                     .get(*host)
                     .is_some_and(|blocked| blocked.v4)
             });
-            ProbeFault::RepliesBlocked {
+            faults.push(ProbeFault::RepliesBlocked {
                 host: (*host).into(),
-                missed_by: self.hosts_where(|results| results.cannot_send.contains_key(*host)),
+                missed_by,
                 version: if is_arp { IpVersion::V4 } else { IpVersion::V6 },
                 proxy: proxy.map(str::to_owned),
                 cluster_mac: MacAddr(config.mac.octets()),
-            }
-        });
-        faults.collect()
+            });
+        }
+        faults
     }
 
     /// Returns the faults reported by other hosts. The local host's faults are already among its

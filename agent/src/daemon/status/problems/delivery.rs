@@ -5,6 +5,7 @@ use onemac_core::node::HostStatus;
 use onemac_decisions::delivery::versions;
 
 use super::Detector;
+use crate::config::setup;
 use crate::observe::conditions::{Condition, ProbeFault};
 
 impl Detector<'_> {
@@ -39,8 +40,12 @@ impl Detector<'_> {
                 .then_some(ProbeFault::ProbesFiltered { host, port });
         }
 
+        let kept_services = self.services_of(&host);
         if arrival == Arrival::Dropped || self.agent.grade_of(&host).has_fault() {
-            Some(ProbeFault::DroppedOnHost { host })
+            Some(ProbeFault::DroppedOnHost {
+                host,
+                kept_services,
+            })
         } else if let Some(receiver) = sole_receiver {
             Some(ProbeFault::ClusterMacLearned {
                 host,
@@ -50,8 +55,19 @@ impl Detector<'_> {
             Some(ProbeFault::HostNotReached {
                 host,
                 is_relay_mode: self.is_relay_mode(),
+                kept_services,
             })
         }
+    }
+
+    /// Returns the services in which the ownership table gives a host slices.
+    fn services_of(&self, host: &str) -> Vec<String> {
+        let mut services = setup::services(self.config);
+        services.retain(|service| {
+            let table = self.agent.table(service);
+            table.is_some_and(|table| table.slices_of(host).next().is_some())
+        });
+        services
     }
 
     /// Returns a fault if no host receives the probes of an IP version. In that case, no individual

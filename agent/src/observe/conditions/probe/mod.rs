@@ -10,6 +10,7 @@ use onemac_rules::MacAddr;
 
 use super::codes::{Code, network};
 use super::text::Text;
+use crate::util::names::join_abbreviated;
 
 /// A network fault that is derived from the probe results of all hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,12 +21,19 @@ pub enum ProbeFault {
     HostsIsolated { port: u16 },
     /// The network drops relayed packets, but no client depends on them now.
     RelayUnavailable { cause: Cause, hosts: Vec<String> },
-    /// A host misses VIP traffic that other hosts receive.
-    HostNotReached { host: String, is_relay_mode: bool },
+    /// A host misses VIP traffic that other hosts receive. No other host can take `kept_services`.
+    HostNotReached {
+        host: String,
+        is_relay_mode: bool,
+        kept_services: Vec<String>,
+    },
     /// A host misses VIP traffic, and only `receiver` gets it.
     ClusterMacLearned { host: String, receiver: String },
     /// VIP traffic reaches a host, which drops it or cannot reply.
-    DroppedOnHost { host: String },
+    DroppedOnHost {
+        host: String,
+        kept_services: Vec<String>,
+    },
     /// A host's firewall drops the delivery probes.
     ProbesFiltered { host: String, port: u16 },
     /// A machine outside the cluster answers for a VIP.
@@ -104,10 +112,12 @@ impl ProbeFault {
             Self::HostNotReached {
                 host,
                 is_relay_mode,
+                kept_services,
             } => Text::new(
                 format!(
                     "{host} is not receiving VIP traffic, or only part of it, although other \
-                     hosts are"
+                     hosts are; {}",
+                    fate_of_clients(host, kept_services)
                 ),
                 not_reached_advice(*is_relay_mode),
             ),
@@ -121,16 +131,19 @@ impl ProbeFault {
                      to age out; do not drain or stop {receiver} until then"
                 ),
             ),
-            Self::DroppedOnHost { host } => Text::new(
+            Self::DroppedOnHost {
+                host,
+                kept_services,
+            } => Text::new(
                 format!(
                     "{host} cannot serve some or all clients: either its replies have no route or \
                      are lost on the way, or VIP traffic reaches {host}, but is dropped there \
-                     before the firewall's input chain"
+                     before the firewall's input chain; {}",
+                    fate_of_clients(host, kept_services)
                 ),
                 "if another warning names a lost route or address on that host, restore it; \
                  otherwise check its cable and switch port for packet loss, and then its routes, \
-                 reverse path filtering (rp_filter or `fib` rules) and other prerouting rules; \
-                 other hosts are serving its clients in the meantime",
+                 reverse path filtering (rp_filter or `fib` rules) and other prerouting rules",
             ),
             Self::ProbesFiltered { host, port } => Text::new(
                 format!(
@@ -200,8 +213,8 @@ impl ProbeFault {
                     answered.join(", ")
                 ),
                 "check the cable, switch port and bond members of the affected host. If it has \
-                 lost the router completely, other hosts have taken over its clients; otherwise \
-                 run `onemac drain` on it",
+                 lost the router completely, other hosts take over its clients if they can; \
+                 otherwise run `onemac drain` on it",
             ),
             Self::NoDefaultGateway {
                 host,
@@ -231,12 +244,24 @@ fn no_default_gateway_text(host: &str, version: IpVersion, gateway: Option<&str>
     )
 }
 
+fn fate_of_clients(host: &str, kept_services: &[String]) -> String {
+    if kept_services.is_empty() {
+        return "other hosts are serving its clients in the meantime".into();
+    }
+
+    format!(
+        "{host} keeps the clients of {} because no other host can take them, so those that it \
+         cannot serve fail",
+        join_abbreviated(kept_services)
+    )
+}
+
 fn not_reached_advice(is_relay_mode: bool) -> &'static str {
     if is_relay_mode {
         "check its switch port for filters, port isolation or a wrong VLAN, or in a routed cloud, \
-         follow docs/how-to/routed-clouds.md; other hosts are serving its clients in the meantime"
+         follow docs/how-to/routed-clouds.md"
     } else {
         "enable unknown-unicast flooding on its switch port, and check that the switch has not \
-         learned the cluster MAC; other hosts are serving its clients in the meantime"
+         learned the cluster MAC"
     }
 }
