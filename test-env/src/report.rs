@@ -75,11 +75,17 @@ fn host_report(text: &mut String, host: &Host) {
     );
 }
 
-/// Removes the slice map, which takes up 200 lines. The status already shows the number of slices.
+/// Removes the elements of the slice maps, which take up hundreds of lines. The status already shows
+/// the number of slices.
 fn without_slices(rules: &str) -> String {
+    let is_slice = |line: &str| {
+        let key = line.trim_start().split_once(" : ").map(|(key, _)| key);
+        key.is_some_and(|key| key.parse::<u32>().is_ok() || key.starts_with("0x"))
+    };
+
     rules
         .lines()
-        .filter(|line| !(line.contains(": drop,") || line.contains(": goto")))
+        .filter(|line| !is_slice(line))
         .collect::<Vec<_>>()
         .join("\n")
 }

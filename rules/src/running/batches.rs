@@ -140,7 +140,8 @@ fn size_in_elements(chain: &Chain) -> usize {
     chain.rules.len() * ELEMENTS_PER_RULE
 }
 
-/// Returns the slice maps that the netdev table lacks, except those that need its new chains.
+/// Returns the slice maps that the netdev table lacks, except those that point to chains, which
+/// may not exist yet.
 fn new_slice_maps(ruleset: &Ruleset, is_present: impl Fn(&str) -> bool) -> Vec<&Set> {
     let netdev = ruleset
         .tables

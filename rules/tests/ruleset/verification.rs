@@ -63,6 +63,30 @@ fn verification_detects_each_kind_of_tampering() {
                 None,
             ),
             (
+                "delete element netdev onemac settled { 4 }; add element netdev onemac settled { \
+                 4 : continue }"
+                    .into(),
+                format!("{table}, set settled"),
+                Some("elements { 4 : drop }"),
+                Some("elements { 4 : continue }"),
+            ),
+            (
+                "delete element netdev onemac states { 4 }; add element netdev onemac states { 4 \
+                 : 00:00:00:00:00:02 }"
+                    .into(),
+                format!("{table}, set states"),
+                Some("elements { 4 : 0x000000000001 }"),
+                Some("elements { 4 : 0x000000000002 }"),
+            ),
+            (
+                "delete element netdev onemac chains { 00:00:00:00:00:01 }; add element netdev \
+                 onemac chains { 00:00:00:00:00:01 : goto leased }"
+                    .into(),
+                format!("{table}, set chains"),
+                Some("elements { 00:00:00:00:00:01 : drop }"),
+                Some("elements { 00:00:00:00:00:01 : goto leased }"),
+            ),
+            (
                 "flush set netdev onemac vips6".into(),
                 format!("{table}, set vips6"),
                 Some("elements { 2001:db8::53 }"),

@@ -153,7 +153,7 @@ impl LocalFault {
             Self::StalledByUpdate => Text::new(
                 "the agent's own nftables update has stalled it: this kernel is probably too slow \
                  with so many services, ports and slices, and every move of slices can cost the lease",
-                "use fewer `slices`, services or separate ports, a longer `timing.lease`, or a \
+                "use fewer services, separate ports or `slices`, a longer `timing.lease`, or a \
                  newer kernel; `onemac explain slow-ruleset-update` has the details",
             ),
             Self::RunDirectorySlow { took } => Text::new(

@@ -73,11 +73,11 @@ fn wait_until_shared(lab: &Lab, service: &str) -> Result<()> {
 fn adding_a_service_keeps_the_rules_of_the_others() -> Result<()> {
     let lab = Lab::start(&plan(31))?;
     let host = lab.host(1);
-    let (unchanged, ports) = (handles(host, "slices_dns")?, handles(host, "ports")?);
+    let (unchanged, ports) = (handles(host, "settled_dns")?, handles(host, "ports")?);
     let applied = add_service(&lab)?;
     ensure!(applied.code == 0, "{applied:?}");
     wait_until_shared(&lab, "new")?;
-    assert_eq!(handles(host, "slices_dns")?, unchanged);
+    assert_eq!(handles(host, "settled_dns")?, unchanged);
     assert_ne!(handles(host, "ports")?, ports);
 
     // Another program's commit makes the agent compare the kernel's rules with the desired ones.
@@ -99,7 +99,7 @@ fn changing_a_large_range_does_not_disturb_other_services() -> Result<()> {
     retry_on_disturbance(|| {
         let lab = Lab::start(&plan(1))?;
         let host = lab.host(1);
-        let unchanged = handles(host, "slices_dns")?;
+        let unchanged = handles(host, "settled_dns")?;
         let watch = Prober::new(lab.clients(), 20, 20).watch(Duration::from_millis(100))?;
 
         let file = lab.dir().join("new.yaml");
@@ -118,7 +118,7 @@ fn changing_a_large_range_does_not_disturb_other_services() -> Result<()> {
             assert_eq!(has_range, ports.contains('-'), "{ports}");
         }
 
-        assert_eq!(handles(host, "slices_dns")?, unchanged);
+        assert_eq!(handles(host, "settled_dns")?, unchanged);
         let log = watch.stop()?;
         log.ensure_no_duplicates("while the range changed")?;
         ensure_on_time!(

@@ -6,7 +6,8 @@ use crate::util::error::Result;
 
 /// The sets and maps whose elements are listed, by their name up to the first underscore. A new set
 /// thus stays private until it is added here.
-const WITHOUT_CLIENTS: [&str; 11] = [
+const WITHOUT_CLIENTS: [&str; 14] = [
+    "chains",
     "directed",
     "hosts",
     "keeping",
@@ -14,7 +15,9 @@ const WITHOUT_CLIENTS: [&str; 11] = [
     "ports",
     "ranges",
     "servers",
+    "settled",
     "slices",
+    "states",
     "translated",
     "vips4",
     "vips6",
