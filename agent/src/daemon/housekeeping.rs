@@ -29,6 +29,7 @@ use crate::observe::conditions::LocalFault;
 use crate::observe::log::Losses;
 use crate::observe::warnings::Warnings;
 use crate::storage::crash_marker;
+use crate::storage::short_runs::{self, SHORT_RUN};
 use crate::util::error::Result;
 use crate::util::panics::{self, Panic};
 
@@ -49,6 +50,8 @@ pub struct Housekeeping {
     announcements: Announcements,
     losses: Losses,
     due: Time,
+    /// When this run ceases to be a short one, unless it has.
+    short_until: Option<Time>,
 }
 
 impl Housekeeping {
@@ -89,6 +92,7 @@ impl Housekeeping {
             announcements: Announcements::default(),
             losses: Losses::default(),
             due: now,
+            short_until: Some(now + SHORT_RUN),
         })
     }
 
@@ -160,6 +164,10 @@ impl Housekeeping {
         node: &Node,
     ) -> bool {
         self.sample_updates(now, context, kernel);
+        if self.short_until.take_if(|until| now >= *until).is_some() {
+            short_runs::clear(&context.run_dir);
+        }
+
         if now < self.due {
             return false;
         }

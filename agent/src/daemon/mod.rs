@@ -90,6 +90,7 @@ use crate::storage::checkpoint::CheckpointFile;
 use crate::storage::crash_marker;
 use crate::storage::generation_file::GenerationFile;
 use crate::storage::recording::{Entry, Recorder, RunHeader};
+use crate::storage::short_runs;
 use crate::util::clock::{self, Alarm};
 use crate::util::container;
 use crate::util::container::Environment;
@@ -141,6 +142,7 @@ pub async fn run(
     control::create_run_dir(run_dir)
         .map_err(cannot!("create the run directory {}", run_dir.display()))?;
     let _run_dir_lock = Lock::acquire_run_dir(run_dir)?;
+    let _short_run = short_runs::Guard::begin(run_dir, clock::now());
 
     let events = Events::open(run_dir, &config.cluster, &host.name)?;
     let warnings = Warnings::new(events.clone());
@@ -336,6 +338,7 @@ fn exit_if_state_may_remain(
 /// leftover state after a while.
 fn exit_without_teardown(run_dir: &Path, is_restart: bool) -> ! {
     control::remove_sockets(run_dir);
+    short_runs::clear(run_dir);
     if is_restart {
         std::process::exit(0);
     }

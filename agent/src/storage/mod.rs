@@ -8,3 +8,4 @@ pub mod crash_marker;
 pub mod generation_file;
 pub mod kernel_objects;
 pub mod recording;
+pub mod short_runs;

@@ -11,11 +11,12 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use crate::config::setup;
 use crate::daemon::{self, close_inherited};
 use crate::observe::events;
 use crate::observe::journal::{self, Journal, JournalLayer};
 use crate::observe::log::Log;
-use crate::storage::crash_backoff;
+use crate::storage::{active_config, crash_backoff, short_runs};
 use crate::util::error::Result;
 use crate::util::runtime::runtime;
 use crate::util::{clock, memory, panics, priority};
@@ -51,6 +52,7 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
     }
 
     wait_after_crashes(run_dir);
+    wait_after_short_runs(config, run_dir);
     let _crash_guard = CrashGuard(run_dir);
     runtime()?.block_on(daemon::run(config, host, record, run_dir, log, locked))
 }
@@ -66,6 +68,28 @@ fn wait_after_crashes(run_dir: &Path) {
         delay.as_secs_f64().ceil()
     );
     std::thread::sleep(delay);
+}
+
+fn wait_after_short_runs(config: &Path, run_dir: &Path) {
+    let delay = short_runs::remaining_delay(run_dir, clock::now());
+    if delay.is_zero() || !has_peers(config, run_dir) {
+        return;
+    }
+
+    tracing::warn!(
+        "the last two agents were killed just after their start, so this one waits {} s to let \
+         the other hosts take over; look for the cause, such as a memory limit, in the system log",
+        delay.as_secs_f64().ceil()
+    );
+    std::thread::sleep(delay);
+}
+
+fn has_peers(file: &Path, run_dir: &Path) -> bool {
+    // A killed agent's config stands in for an invalid file.
+    let config = setup::load_config(file)
+        .ok()
+        .or_else(|| active_config::load(run_dir));
+    config.is_some_and(|config| config.hosts.len() > 1)
 }
 
 /// Guard that records in the run directory if a panic ends the agent.

@@ -13,7 +13,7 @@ use crate::kernel::PathState;
 use crate::kernel::interfaces::bridge_filter::Obstacle;
 use crate::observe::conditions::codes::network::BRIDGE_FILTERED;
 use crate::observe::conditions::codes::service::IPVS_UPDATE_FAILED;
-use crate::storage::crash_marker;
+use crate::storage::{crash_marker, short_runs};
 use crate::util::addresses;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
@@ -179,6 +179,7 @@ impl Driver {
 
         self.context.warnings.events().flush(FLUSH_TIMEOUT);
         crash_marker::clear(&self.context.run_dir);
+        short_runs::clear(&self.context.run_dir);
         restart::execute(&self.context.binary, &self.context.host.name);
 
         // The exec failed. Restore the earlier checkpoint so that a later agent does not resume

@@ -13,6 +13,7 @@ mod pauses;
 mod remote_config;
 mod resets;
 mod returns;
+mod short_runs;
 mod vm;
 mod witness;
 

@@ -1,0 +1,70 @@
+//! Tests a pair in which one agent is killed just after each start, as by a memory limit.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use onemac_test_env::measure::machine::retry_on_disturbance;
+use onemac_test_env::{Host, Lab, Plan, ensure_on_time, known_phrase};
+
+use super::{LEASE, PATIENCE, SCALED_TIMING, clients, plan, wait_served_by};
+
+/// An agent that has run for this long no longer counts as killed at its start.
+const SHORT_RUN: Duration = Duration::from_secs(3);
+
+/// Replaces a host's agent, and returns as soon as the new one runs its event loop.
+fn replace_agent(host: &Host) -> Result<()> {
+    host.kill_agent();
+    host.start_agent()?;
+
+    let start = Instant::now();
+    while host.agent_status().is_err() {
+        ensure!(start.elapsed() < PATIENCE, "the agent does not start");
+        sleep(Duration::from_millis(5));
+    }
+    Ok(())
+}
+
+fn count_waits(host: &Host) -> usize {
+    let log = host.agent_log(10_000);
+    log.matches(known_phrase("killed just after their start"))
+        .count()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn healthy_host_keeps_its_lease() -> Result<()> {
+    retry_on_disturbance(|| {
+        let lab = Lab::start(&plan("unicast", SCALED_TIMING))?;
+        let (healthy, crashing) = (lab.host(1), lab.host(2));
+        let incarnation = healthy.incarnation()?;
+
+        let start = Instant::now();
+        while start.elapsed() < LEASE * 5 {
+            replace_agent(crashing)?;
+        }
+        ensure_on_time!(healthy.incarnation()? == incarnation, "h1 lost its lease");
+
+        let waits = count_waits(crashing);
+        ensure!(waits > 0, "no start was delayed");
+        wait_served_by(&lab, &[1, 2], &clients(&lab))?;
+
+        // The agent that has lasted ends the series.
+        sleep(SHORT_RUN);
+        replace_agent(crashing)?;
+        replace_agent(crashing)?;
+        assert_eq!(count_waits(crashing), waits);
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_host_never_waits() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(1))?;
+    for _ in 0..4 {
+        replace_agent(lab.host(1))?;
+    }
+    assert_eq!(count_waits(lab.host(1)), 0);
+    Ok(())
+}
