@@ -6,12 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use onemac_core::delivery::{Arrival, Delivery, PerVersion};
+use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::message::MAX_PAYLOAD_LEN;
+use onemac_decisions::waking::closed::Closed;
+use onemac_decisions::waking::hosts::{Hosts, Other};
 use onemac_decisions::waking::lasting::{Lasting, SCAN_INTERVAL};
 use onemac_decisions::waking::list::{Connection, List, MAX_CONNECTIONS, Page};
-use onemac_decisions::waking::sharing::{EMPTY_ROUNDS, Peer, Sharing};
-use onemac_decisions::waking::waker::{Presence, Timing, Waker};
+use onemac_decisions::waking::sharing::{EMPTY_ROUNDS, Sharing};
+use onemac_decisions::waking::waker::Waker;
+use onemac_decisions::waking::wave::Timing;
 use onemac_testkit::Rng;
 
 const STEP: Duration = Duration::from_millis(250);
@@ -62,11 +67,22 @@ impl Agent {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Running,
+    Failed,
+    Left,
+}
+
 struct Host {
     agent: Agent,
     boot: u8,
     presence: Presence,
-    is_serving: bool,
+    state: HostState,
+    has_network_fault: bool,
+    probes: Delivery,
+    /// Whether it runs a release that has lists.
+    has_lists: bool,
     /// Whether its pages still arrive after it has failed, as over a separate gossip link.
     is_still_heard: bool,
     connections: BTreeSet<Connection>,
@@ -90,8 +106,11 @@ impl Cluster {
         let host = |number| Host {
             agent: Agent::new(number, 0),
             boot: 0,
-            presence: Presence::Live,
-            is_serving: true,
+            presence: Presence::Running,
+            state: HostState::Serving,
+            has_network_fault: false,
+            probes: Delivery::default(),
+            has_lists: true,
             is_still_heard: false,
             connections: BTreeSet::new(),
         };
@@ -123,7 +142,7 @@ impl Cluster {
     fn restart_agent(&mut self, number: usize) {
         let host = &mut self.hosts[number];
         host.agent = Agent::new(number, host.boot);
-        host.presence = Presence::Live;
+        host.presence = Presence::Running;
     }
 
     fn reboot(&mut self, host: usize) {
@@ -136,7 +155,17 @@ impl Cluster {
     fn pause(&mut self, host: usize, duration: Duration) {
         self.hosts[host].presence = Presence::Failed;
         self.run(duration);
-        self.hosts[host].presence = Presence::Live;
+        self.hosts[host].presence = Presence::Running;
+    }
+
+    /// Closes all connections of a host, which its agent learns one step later.
+    fn close_connections(&mut self, host: usize) {
+        let closed = Closed {
+            started_at: self.now,
+            connections: Vec::from_iter(std::mem::take(&mut self.hosts[host].connections)),
+        };
+        self.run(STEP);
+        self.hosts[host].agent.waker.record_closed(closed);
     }
 
     fn run(&mut self, duration: Duration) {
@@ -144,7 +173,7 @@ impl Cluster {
         while self.now < end {
             self.now = self.now + STEP;
             for host in 0..self.hosts.len() {
-                let is_live = self.hosts[host].presence == Presence::Live;
+                let is_live = self.hosts[host].presence == Presence::Running;
                 if is_live || self.hosts[host].is_still_heard {
                     self.scan(host);
                     self.share(host);
@@ -172,16 +201,35 @@ impl Cluster {
         agent.sharing.set_list(list);
     }
 
-    fn share(&mut self, host: usize) {
+    fn as_seen_by<'a>(&self, host: usize, probes: &'a Delivery) -> Hosts<'a> {
         let count = self.hosts.len();
-        let peers = (1..count)
-            .map(|offset| (host + offset) % count)
-            .filter(|&peer| self.hosts[peer].presence == Presence::Live)
-            .map(|peer| Peer {
-                name: NAMES[peer],
-                is_serving: self.hosts[peer].is_serving,
-            })
-            .collect();
+        let others = (1..count).map(|offset| {
+            let number = (host + offset) % count;
+            let other = &self.hosts[number];
+            let has_left = other.presence == Presence::Left;
+            Other {
+                name: NAMES[number],
+                is_alive: other.presence == Presence::Running,
+                has_lists: other.has_lists,
+                last_state: Some(if has_left {
+                    HostState::Leaving
+                } else {
+                    other.state
+                }),
+            }
+        });
+
+        Hosts {
+            state: self.hosts[host].state,
+            has_network_fault: self.hosts[host].has_network_fault,
+            probes,
+            others: others.collect(),
+        }
+    }
+
+    fn share(&mut self, host: usize) {
+        let probes = self.hosts[host].probes.clone();
+        let peers = self.as_seen_by(host, &probes).peers();
 
         for (recipient, page) in self.hosts[host].agent.sharing.step(self.now, peers) {
             self.pages_sent += 1;
@@ -193,10 +241,10 @@ impl Cluster {
     }
 
     fn wake(&mut self, host: usize) {
-        let presences: Vec<_> = self.hosts.iter().map(|host| host.presence).collect();
-        let is_serving = self.hosts[host].is_serving;
+        let probes = self.hosts[host].probes.clone();
+        let hosts = self.as_seen_by(host, &probes);
         let waker = &mut self.hosts[host].agent.waker;
-        waker.update(self.now, is_serving, |name| presences[number_of(name)]);
+        waker.update(self.now, &hosts);
 
         while let Some(pass) = waker.next_pass(self.now, TIMING) {
             assert!(waker.is_wanted(&pass.wave));
@@ -397,7 +445,7 @@ fn late_return_ends_the_passes_and_the_next_failure_is_waited_for() {
 #[test]
 fn host_that_has_left_is_not_woken_for_even_after_a_reboot() {
     let (mut cluster, _) = busy_cluster(0, CUT_PORT);
-    cluster.hosts[0].presence = Presence::Gone;
+    cluster.hosts[0].presence = Presence::Left;
     cluster.run(TIMING.wait * 2);
 
     cluster.reboot(0);
@@ -408,10 +456,10 @@ fn host_that_has_left_is_not_woken_for_even_after_a_reboot() {
 #[test]
 fn time_without_serving_does_not_count_towards_the_wait() {
     let (mut cluster, connections) = busy_cluster(0, PLAIN_PORT);
-    cluster.hosts[1].is_serving = false;
+    cluster.hosts[1].state = HostState::Joining;
     cluster.pause(0, TIMING.wait * 2);
 
-    cluster.hosts[1].is_serving = true;
+    cluster.hosts[1].state = HostState::Serving;
     cluster.pause(0, TIMING.wait / 2);
     assert_eq!(cluster.tickled(), BTreeSet::new());
 
@@ -452,4 +500,121 @@ fn full_list_keeps_the_oldest_connections() {
     cluster.pause(0, TIMING.wait + STEP);
     assert_eq!(cluster.events, [MAX_CONNECTIONS]);
     assert!(cluster.tickled().is_superset(&oldest));
+}
+
+#[test]
+fn list_of_a_host_that_was_rolled_back_is_forgotten() {
+    let (mut cluster, _) = busy_cluster(0, CUT_PORT);
+    cluster.hosts[0].has_lists = false;
+    cluster.run(STEP);
+
+    cluster.pause(0, TIMING.wait * 2);
+    assert_eq!(cluster.tickled(), BTreeSet::new());
+}
+
+/// Returns the state of a host that gets no IPv4 probes.
+fn missing_probes(arrival: Arrival) -> Delivery {
+    let only_ipv4 = PerVersion {
+        v4: true,
+        v6: false,
+    };
+    let missing = NAMES.map(|name| (name.to_owned(), only_ipv4));
+    Delivery {
+        missing: missing.into(),
+        arrival,
+    }
+}
+
+fn repair(host: &mut Host) {
+    host.state = HostState::Serving;
+    host.has_network_fault = false;
+    host.probes = Delivery::default();
+}
+
+#[test]
+fn connections_closed_while_cut_off_get_one_wave_after_the_repair() {
+    let faults: [fn(&mut Host); 3] = [
+        |host| host.state = HostState::Joining,
+        |host| host.has_network_fault = true,
+        |host| host.probes = missing_probes(Arrival::Nothing),
+    ];
+
+    for (seed, fault) in (0..).zip(faults) {
+        let mut cluster = Cluster::new(2 + seed as usize, seed);
+        let young = cluster.open(0, 30, CUT_PORT);
+        fault(&mut cluster.hosts[0]);
+        cluster.close_connections(0);
+        cluster.run(TIMING.repeat_for * 3);
+        assert_eq!(cluster.tickled(), BTreeSet::new(), "fault {seed}");
+
+        repair(&mut cluster.hosts[0]);
+        cluster.run(TIMING.repeat_for * 3);
+        assert_eq!(cluster.tickled(), young, "fault {seed}");
+        assert_eq!(cluster.tickles[young.first().unwrap()].len(), 7);
+
+        cluster.tickles.clear();
+        fault(&mut cluster.hosts[0]);
+        cluster.run(STEP);
+        repair(&mut cluster.hosts[0]);
+        cluster.run(TIMING.repeat_for);
+        assert_eq!(cluster.tickled(), BTreeSet::new(), "fault {seed}");
+        assert_eq!(cluster.events, [young.len()]);
+    }
+}
+
+#[test]
+fn planned_move_wakes_no_client() {
+    let conditions: [fn(&mut Host); 4] = [
+        |host| host.state = HostState::Serving,
+        |host| host.state = HostState::Draining,
+        |host| host.state = HostState::Leaving,
+        |host| host.probes = missing_probes(Arrival::Filtered),
+    ];
+
+    for condition in conditions {
+        let (mut cluster, _) = busy_cluster(0, CUT_PORT);
+        cluster.hosts[0].state = HostState::Joining;
+        cluster.run(STEP);
+        repair(&mut cluster.hosts[0]);
+        cluster.run(STEP);
+
+        condition(&mut cluster.hosts[0]);
+        cluster.close_connections(0);
+        repair(&mut cluster.hosts[0]);
+        cluster.run(TIMING.repeat_for);
+        assert_eq!(cluster.tickled(), BTreeSet::new());
+    }
+}
+
+#[test]
+fn own_wave_begins_again_after_a_second_outage() {
+    let mut cluster = Cluster::new(2, 0);
+    let connections = cluster.open(0, 30, PLAIN_PORT);
+    cluster.hosts[0].state = HostState::Joining;
+    cluster.close_connections(0);
+
+    repair(&mut cluster.hosts[0]);
+    cluster.run(STEP);
+    cluster.hosts[0].state = HostState::Joining;
+    cluster.run(TIMING.repeat_for * 2);
+    cluster.tickles.clear();
+
+    repair(&mut cluster.hosts[0]);
+    cluster.run(TIMING.repeat_for * 2);
+    assert_eq!(cluster.tickles[connections.first().unwrap()].len(), 7);
+    assert_eq!(cluster.events, [connections.len()]);
+}
+
+#[test]
+fn host_remembers_a_limited_number_of_closed_connections() {
+    let mut cluster = Cluster::new(2, 0);
+    cluster.hosts[0].state = HostState::Joining;
+    for _ in 0..3 {
+        cluster.open(0, MAX_CONNECTIONS as u32 * 2 / 3, CUT_PORT);
+        cluster.close_connections(0);
+    }
+
+    repair(&mut cluster.hosts[0]);
+    cluster.run(STEP);
+    assert_eq!(cluster.events, [MAX_CONNECTIONS]);
 }

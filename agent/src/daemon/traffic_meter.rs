@@ -9,7 +9,7 @@ use onemac_rules::PacketCounts;
 use onemac_rules::netlink::Netfilter;
 use tokio::sync::mpsc;
 
-use crate::config::instance::open_netfilter;
+use crate::kernel::netfilter::with_kept_socket;
 use crate::observe::status::PacketRates;
 use crate::util::error::Result;
 use crate::util::panics::restart_on_panic;
@@ -28,11 +28,10 @@ pub fn start() -> Result<mpsc::Receiver<Option<PacketRates>>> {
 }
 
 fn measure(sender: &mpsc::Sender<Option<PacketRates>>) {
-    let mut socket = None;
     let mut previous = None;
 
     while !sender.is_closed() {
-        let current = read(&mut socket);
+        let current = read();
         let rates = match (&current, &previous) {
             (Some(current), Some(previous)) => Some(current.since(previous)),
             _ => None,
@@ -44,13 +43,8 @@ fn measure(sender: &mpsc::Sender<Option<PacketRates>>) {
     }
 }
 
-/// Reads the counters, opening the socket if necessary. The socket is closed after a failed
-/// request, which may leave replies in it.
-fn read(socket: &mut Option<Netfilter>) -> Option<Reading> {
-    let mut rules = socket.take().or_else(|| open_netfilter().ok())?;
-    let counts = rules.packet_counts().ok()?;
-    *socket = Some(rules);
-
+fn read() -> Option<Reading> {
+    let counts = with_kept_socket(Netfilter::packet_counts).ok()?;
     Some(Reading {
         at: Instant::now(),
         counts,

@@ -19,6 +19,7 @@ use super::replication::reading::Collector;
 use super::replication::slots::Slots;
 use super::snat_ports::PortUsage;
 use super::{nat_flows, replication};
+use crate::kernel::netfilter::with_kept_socket;
 use crate::observe::status::Traffic;
 
 /// Connections and traffic, by server.
@@ -45,7 +46,7 @@ pub fn forwarded_traffic(
     forwarded: &[Forward],
 ) -> Result<BTreeMap<Key, Traffic>, Error> {
     let mut traffic = BTreeMap::new();
-    for (name, id, sent) in crate::config::instance::open_netfilter()?.server_traffic(forwarded)? {
+    for (name, id, sent) in with_kept_socket(|rules| rules.server_traffic(forwarded))? {
         let server = services
             .iter()
             .filter(|(service, _)| service.name == name)
@@ -73,18 +74,17 @@ pub fn count(
     slots: &Slots<'_>,
     moved: &MovedSlices<'_>,
 ) -> Result<ConnectionCounts, Error> {
-    let mut rules = crate::config::instance::open_netfilter()?;
     let mut counter = Counter::new(services, slots, moved);
 
     if with_method(services, Method::Direct).next().is_some() {
-        counter.count_direct(&mut rules)?;
+        with_kept_socket(|rules| counter.count_direct(rules))?;
     }
     for connection in tracked {
         if let Some(service) = nat_flows::service_of(config, connection) {
             counter.count_nat(service, connection);
         }
     }
-    counter.find_persistent_clients(&mut rules)?;
+    with_kept_socket(|rules| counter.find_persistent_clients(rules))?;
 
     counter.counts.reading = Some(counter.collector.reading);
     Ok(counter.counts)

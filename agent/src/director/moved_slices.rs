@@ -7,7 +7,8 @@ use onemac_config::ClusterConfig;
 use onemac_director::replication::Endpoint;
 use onemac_rules::SliceState;
 
-use crate::config::{instance, setup};
+use crate::config::setup;
+use crate::kernel::netfilter::with_kept_socket;
 
 /// The slices of each service. They are read on first use, which most configurations never reach.
 /// If that fails, no slice counts as moved.
@@ -56,8 +57,7 @@ impl<'a> MovedSlices<'a> {
 }
 
 fn read() -> Option<BTreeMap<String, ServiceSlices>> {
-    let installed = instance::open_netfilter()
-        .and_then(|mut rules| rules.read_back())
+    let installed = with_kept_socket(|rules| rules.read_back())
         .inspect_err(|error| tracing::debug!("cannot read the states of the slices: {error}"))
         .ok()??;
 

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::moved_slices::MovedSlices;
 use super::pool;
 use crate::config::setup;
+use crate::kernel::netfilter::with_kept_socket;
 
 /// The current fates, by service. Reading conntrack can take seconds, and a copy from before that
 /// would delete the new flows of a server that has just returned.
@@ -27,7 +28,7 @@ pub fn sweep(
         return Ok(Vec::new());
     }
 
-    crate::config::instance::open_netfilter()?.sweep_connections(&config.vips, &|connection| {
+    let is_obsolete = |connection: &Connection| {
         let Some(service) = service_of(config, connection) else {
             return false;
         };
@@ -39,7 +40,8 @@ pub fn sweep(
             .lock()
             .get(&service.name)
             .is_some_and(|fates| is_stale(connection, fates))
-    })
+    };
+    with_kept_socket(|rules| rules.sweep_connections(&config.vips, &is_obsolete))
 }
 
 /// Returns the service of a connection, if nftables translates that service.

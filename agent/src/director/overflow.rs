@@ -8,6 +8,7 @@ use onemac_core::time::Time;
 use onemac_rules::netlink::Error;
 use onemac_rules::{Forward, Forwarding};
 
+use crate::kernel::netfilter::with_kept_socket;
 use crate::util::paced::{Pace, PacedJob};
 
 const PACE: Pace = Pace {
@@ -47,7 +48,7 @@ impl OverflowReader {
 }
 
 fn read(forwards: &[Forward]) -> Result<u64, Error> {
-    let traffic = crate::config::instance::open_netfilter()?.server_traffic(forwards)?;
+    let traffic = with_kept_socket(|rules| rules.server_traffic(forwards))?;
     Ok(traffic
         .iter()
         .map(|(_, _, traffic)| traffic.overflowed)

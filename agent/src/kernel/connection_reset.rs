@@ -5,31 +5,73 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use onemac_decisions::waking::closed::Closed;
+use onemac_decisions::waking::list::Connection;
 use onemac_linux::sock_diag::{self, States, Transport};
 use onemac_rules::{DesiredState, Protocol, Service};
+
+use crate::util::clock;
 
 /// An address and a port.
 pub type Endpoint = (IpAddr, u16);
 
-/// Returns the services whose local connections must be reset now, because they allow only one host
-/// at a time and this host has just stopped serving them.
-pub fn services_to_reset<'a>(
-    from: &'a [Service],
-    to: &'a [Service],
-) -> impl Iterator<Item = &'a Service> {
+/// Returns the names of the services whose local connections must be reset after a change, because
+/// they allow only one host at a time and this host stops serving them.
+pub fn services_to_reset(from: &[Service], to: &[Service]) -> BTreeSet<String> {
     to.iter()
         .filter(|now| now.cut && !now.accepts())
-        .filter(move |now| from.iter().any(|old| old.name == now.name && old.accepts()))
+        .filter(|now| from.iter().any(|old| old.name == now.name && old.accepts()))
+        .map(|service| service.name.clone())
+        .collect()
 }
 
-/// Resets all local TCP connections on this service's VIPs and ports. Returns how many were reset.
-pub fn reset_connections(wanted: &DesiredState, service: &Service) -> io::Result<usize> {
+/// Resets the local TCP connections of the named services, and logs the result.
+pub fn cut_connections(wanted: &DesiredState, names: &BTreeSet<String>) -> Closed {
+    let mut closed = Closed {
+        started_at: clock::now(),
+        connections: Vec::new(),
+    };
+
+    let services = wanted.services.iter();
+    for service in services.filter(|service| names.contains(&service.name)) {
+        match reset_service(wanted, service) {
+            Ok(connections) if connections.is_empty() => {}
+            Ok(connections) => {
+                tracing::info!(
+                    "closed {} connections of service {}, which this host no longer serves",
+                    connections.len(),
+                    service.name
+                );
+                closed.connections.extend(connections);
+            }
+            Err(error) => tracing::warn!(
+                "cannot close the connections of service {}: {error} (the kernel needs \
+                 CONFIG_INET_DIAG_DESTROY); their packets are dropped, and the server will time \
+                 them out",
+                service.name
+            ),
+        }
+    }
+    closed
+}
+
+/// Resets and returns all local TCP connections on this service's VIPs and ports.
+fn reset_service(wanted: &DesiredState, service: &Service) -> io::Result<Vec<Connection>> {
     let vips = if service.vips.is_empty() {
         &wanted.vips
     } else {
         &service.vips
     };
-    reset_selected(|(address, port), _| vips.contains(&address) && has_tcp_port(service, port))
+    let sockets = sock_diag::list(Transport::Tcp, States::CONNECTED, |socket| {
+        vips.contains(&socket.local.ip()) && has_tcp_port(service, socket.local.port())
+    })?;
+    sock_diag::destroy(&sockets)?;
+
+    let connections = sockets.iter().map(|socket| Connection {
+        server: socket.local,
+        client: socket.remote,
+    });
+    Ok(connections.collect())
 }
 
 fn has_tcp_port(service: &Service, port: u16) -> bool {

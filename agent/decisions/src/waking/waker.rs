@@ -2,93 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
-use onemac_config::ClusterConfig;
 use onemac_core::time::Time;
 
-use super::list::{BootId, Connection, Page};
+use super::closed::{Closed, Untold};
+use super::hosts::{Hosts, Presence};
+use super::list::{BootId, Page};
+use super::wave::{Pass, Source, Timing, Wave, WaveId};
 
-/// The shortest wait for a failed host, which outlasts the usual pause of a virtual machine.
-const MIN_WAIT: Duration = Duration::from_secs(20);
-/// The pause after the first pass. Each later one is twice as long as the one before.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// Leaves time for a takeover and for lost segments, however short `drain_timeout` is.
-const MIN_REPEAT_TIME: Duration = Duration::from_secs(10);
 /// The most rounds that are kept while none arrives whole.
 const MAX_ROUNDS: usize = 3;
 
-/// How long to wait for a failed host, and for how long to tickle its clients.
-#[derive(Clone, Copy, Debug)]
-pub struct Timing {
-    /// The wait before a connection is given up, unless its service has `cut_connections`.
-    pub wait: Duration,
-    /// The owner of a slice may withhold its resets for this long.
-    pub repeat_for: Duration,
-}
-
-impl Timing {
-    /// Returns the timing that follows from a config.
-    pub fn of(config: &ClusterConfig) -> Self {
-        let timing = &config.timing;
-        Timing {
-            wait: MIN_WAIT.max(timing.reset_after * 2 + timing.lease),
-            repeat_for: MIN_REPEAT_TIME.max(timing.drain_timeout),
-        }
-    }
-}
-
-/// What has become of a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
-    /// It is a member of the cluster.
-    Live,
-    /// It has dropped out without leaving.
-    Failed,
-    /// It has left in good order, is no longer in the config, or runs a release without lists.
-    Gone,
-}
-
-/// Identifies the passes for those connections of one list that have the same wait.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WaveId {
-    /// The host that had the connections.
-    pub host: String,
-    boot: BootId,
-    is_cut: bool,
-}
-
-/// A request to tickle some connections once.
-#[derive(Clone, Debug)]
-pub struct Pass {
-    /// The wave that this pass belongs to.
-    pub wave: WaveId,
-    /// Whether these connections have not been tickled before.
-    pub is_first: bool,
-    /// Whether the host is known to have rebooted.
-    pub has_rebooted: bool,
-    pages: Vec<Arc<Page>>,
-}
-
-impl Pass {
-    /// Returns the connections. This takes too long for the event loop.
-    pub fn connections(&self) -> BTreeSet<Connection> {
-        let groups = self.pages.iter().flat_map(|page| &page.groups);
-
-        let mut connections = BTreeSet::new();
-        for group in groups.filter(|group| group.is_cut == self.wave.is_cut) {
-            let server = group.server;
-            let clients = group.clients.iter();
-            connections.extend(clients.map(|&client| Connection { server, client }));
-        }
-        connections
-    }
-}
-
-/// The lists of the peers, by host and boot.
+/// The lists of the peers, by host and boot, and the connections that this host has closed.
 #[derive(Debug, Default)]
 pub struct Waker {
     lists: BTreeMap<(String, BootId), KeptList>,
+    untold: Untold,
     is_serving: bool,
 }
 
@@ -119,14 +48,6 @@ struct Round {
     pages: BTreeMap<u16, Arc<Page>>,
 }
 
-#[derive(Debug)]
-struct Wave {
-    ends_at: Time,
-    /// `None` once the wave is over.
-    next_pass_at: Option<Time>,
-    passes: u32,
-}
-
 impl Waker {
     /// Stores a page. A new boot ID shows that the host has lost the connections of its earlier ones.
     pub fn record(&mut self, host: &str, page: Page) {
@@ -149,13 +70,21 @@ impl Waker {
         list.add(page);
     }
 
+    /// Stores connections that this host has closed, if their resets may have been lost. Call
+    /// [`Self::update`] first.
+    pub fn record_closed(&mut self, closed: Closed) {
+        self.untold.record(closed);
+    }
+
     /// Follows the state of the cluster. A host that is not serving may be the one that is cut off,
     /// so that time does not count towards a wait.
-    pub fn update(&mut self, now: Time, is_serving: bool, presence: impl Fn(&str) -> Presence) {
+    pub fn update(&mut self, now: Time, hosts: &Hosts<'_>) {
+        let is_serving = hosts.state.is_serving();
         self.is_serving = is_serving;
+        self.untold.update(now, hosts.reach());
 
         self.lists.retain(|(host, _), list| {
-            list.state = match (list.state, presence(host)) {
+            list.state = match (list.state, hosts.presence(host)) {
                 (HostState::Rebooted, _) => HostState::Rebooted,
                 (_, Presence::Gone) => return false,
                 (HostState::Failed(since), Presence::Failed) if is_serving => {
@@ -184,7 +113,7 @@ impl Waker {
             return None;
         }
 
-        let mut due = Vec::new();
+        let mut due = Vec::from_iter(self.untold.next_pass(now, timing));
         for ((host, boot), list) in &mut self.lists {
             for is_cut in [true, false] {
                 if !list.is_given_up(now, is_cut, timing) {
@@ -192,19 +121,22 @@ impl Waker {
                 }
 
                 let wave = list.wave(now, is_cut, timing);
-                let Some(due_at) = wave.next_pass_at.filter(|&at| at <= now) else {
+                let Some(due_at) = wave.due_since(now) else {
                     continue;
                 };
 
                 let pass = Pass {
-                    wave: WaveId {
+                    wave: WaveId::Peer {
                         host: host.clone(),
                         boot: *boot,
                         is_cut,
                     },
                     is_first: !list.woken.contains(&is_cut),
                     has_rebooted: list.state == HostState::Rebooted,
-                    pages: pages(&list.rounds).cloned().collect(),
+                    source: Source::Pages {
+                        pages: pages(&list.rounds).cloned().collect(),
+                        is_cut,
+                    },
                 };
                 due.push((due_at, pass));
             }
@@ -219,23 +151,28 @@ impl Waker {
 
     /// Returns whether a pass that has begun should go on.
     pub fn is_wanted(&self, id: &WaveId) -> bool {
-        let list = self.lists.get(&(id.host.clone(), id.boot));
+        let WaveId::Peer { host, boot, .. } = id else {
+            return self.untold.is_wave_running();
+        };
+
+        let list = self.lists.get(&(host.clone(), *boot));
         self.is_serving && list.is_some_and(|list| list.state != HostState::Live)
     }
 
     /// Schedules the pass after one that has ended.
     pub fn finish_pass(&mut self, now: Time, id: &WaveId) {
-        let Some(list) = self.lists.get_mut(&(id.host.clone(), id.boot)) else {
+        let WaveId::Peer { host, boot, is_cut } = id else {
+            self.untold.finish_pass(now);
             return;
         };
-        list.woken.insert(id.is_cut);
+        let Some(list) = self.lists.get_mut(&(host.clone(), *boot)) else {
+            return;
+        };
 
-        let Some(wave) = list.waves.get_mut(&id.is_cut) else {
-            return;
-        };
-        let pause = FIRST_PAUSE * 2_u32.saturating_pow(wave.passes);
-        wave.passes += 1;
-        wave.next_pass_at = (now < wave.ends_at).then(|| wave.ends_at.min(now + pause));
+        list.woken.insert(*is_cut);
+        if let Some(wave) = list.waves.get_mut(is_cut) {
+            wave.finish_pass(now);
+        }
     }
 }
 
@@ -278,10 +215,10 @@ impl KeptList {
             let mut groups = pages(&self.rounds).flat_map(|page| &page.groups);
             let has_connections = groups.any(|group| group.is_cut == is_cut);
 
-            Wave {
-                ends_at: now + timing.repeat_for,
-                next_pass_at: has_connections.then_some(now),
-                passes: 0,
+            if has_connections {
+                Wave::begin(now, timing)
+            } else {
+                Wave::skipped(now)
             }
         })
     }
@@ -289,7 +226,7 @@ impl KeptList {
     fn are_waves_over(&self) -> bool {
         let is_over = |is_cut| {
             let wave = self.waves.get(&is_cut);
-            wave.is_some_and(|wave| wave.next_pass_at.is_none())
+            wave.is_some_and(Wave::is_over)
         };
         is_over(true) && is_over(false)
     }

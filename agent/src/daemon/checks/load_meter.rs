@@ -12,7 +12,7 @@ use onemac_rules::PacketCounts;
 use onemac_rules::netlink::Netfilter;
 use tokio::sync::mpsc;
 
-use crate::config::instance::open_netfilter;
+use crate::kernel::netfilter::with_kept_socket;
 use crate::util::error;
 use crate::util::runtime::thread;
 
@@ -58,7 +58,6 @@ struct Meter {
     last_drop: Option<Instant>,
     /// The packet counters at the previous reading, if they were read.
     packets: BTreeMap<String, PacketCounts>,
-    netfilter: Option<Netfilter>,
 }
 
 impl Meter {
@@ -122,15 +121,11 @@ impl Meter {
         self.packets = packets;
     }
 
-    fn count_packets(&mut self) -> Option<BTreeMap<String, PacketCounts>> {
+    fn count_packets(&self) -> Option<BTreeMap<String, PacketCounts>> {
         if self.last_drop?.elapsed() > COUNTING_PERIOD {
             return None;
         }
 
-        // The socket is closed after a failed request, which may leave replies in it.
-        let mut netfilter = self.netfilter.take().or_else(|| open_netfilter().ok())?;
-        let packets = netfilter.packet_counts().ok()?;
-        self.netfilter = Some(netfilter);
-        Some(packets)
+        with_kept_socket(Netfilter::packet_counts).ok()
     }
 }

@@ -17,18 +17,19 @@ use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Agent;
-use onemac_rules::netlink::Netfilter as Rules;
+use onemac_decisions::waking::closed::Closed;
 use tokio::sync::mpsc;
 
 use self::schedule::{Schedule, moving_since};
-use self::sweep::Sweep;
+use self::sweep::{Sweep, Swept};
 pub use self::teardown::close_remaining_sockets;
 use super::context::Context;
 use super::signals::RestartWatch;
 use crate::config::setup;
 use crate::kernel::Kernel;
+use crate::kernel::netfilter::with_kept_socket;
 use crate::observe::events::{Kind, NewEvent};
-use crate::observe::status::{GivenUp, GivenUpByService};
+use crate::observe::status::GivenUp;
 use crate::util::error::Result;
 
 /// How long a joining host has to regain its slices after a pause or a restart, however short
@@ -44,11 +45,13 @@ pub struct Closer {
     /// The configuration that the schedule is for.
     config: Option<ConfigId>,
     sweeps: std::sync::mpsc::Sender<Arc<Sweep>>,
-    results: mpsc::UnboundedReceiver<GivenUpByService>,
+    results: mpsc::UnboundedReceiver<Swept>,
     running: Option<Arc<Sweep>>,
     restart: RestartWatch,
     given_up: GivenUp,
     published: GivenUp,
+    /// The connections that the last sweep has closed, until they are taken.
+    closed: Option<Closed>,
 }
 
 impl Closer {
@@ -66,6 +69,7 @@ impl Closer {
             restart: RestartWatch::open()?,
             given_up: GivenUp::default(),
             published: GivenUp::default(),
+            closed: None,
         })
     }
 
@@ -73,8 +77,8 @@ impl Closer {
     /// agent. No timer is needed, because the core wakes up at that time too.
     pub fn update(&mut self, now: Time, context: &Context, agent: &Agent, kernel: &Kernel) {
         self.follow_slices(now, &context.config, agent);
-        if let Ok(counts) = self.results.try_recv() {
-            self.complete(context, counts, DRAIN_TIMEOUT_CAUSE);
+        if let Ok(swept) = self.results.try_recv() {
+            self.complete(context, swept, DRAIN_TIMEOUT_CAUSE);
         }
 
         if let Some(sweep) = &self.running {
@@ -127,6 +131,11 @@ impl Closer {
         }
         self.start(new_sweep(context, kernel, slices));
         self.wait_for_sweep(context, STOP_CAUSE).await;
+    }
+
+    /// Returns the connections that have been closed since the last call.
+    pub fn take_closed(&mut self) -> Option<Closed> {
+        self.closed.take()
     }
 
     /// Returns this agent's totals if they have changed since the last call.
@@ -190,21 +199,22 @@ impl Closer {
 
     async fn wait_for_sweep(&mut self, context: &Context, cause: &str) {
         if self.running.is_some()
-            && let Some(counts) = self.results.recv().await
+            && let Some(swept) = self.results.recv().await
         {
-            self.complete(context, counts, cause);
+            self.complete(context, swept, cause);
         }
     }
 
-    fn complete(&mut self, context: &Context, counts: GivenUpByService, cause: &str) {
+    fn complete(&mut self, context: &Context, swept: Swept, cause: &str) {
         if let Some(sweep) = self.running.take()
             && !sweep.is_cancelled.load(Ordering::Relaxed)
         {
             self.schedule.remove(&sweep.slices);
         }
         self.given_up.in_progress = false;
+        self.closed = Some(swept.closed);
 
-        for (service, count) in counts {
+        for (service, count) in swept.counts {
             let text = format!("service {service}: this host {count}, because {cause}");
             let event = NewEvent::warning(Kind::ConnectionsClosed, text).service(&service);
             context.warnings.events().emit(event);
@@ -253,25 +263,18 @@ fn served_by_peers(context: &Context, agent: &Agent, slices: &Claims) -> Claims 
     served
 }
 
-/// Main loop of the closer's thread. Like the scanner, it keeps its socket unless a request fails.
-fn sweep_all(
-    inbox: &std::sync::mpsc::Receiver<Arc<Sweep>>,
-    done: &mpsc::UnboundedSender<GivenUpByService>,
-) {
-    let mut socket = None;
+/// Main loop of the closer's thread.
+fn sweep_all(inbox: &std::sync::mpsc::Receiver<Arc<Sweep>>, done: &mpsc::UnboundedSender<Swept>) {
     while let Ok(sweep) = inbox.recv() {
-        let opened = socket.take().map_or_else(Rules::open, Ok);
-        let run = || opened.and_then(|rules| sweep.run(socket.insert(rules)));
+        let run = || with_kept_socket(|rules| sweep.run(rules));
         let outcome = crate::util::panics::recover(run).unwrap_or_else(|| {
             // The slices of a cancelled sweep stay on the schedule.
             sweep.is_cancelled.store(true, Ordering::Relaxed);
-            socket = None;
-            Ok(GivenUpByService::default())
+            Ok(Swept::default())
         });
 
         if let Err(error) = &outcome {
             tracing::warn!("cannot close the connections of clients that have moved: {error}");
-            socket = None;
         }
 
         if done.send(outcome.unwrap_or_default()).is_err() {

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ipnet::IpNet;
 use onemac_config::ClusterConfig;
 use onemac_core::report::Claims;
+use onemac_decisions::waking::closed::Closed;
+use onemac_decisions::waking::list;
 use onemac_rules::Protocol;
 use onemac_rules::netlink::{Connection, Error as NetlinkError, Netfilter as Rules};
 
@@ -15,7 +17,7 @@ use crate::config::setup;
 use crate::daemon::conntrack_scan::{ConnectionFilter, replication, service_and_slice};
 use crate::kernel::connection_reset::{self, Endpoint};
 use crate::observe::status::GivenUpByService;
-use crate::util::addresses;
+use crate::util::{addresses, clock};
 
 /// The local and the remote end of a socket.
 type SocketEnds = (Endpoint, Endpoint);
@@ -32,8 +34,16 @@ pub(super) struct Sweep {
     pub(super) is_cancelled: AtomicBool,
 }
 
+/// What a sweep has done.
+#[derive(Default)]
+pub(super) struct Swept {
+    pub(super) counts: GivenUpByService,
+    pub(super) closed: Closed,
+}
+
 impl Sweep {
-    pub(super) fn run(&self, rules: &mut Rules) -> Result<GivenUpByService, NetlinkError> {
+    pub(super) fn run(&self, rules: &mut Rules) -> Result<Swept, NetlinkError> {
+        let started_at = clock::now();
         let config = &self.config;
         let entries = rules.connections(&config.vips, config.router)?;
         let selector = Selector {
@@ -45,15 +55,23 @@ impl Sweep {
         let mut counts = GivenUpByService::new();
         let sockets = close_sockets(&selector, &entries, &mut counts);
 
+        let mut connections: Vec<_> = sockets.values().copied().collect();
+        connections.retain(|connection| config.vips.contains(&connection.server.ip()));
+        let closed = Closed {
+            started_at,
+            connections,
+        };
+
         // With conntrackd, the entries describe the new owner's connections too, and a deletion
         // would be copied to that host.
         if replication::is_running() {
-            return Ok(counts);
+            return Ok(Swept { counts, closed });
         }
 
         let ends_here = |entry: &Connection| {
             let is_for_vip = config.vips.contains(&entry.server.0);
-            entry.protocol == Protocol::Tcp && (is_for_vip || sockets.contains(&socket_of(entry)))
+            entry.protocol == Protocol::Tcp
+                && (is_for_vip || sockets.contains_key(&socket_of(entry)))
         };
         for entry in &entries {
             let is_left_open = self.ends_a_wait && entry.is_live() && !ends_here(entry);
@@ -69,16 +87,17 @@ impl Sweep {
         {
             tracing::warn!("{error}");
         }
-        Ok(counts)
+        Ok(Swept { counts, closed })
     }
 }
 
-/// Closes the selected sockets, adds them to `counts`, and returns them.
+/// Closes the selected sockets, adds them to `counts`, and returns each with the connection that its
+/// client knows.
 fn close_sockets(
     selector: &Selector<'_>,
     entries: &[Connection],
     counts: &mut GivenUpByService,
-) -> BTreeSet<SocketEnds> {
+) -> BTreeMap<SocketEnds, list::Connection> {
     // If a port is redirected, only conntrack knows which service a socket belongs to.
     let entry_by_socket: BTreeMap<SocketEnds, &Connection> = entries
         .iter()
@@ -110,7 +129,20 @@ fn close_sockets(
     if let Err(error) = outcome {
         super::warn_of_open_sockets(&error);
     }
-    selected.into_keys().collect()
+
+    let mut sockets = BTreeMap::new();
+    for ends in selected.into_keys() {
+        let (server, client) = match entry_by_socket.get(&ends) {
+            Some(entry) => ((entry.vip, entry.port), (entry.client, entry.client_port)),
+            None => ends,
+        };
+        let connection = list::Connection {
+            server: server.into(),
+            client: client.into(),
+        };
+        sockets.insert(ends, connection);
+    }
+    sockets
 }
 
 /// Returns the socket that a connection has if it ends on this host.

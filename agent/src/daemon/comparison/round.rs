@@ -8,7 +8,7 @@ use onemac_decisions::comparison::{Comparison, Outcome, RETENTION, Reading, Sigh
 use onemac_rules::SIGHTING_RETENTION;
 use onemac_rules::netlink::{Error, Netfilter};
 
-use crate::config::instance;
+use crate::kernel::netfilter::with_kept_socket;
 use crate::util::clock;
 
 const _: () = assert!(RETENTION.as_millis() == SIGHTING_RETENTION.as_millis());
@@ -19,7 +19,6 @@ const MAX_READING_TIME: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Rounds {
     comparison: Comparison,
-    rules: Option<Netfilter>,
     is_watching: bool,
     has_overflowed: bool,
 }
@@ -28,7 +27,8 @@ impl Rounds {
     /// Returns the time of the counts, and the outcome.
     pub fn run(&mut self, situation: &Situation) -> (Time, Outcome) {
         let now = clock::now();
-        let reading = self.read(now).unwrap_or_else(|error| {
+        let result = with_kept_socket(|rules| self.read(rules, now));
+        let reading = result.unwrap_or_else(|error| {
             tracing::debug!("cannot read the served slices: {error}");
             None
         });
@@ -39,21 +39,14 @@ impl Rounds {
         (now, outcome)
     }
 
-    /// Returns `None` if the served slices may have overflowed. After an error, the socket is
-    /// opened again.
-    fn read(&mut self, now: Time) -> Result<Option<Reading>, Error> {
-        let mut rules = match self.rules.take() {
-            Some(rules) => rules,
-            None => instance::open_netfilter()?,
-        };
-
+    /// Returns `None` if the served slices may have overflowed.
+    fn read(&mut self, rules: &mut Netfilter, now: Time) -> Result<Option<Reading>, Error> {
         let served = rules.served_slices()?;
         let tried = if self.is_watching {
             rules.tried_slices()?
         } else {
             Vec::new()
         };
-        self.rules = Some(rules);
 
         if served.is_none() && !self.has_overflowed {
             self.has_overflowed = true;

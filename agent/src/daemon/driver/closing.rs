@@ -13,6 +13,9 @@ impl Driver {
             return;
         }
         closer.update(clock::now(), &self.context, &self.agent, &self.kernel);
+        if let Some(closed) = closer.take_closed() {
+            self.waking.record_closed(closed);
+        }
 
         let services = closer.services_needing_routes(&self.context.config, &self.agent);
         self.housekeeping.roles.retain_routes(services);

@@ -287,7 +287,8 @@ impl Driver {
                 let now = self.now();
                 self.transports.on_frame(now, &mut self.agent);
             }
-            Notice::Committed(Committed { change, ok }) => {
+            Notice::Committed(Committed { change, ok, cut }) => {
+                self.waking.record_closed(cut);
                 self.housekeeping
                     .counts
                     .commit_finished(clock::now(), change, ok);

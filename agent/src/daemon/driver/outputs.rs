@@ -5,10 +5,12 @@ use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Output;
 use onemac_decisions::exchange::Outgoing;
+use onemac_decisions::waking::hosts::Hosts;
 
 use super::Driver;
 use super::activation::Ordered;
 use crate::daemon::conntrack_scan::LiveConnections;
+use crate::daemon::context::Context;
 use crate::daemon::stop_wait::StopWait;
 use crate::daemon::{run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
@@ -92,10 +94,17 @@ impl Driver {
     }
 
     fn run_waking(&mut self) {
-        self.waking.tick(
-            clock::now(),
+        let now = clock::now();
+        if !self.waking.is_due(now) {
+            return;
+        }
+
+        let Context { config, host, .. } = &self.context;
+        let hosts = Hosts::new(config, &host.name, &self.agent, self.probes.assessment());
+        self.waking.step(
+            now,
             &self.context,
-            &self.agent,
+            &hosts,
             &self.kernel,
             &self.transports,
             self.path.index,

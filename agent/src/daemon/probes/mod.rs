@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Link};
-use onemac_core::delivery::{IpVersion, PerVersion};
+use onemac_core::delivery::{Delivery, IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
@@ -89,6 +89,11 @@ impl Probes {
     /// Returns the time since the last probe from `host`.
     pub fn age(&self, now: Time, host: &str, version: IpVersion) -> Option<Duration> {
         self.monitor.history().age(now, host, version)
+    }
+
+    /// Returns which delivery probes reach this host.
+    pub fn assessment(&self) -> &Delivery {
+        self.monitor.assessment()
     }
 
     /// Returns the state of the relay test.

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use onemac_core::compat::Capability;
-use onemac_core::node::Node;
-use onemac_core::report::HostState;
 use onemac_core::time::Time;
+use onemac_decisions::waking::closed::Closed;
+use onemac_decisions::waking::hosts::Hosts;
 use onemac_decisions::waking::lasting::SCAN_INTERVAL;
 use onemac_decisions::waking::list::{List, Page};
-use onemac_decisions::waking::sharing::{Peer, Sharing};
-use onemac_decisions::waking::waker::{Pass, Presence, Timing, Waker, WaveId};
+use onemac_decisions::waking::sharing::Sharing;
+use onemac_decisions::waking::waker::Waker;
+use onemac_decisions::waking::wave::{Pass, Timing, WaveId};
 
 use self::scan::{Scan, ScanState};
 use super::context::Context;
@@ -38,6 +38,8 @@ const SCAN_PACE: Pace = Pace {
 pub struct Waking {
     sharing: Sharing,
     waker: Waker,
+    /// The connections that this host has closed since the last step.
+    closed: Vec<Closed>,
     scans: PacedJob<List, ScanState>,
     passes: PacedJob<()>,
     running_pass: Option<RunningPass>,
@@ -54,6 +56,7 @@ impl Waking {
         Waking {
             sharing: Sharing::new(short_hash(files::boot_id().as_bytes())),
             waker: Waker::default(),
+            closed: Vec::new(),
             scans: PacedJob::new("lasting"),
             passes: PacedJob::new("tickle"),
             running_pass: None,
@@ -65,29 +68,37 @@ impl Waking {
         self.waker.record(from, page);
     }
 
-    /// Does what is due. No timer is needed, because heartbeats wake the loop often enough.
-    pub fn tick(
+    pub fn record_closed(&mut self, closed: Closed) {
+        if !closed.connections.is_empty() {
+            self.closed.push(closed);
+        }
+    }
+
+    /// No timer is needed, because heartbeats wake the loop often enough.
+    pub fn is_due(&self, now: Time) -> bool {
+        now >= self.next_step_at || !self.closed.is_empty()
+    }
+
+    pub fn step(
         &mut self,
         now: Time,
         context: &Context,
-        node: &Node,
+        hosts: &Hosts<'_>,
         kernel: &Kernel,
         transports: &Transports,
         interface: u32,
     ) {
-        if now < self.next_step_at {
-            return;
-        }
         self.next_step_at = now + STEP_INTERVAL;
 
         self.scan(now, context, kernel);
-        for (host, page) in self.sharing.step(now, peers(context, node)) {
+        for (host, page) in self.sharing.step(now, hosts.peers()) {
             transports.send(&host, &PeerMessage::LastingConnections(page));
         }
 
-        let is_serving = node.state().is_serving();
-        self.waker
-            .update(now, is_serving, |host| presence(context, node, host));
+        self.waker.update(now, hosts);
+        for closed in self.closed.drain(..) {
+            self.waker.record_closed(closed);
+        }
         self.wake(now, context, interface);
     }
 
@@ -131,72 +142,31 @@ impl Waking {
         });
 
         let events = context.warnings.events().clone();
+        let me = context.host.name.clone();
         self.passes.start(move |()| {
             let connections = pass.connections();
             if pass.is_first {
-                events.emit(event(&pass, connections.len()));
+                events.emit(event(&pass, &me, connections.len()));
             }
 
             if let Err(error) = tickle::send(&connections, interface, &is_cancelled) {
-                tracing::warn!("cannot wake the clients of {}: {error}", pass.wave.host);
+                tracing::warn!("cannot wake the clients of lost connections: {error}");
             }
         });
     }
 }
 
-/// Returns the peers that can keep this host's list, beginning with the next one in the config.
-fn peers<'a>(context: &'a Context, node: &Node) -> Vec<Peer<'a>> {
-    let hosts = &context.config.hosts;
-    let own_position = hosts.iter().position(|host| host.name == context.host.name);
-    let following = hosts.iter().cycle().skip(own_position.unwrap_or(0) + 1);
-
-    let mut peers = Vec::new();
-    for host in following.take(hosts.len()) {
-        let name = host.name.as_str();
-        if let Some(report) = node.live_report(name)
-            && node.supports(name, Capability::LastingConnections)
-        {
-            let is_serving = report.state.is_serving();
-            peers.push(Peer { name, is_serving });
-        }
-    }
-    peers
-}
-
-fn presence(context: &Context, node: &Node, host: &str) -> Presence {
-    let is_listed = context.config.hosts.iter().any(|other| other.name == host);
-    if !is_listed {
-        return Presence::Gone;
-    }
-
-    if node.is_peer_alive(host) {
-        let sends_lists = node.supports(host, Capability::LastingConnections);
-        return if sends_lists {
-            Presence::Live
-        } else {
-            Presence::Gone
-        };
-    }
-
-    // A host that closes its last connections at `stop_timeout` sends no final report.
-    match node.last_state_of(host) {
-        Some(HostState::Leaving | HostState::Left) => Presence::Gone,
-        _ => Presence::Failed,
-    }
-}
-
-fn event(pass: &Pass, count: usize) -> NewEvent {
-    let host = &pass.wave.host;
-    let connections = pluralize(count as u64, "connection");
-    let cause = if pass.has_rebooted {
-        "rebooted"
-    } else {
-        "failed"
+fn event(pass: &Pass, me: &str, count: usize) -> NewEvent {
+    let (host, fate) = match &pass.wave {
+        WaveId::Peer { host, .. } if pass.has_rebooted => (host.as_str(), "had when it rebooted"),
+        WaveId::Peer { host, .. } => (host.as_str(), "had when it failed"),
+        WaveId::Own => (me, "closed while it could not reach them"),
     };
 
+    let connections = pluralize(count as u64, "connection");
     let text = format!(
-        "woke the clients of {connections} that {host} had when it {cause}, so that they \
-         are reset and can reconnect"
+        "woke the clients of {connections} that {host} {fate}, so that they are reset and can \
+         reconnect"
     );
     NewEvent::new(Kind::ConnectionsWoken, Level::Info, text).host(host)
 }

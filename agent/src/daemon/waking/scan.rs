@@ -11,11 +11,12 @@ use onemac_config::{ClusterConfig, Method, Service, Track};
 use onemac_decisions::waking::lasting::Lasting;
 use onemac_decisions::waking::list::{Connection, List};
 use onemac_linux::sock_diag::{self, States, Transport};
+use onemac_rules::netlink;
 use onemac_rules::netlink::TcpState::{CloseWait, Established, FinWait};
-use onemac_rules::netlink::{self, Netfilter};
 
 use crate::config::setup;
 use crate::daemon::conntrack_scan::replication;
+use crate::kernel::netfilter::with_kept_socket;
 use crate::kernel::sysctl;
 use crate::util::addresses;
 
@@ -30,8 +31,6 @@ pub(super) struct Scan {
 #[derive(Default)]
 pub(super) struct ScanState {
     lasting: Lasting,
-    /// This stays open, because closing a netfilter socket delays every transaction on the machine.
-    netfilter: Option<Netfilter>,
     has_warned: bool,
 }
 
@@ -52,7 +51,7 @@ impl Scan {
         };
 
         let sockets = visit_sockets(|connection| observe(Source::Socket, connection));
-        let translated = visit_translated(&self.config, &mut state.netfilter, |connection| {
+        let translated = visit_translated(&self.config, |connection| {
             observe(Source::Dnat, connection);
         });
 
@@ -138,11 +137,9 @@ fn visit_sockets(mut visit: impl FnMut(Connection)) -> Result<(), String> {
     outcome.map_err(|error| error.to_string())
 }
 
-/// Visits the connections whose destination this host translates. After a failure, the socket is
-/// closed, because replies may be left in it.
+/// Visits the connections whose destination this host translates.
 fn visit_translated(
     config: &ClusterConfig,
-    socket: &mut Option<Netfilter>,
     mut visit: impl FnMut(Connection),
 ) -> Result<(), String> {
     // A request would load conntrack.
@@ -163,12 +160,6 @@ fn visit_translated(
         }
     };
 
-    let opened = socket.take().map_or_else(Netfilter::open, Ok);
-    let mut netfilter = opened.map_err(|error| error.to_string())?;
-    netfilter
-        .visit_dnat_connections(&mut visit_entry)
-        .map_err(|error| error.to_string())?;
-
-    *socket = Some(netfilter);
-    Ok(())
+    with_kept_socket(|netfilter| netfilter.visit_dnat_connections(&mut visit_entry))
+        .map_err(|error| error.to_string())
 }

@@ -8,18 +8,18 @@ use onemac_rules::netlink::Error;
 use onemac_rules::{Forward, SharedEdit, SharedKey, SharedMap, SharedValue};
 
 use super::now;
-use crate::config::instance::open_netfilter;
+use crate::kernel::netfilter::with_kept_socket;
 
 /// Reads a map, and makes the edits that the replica asks for.
 pub fn install(replica: &mut Replica, map: &Map, forwards: &[Forward]) -> Result<(), Error> {
-    let mut rules = open_netfilter()?;
     let read_at = now();
 
     if let Some(target) = shared_map(map, forwards)
-        && let Some(found) = rules.shared_elements(target, map.is_ipv6)?
+        && let Some(found) = with_kept_socket(|rules| rules.shared_elements(target, map.is_ipv6))?
     {
         let edits = replica.reconcile(now(), map, &elements(read_at, found));
-        return rules.edit_shared(target, map.is_ipv6, &shared_edits(map, &edits));
+        let edits = shared_edits(map, &edits);
+        return with_kept_socket(|rules| rules.edit_shared(target, map.is_ipv6, &edits));
     }
 
     // The configuration has no such map. Its records are kept, in case a reload adds it.
@@ -37,7 +37,7 @@ pub fn forget(outdated: &[(Map, Entry)]) -> Result<(), Error> {
     }
 
     for (map, edits) in by_map {
-        open_netfilter()?.forget_connections(map.is_ipv6, &edits)?;
+        with_kept_socket(|rules| rules.forget_connections(map.is_ipv6, &edits))?;
     }
     Ok(())
 }

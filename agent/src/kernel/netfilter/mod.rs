@@ -5,6 +5,7 @@
 //! it fails closed by taking the macvlan interface down before reporting anything.
 
 mod inheritance;
+mod kept_socket;
 mod lease;
 mod local_dnat;
 mod misdirected;
@@ -20,12 +21,14 @@ use std::time::Duration;
 
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
+use onemac_decisions::waking::closed::Closed;
 use onemac_rules::netlink::Error;
 use onemac_rules::{
     ComparedPort, DesiredState, Forward, MacAddr, ProbeArrivals, Route, Service, SliceState,
 };
 use tokio::sync::{Notify, mpsc as async_mpsc, oneshot};
 
+pub use self::kept_socket::with_kept_socket;
 use self::lease::LeaseHandle;
 pub use self::stalls::UpdateStalls;
 use self::thread_state::State;
@@ -91,10 +94,12 @@ pub struct Traces {
 }
 
 /// Reports whether the kernel applied a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     pub change: u64,
     pub ok: bool,
+    /// The connections that it has closed because of `cut_connections`.
+    pub cut: Closed,
 }
 
 /// State shared between the netfilter thread and other threads.

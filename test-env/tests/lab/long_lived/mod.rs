@@ -1,5 +1,6 @@
 //! Tests when connections that stay open for days are closed, and when they must survive.
 
+mod cut_off;
 mod drains;
 mod panics;
 mod real_servers;

@@ -21,10 +21,10 @@ const WAIT: Duration = Duration::from_secs(20);
 const LONG_WAIT: &str = "reset_after: 10m";
 
 const STANDBY: &str = "{ name: default, mode: single, hosts: [h1, h2], preempt: true }";
-const CUTTING: &str = "{ name: echo, ports: [7008], protocols: [tcp], mode: single, hosts: [h1, h2], \
+pub(super) const CUTTING: &str = "{ name: echo, ports: [7008], protocols: [tcp], mode: single, hosts: [h1, h2], \
     preempt: true, cut_connections: true }";
 
-fn ensure_reset(sessions: &mut [Session]) -> Result<()> {
+pub(super) fn ensure_reset(sessions: &mut [Session]) -> Result<()> {
     ensure!(!sessions.is_empty(), "there is no connection to reset");
     for session in sessions {
         session.expect_reset()?;
@@ -33,7 +33,7 @@ fn ensure_reset(sessions: &mut [Session]) -> Result<()> {
 }
 
 /// Returns the texts of a host's events about woken clients.
-fn woken_events(host: &Host) -> Result<Vec<String>> {
+pub(super) fn woken_events(host: &Host) -> Result<Vec<String>> {
     let mut texts = Vec::new();
     for line in run(host, &["events", "--json"])?.lines() {
         let event: Value = serde_json::from_str(line)?;
@@ -44,7 +44,7 @@ fn woken_events(host: &Host) -> Result<Vec<String>> {
     Ok(texts)
 }
 
-fn ensure_one_event(host: &Host, connections: usize) -> Result<()> {
+pub(super) fn ensure_one_event(host: &Host, connections: usize) -> Result<()> {
     let events = woken_events(host)?;
     let count = format!(" {connections} connections ");
     ensure!(

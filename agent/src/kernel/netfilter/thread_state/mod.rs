@@ -165,8 +165,14 @@ impl State {
                     services,
                     elsewhere,
                 } => {
+                    let losing =
+                        connection_reset::services_to_reset(&self.wanted.services, &services);
                     let ok = self.change(services, elsewhere);
-                    let _ = committed.send(Committed { change, ok });
+
+                    // Other hosts start accepting only after the change is reported, so reset the
+                    // connections first.
+                    let cut = connection_reset::cut_connections(&self.wanted, &losing);
+                    let _ = committed.send(Committed { change, ok, cut });
                 }
                 Request::Rebase {
                     wanted,
@@ -390,12 +396,7 @@ impl State {
         }
 
         self.keep_remote_connections_until_renewal(&from);
-        let is_applied = self.write(&from);
-
-        // Other hosts start accepting only after this change is reported, so reset the connections
-        // first.
-        self.reset_connections(&from);
-        is_applied
+        self.write(&from)
     }
 
     /// Postpones the removal of remote connections, provided that the set has room for them.
@@ -405,24 +406,6 @@ impl State {
 
         if combined.len() > wanted.len() && combined.len() <= MAX_REMOTE_CONNECTIONS {
             self.connections_after_renewal = Some(std::mem::replace(wanted, combined));
-        }
-    }
-
-    fn reset_connections(&self, from: &DesiredState) {
-        for service in connection_reset::services_to_reset(&from.services, &self.wanted.services) {
-            match connection_reset::reset_connections(&self.wanted, service) {
-                Ok(0) => {}
-                Ok(count) => tracing::info!(
-                    "closed {count} connections of service {}, which this host no longer serves",
-                    service.name
-                ),
-                Err(error) => tracing::warn!(
-                    "cannot close the connections of service {}: {error} (the kernel needs \
-                     CONFIG_INET_DIAG_DESTROY); their packets are dropped, and the server will \
-                     time them out",
-                    service.name
-                ),
-            }
         }
     }
 
