@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::local::guests::is_internal;
 use super::local::hairpin::LOOPBACK;
 use super::slices::lookup::INGRESS_PRIORITY;
 use super::slices::ports::{BOTH_PORTS, DESTINATION, IP4_FRAGMENT, has, verdicts};
@@ -101,7 +102,7 @@ impl Plan<'_> {
             return Vec::new();
         }
 
-        let mut rules = Vec::new();
+        let mut rules = self.skip_replies_to_guests();
         for target in self.fast_targets() {
             let is_port = is(Field::ThSport, Value::Number2(target.port.number));
             let matching = join(self.prefilter_from_vip(&target.version), [is_port]);
@@ -131,6 +132,27 @@ impl Plan<'_> {
             ));
         }
         chains
+    }
+
+    /// Like a health check, a container that polls a VIP would be served in ever new slices if the
+    /// client's port is hashed, and always by its own host.
+    fn skip_replies_to_guests(&self) -> Vec<Rule> {
+        let hashes_ports = self
+            .targets()
+            .any(|target| target.service.affinity == Affinity::ClientPort);
+        if !hashes_ports || self.wanted.internal_interfaces.is_empty() {
+            return Vec::new();
+        }
+
+        let rules = self.versions().map(|version| {
+            let to_guest = [is_internal(Expr::OutputInterface), accept()];
+            rule(
+                "A guest of this host is no evidence that clients reach it.",
+                "",
+                join(self.prefilter_from_vip(&version), to_guest),
+            )
+        });
+        rules.collect()
     }
 
     /// Returns no rules without a TCP port, because they would turn on conntrack.

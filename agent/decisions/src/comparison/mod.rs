@@ -7,6 +7,7 @@
 //! can produce the evidence.
 
 mod chance;
+mod cluster_state;
 mod findings;
 mod ledger;
 pub mod ports;
@@ -22,6 +23,7 @@ use onemac_core::ownership::Table;
 use onemac_core::time::Time;
 use onemac_core::view::ViewId;
 
+pub use self::cluster_state::ClusterState;
 use self::findings::Findings;
 pub use self::findings::{ABSENCE_TIME, HOLD_TIME};
 use self::ledger::Ledger;

@@ -207,6 +207,20 @@ fn fault_on_a_quiet_site_is_found_once_a_syn_flood_ends() {
     assert!(world.run_until_all_warn(FAULTY, MINUTE).is_some());
 }
 
+/// Returns the median and the longest time to a warning that the manual gives, in seconds.
+fn documented_times(addresses: usize, rate: f64) -> [u64; 2] {
+    let page = include_str!("../../../../docs/internals/comparison.md").replace(',', "");
+    let row_start = format!("| {addresses} | {rate} | ");
+    let row = page.lines().find_map(|line| line.strip_prefix(&row_start));
+
+    let mut cells = row.unwrap().split('|');
+    [(); 2].map(|()| {
+        let (number, unit) = cells.next().unwrap().trim().split_once(' ').unwrap();
+        let unit_s = if unit == "min" { MINUTE } else { 1 };
+        number.parse::<u64>().unwrap() * unit_s
+    })
+}
+
 /// With `--nocapture`, this prints the table in docs/internals/comparison.md.
 #[test]
 fn quiet_sites_take_longer() {
@@ -218,7 +232,7 @@ fn quiet_sites_take_longer() {
         (4000, 0.2),
     ] {
         let mut times = Vec::new();
-        for seed in seeds(20) {
+        for seed in 0..20 {
             let mut world = site(seed, CLUSTERS[0], rate);
             world.set_visitors(addresses, rate);
             world.scans_per_second = rate / 8.0;
@@ -230,6 +244,21 @@ fn quiet_sites_take_longer() {
         let median = times[times.len() / 2];
         let longest = times[times.len() - 1];
         println!("{addresses} addresses, {rate}/s: median {median} s, at most {longest} s");
+
+        let [documented_median, documented_longest] = documented_times(addresses, rate);
+        assert!(median <= documented_median && longest <= documented_longest);
+    }
+}
+
+#[test]
+fn sessions_that_stay_with_their_previous_owner_raise_no_warning() {
+    for cluster in CLUSTERS {
+        let mut world = site(0, cluster, 8.0);
+        world.set_session_keeper(Some(0));
+        world.run_quietly(10 * MINUTE);
+
+        world.set_session_keeper(None);
+        world.run_quietly(MINUTE);
     }
 }
 

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::ownership::{Candidate, Table, table};
+use onemac_core::report::Report;
 use onemac_core::time::Time;
 use onemac_core::view::ViewId;
 use onemac_decisions::comparison::ports::Port;
 use onemac_decisions::comparison::{
-    Basis, Comparison, INTERVAL, RETENTION, Reading, Sighting, Situation,
+    ClusterState, Comparison, INTERVAL, RETENTION, Reading, Sighting, Situation,
 };
 use onemac_testkit::Rng;
 
@@ -90,6 +91,11 @@ pub struct World {
     drained: BTreeSet<String>,
     view: u128,
     owners: Vec<usize>,
+    /// The host that still answers the sessions in the other hosts' slices.
+    session_keeper: Option<usize>,
+    /// The reports of the live hosts.
+    reports: Vec<Report>,
+    session_services: BTreeSet<String>,
     /// The slice of each client address.
     visitors: Vec<u32>,
     banned: Vec<u32>,
@@ -121,6 +127,9 @@ impl World {
             drained: BTreeSet::new(),
             view: 0,
             owners: Vec::new(),
+            session_keeper: None,
+            reports: Vec::new(),
+            session_services: ["web".into()].into(),
             visitors: Vec::new(),
             banned: Vec::new(),
             requests_per_second: 0.0,
@@ -185,6 +194,12 @@ impl World {
         } else {
             self.drained.remove(&name(host));
         }
+        self.assign_slices();
+    }
+
+    /// Lets one host answer all visitors, like a previous owner of UDP sessions.
+    pub fn set_session_keeper(&mut self, host: Option<usize>) {
+        self.session_keeper = host;
         self.assign_slices();
     }
 
@@ -296,8 +311,27 @@ impl World {
         self.view += 1;
         for host in &mut self.hosts {
             host.situation.tables = [("web".into(), table.clone())].into();
-            host.situation.drained.clone_from(&self.drained);
         }
+
+        let live = (0..self.hosts.len()).filter(|host| !self.hosts[*host].is_stopped);
+        self.reports = live.map(|host| self.report(host)).collect();
+    }
+
+    fn report(&self, host: usize) -> Report {
+        let mut report = Report {
+            host: name(host),
+            weight: self.hosts[host].weight,
+            ..Report::default()
+        };
+
+        if self.drained.contains(&name(host)) {
+            report.drained.insert("web".into());
+        }
+        if self.session_keeper == Some(host) {
+            let foreign = (0..SLICES).filter(|slice| self.owners[*slice as usize] != host);
+            report.moving.insert("web".into(), foreign.collect());
+        }
+        report
     }
 
     fn table(&self) -> Table {
@@ -366,9 +400,9 @@ impl World {
     fn request(&mut self, slice: u32) {
         self.attempt(slice);
 
-        let owner = self.owners[slice as usize];
-        if self.faults[owner].is_none() {
-            self.hosts[owner].served.add(self.now, slice);
+        let server = self.session_keeper.unwrap_or(self.owners[slice as usize]);
+        if self.faults[server].is_none() {
+            self.hosts[server].served.add(self.now, slice);
         }
     }
 
@@ -390,10 +424,15 @@ impl World {
         let now = self.now;
         let host = &mut self.hosts[index];
         host.next_round = now + INTERVAL + STEP * self.rng.below(2) as u32;
-        host.situation.basis = Some(Basis {
-            view: ViewId(self.view.to_be_bytes()),
-            installs: host.installs,
-        });
+
+        let cluster = ClusterState {
+            view: Some(ViewId(self.view.to_be_bytes())),
+            is_settled: true,
+            reports: &Vec::from_iter(&self.reports),
+            session_services: &self.session_services,
+        };
+        host.situation.basis = cluster.basis(&host.situation.ports, host.installs);
+        host.situation.drained = cluster.drained_hosts();
 
         let reading = Reading {
             served: host.served.read(now),

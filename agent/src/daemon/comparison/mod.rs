@@ -11,9 +11,9 @@ use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::report::Report;
 use onemac_core::time::Time;
-use onemac_decisions::comparison::ports::{Port, compared_ports};
+use onemac_decisions::comparison::ports::compared_ports;
 use onemac_decisions::comparison::tally::{Finding, Tally};
-use onemac_decisions::comparison::{Basis, INTERVAL, Outcome, Situation};
+use onemac_decisions::comparison::{ClusterState, INTERVAL, Outcome, Situation};
 
 use self::round::Rounds;
 use super::context::Context;
@@ -96,27 +96,23 @@ impl Comparer {
         let alive = hosts.iter().filter(|host| host.alive);
         let reports: Vec<&Report> = alive.map(|host| &*host.report).collect();
 
-        let is_steady =
-            node.is_settled() && !has_moving_sessions(&context.config, &ports, &reports);
-        let basis = node.view().filter(|_| is_steady).map(|view| Basis {
-            view: view.id,
-            installs: netfilter.installs(),
-        });
+        let cluster = ClusterState {
+            view: node.view().map(|view| view.id),
+            is_settled: node.is_settled(),
+            reports: &reports,
+            session_services: &setup::connection_tracking(&context.config).sessions,
+        };
 
         let services: BTreeSet<&String> = ports.iter().map(|port| &port.service).collect();
         let tables = services
             .into_iter()
             .filter_map(|service| Some((service.clone(), node.table(service)?.clone())));
-        let drained = reports
-            .iter()
-            .filter(|report| !report.drained.is_empty() || report.weight == 0)
-            .map(|report| report.host.clone());
 
         let situation = Situation {
             me: context.host.name.clone(),
-            basis,
+            basis: cluster.basis(&ports, netfilter.installs()),
             tables: tables.collect(),
-            drained: drained.collect(),
+            drained: cluster.drained_hosts(),
             tallies: self.tallies.clone(),
             ports,
         };
@@ -134,14 +130,4 @@ fn send_to_peers(
     let peers =
         hosts.filter(|host| node.is_peer_alive(host) && node.supports(host, Capability::Tallies));
     transports.send_to_each(peers, message);
-}
-
-/// Returns whether a previous owner may still answer UDP sessions. Their datagrams would count as
-/// attempts that the new owner does not serve.
-fn has_moving_sessions(config: &ClusterConfig, ports: &[Port], reports: &[&Report]) -> bool {
-    let mut sessions = setup::connection_tracking(config).sessions;
-    sessions.retain(|service| ports.iter().any(|port| port.service == *service));
-
-    let mut moving = reports.iter().flat_map(|report| &report.moving);
-    moving.any(|(service, slices)| !slices.is_empty() && sessions.contains(service))
 }

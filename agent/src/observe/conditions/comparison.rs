@@ -63,8 +63,9 @@ impl FailingHost {
         }
 
         let advice = format!(
-            "`onemac explain host-fails-clients` lists the usual causes and how to test them; \
-             `onemac drain --host {host}` moves its clients to the other hosts"
+            "run `onemac doctor` on {host}; if it finds nothing, `onemac explain \
+             host-fails-clients` lists the usual causes and how to test them; `onemac drain \
+             --host {host}` moves its clients to the other hosts"
         );
         Text::new(what, advice)
     }

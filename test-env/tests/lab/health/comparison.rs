@@ -12,6 +12,8 @@ use onemac_test_env::{
     has_warning, owned_slices, warning_says,
 };
 
+use crate::host_setup::routed_container;
+
 const CODE: &str = "host-fails-clients";
 const PORT: u16 = 7;
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -182,4 +184,63 @@ fn host_whose_clients_stay_away_is_watched_but_not_reported() -> Result<()> {
         }
         Ok(())
     })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn cluster_that_grows_from_one_host_raises_no_warning() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.config.more += &format!("services: [{{ name: echo, ports: [{PORT}] }}]\n");
+    let lab = Lab::build(&plan)?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let _servers = [h1.start_server(PORT)?, h2.start_server(PORT)?];
+
+    let mut alone = lab.config().clone();
+    alone.hosts.pop();
+    h1.write_config(&alone)?;
+    h1.start_agent()?;
+    lab.wait_settled()?;
+
+    h1.write_config(lab.config())?;
+    let reload = h1.onemac(&["reload"])?;
+    ensure!(reload.code == 0, "{reload:?}");
+    h2.start_agent()?;
+    lab.wait_settled()?;
+
+    // A suspicion takes no longer than its confirmation.
+    with_visitors(&lab, &client_v4(200), || {
+        sleep(CONFIRMATION_TIME * 2);
+        for host in lab.hosts() {
+            let status = host.status()?;
+            ensure!(!has_warning(&status, CODE), "{status}");
+        }
+        Ok(())
+    })
+}
+
+/// With `affinity: client-port`, a container's requests would fill the slices of its own host only.
+#[test]
+#[ignore = "needs root"]
+fn replies_to_a_container_are_not_counted() -> Result<()> {
+    let (lab, _servers) = start(Plan::hosts(2), "affinity: client-port")?;
+    let h1 = lab.host(1);
+    let container = routed_container(&lab, h1)?;
+    let guest = IpAddr::from([10, 99, 0, 2]);
+    let has_served = || -> Result<bool> {
+        let served = h1.netns().run("nft", &["list set inet onemac served"])?;
+        Ok(served.contains("elements"))
+    };
+
+    let timeout = Duration::from_secs(2);
+    lab.wait_until("h1 to serve its container", PATIENCE, || {
+        Ok(fetch_tcp(&container, guest, server_for(guest), 1, timeout)? == "h1")
+    })?;
+    ensure!(!has_served()?, "the container counts as a client");
+
+    let client = client_v4(1)[0];
+    lab.wait_until("a client to be counted", PATIENCE, || {
+        fetch_tcp(lab.clients(), client, server_for(client), 1, timeout)?;
+        has_served()
+    })?;
+    Ok(())
 }
