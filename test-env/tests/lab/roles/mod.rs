@@ -1,6 +1,7 @@
 //! Tests active/standby services: roles and their hooks, switchovers, and tracked links.
 
 mod active_checks;
+mod added_services;
 mod background;
 mod hook_failures;
 mod hooks;
