@@ -40,6 +40,28 @@ impl Node {
         votes * 2 > hosts.len()
     }
 
+    /// Like [`Self::is_majority`], but counts only [voters](Self::can_vote), unless `predicate` holds
+    /// for every host, so that none is left to take over from.
+    fn is_voting_majority(&self, predicate: impl Fn(&Peer) -> bool) -> bool {
+        self.is_majority(|peer| self.can_vote(peer) && predicate(peer))
+            || self.is_every_host(predicate)
+    }
+
+    /// Returns whether a peer can vote for our view. One with another config only shows that it
+    /// holds no slices itself, and may be supporting the lease of a host that we do not hear.
+    fn can_vote(&self, peer: &Peer) -> bool {
+        peer.report.config == self.cluster.config
+            || self.is_rule_disabled(Broken::OtherConfigsCount)
+    }
+
+    /// Returns whether all other configured hosts are alive and satisfy `predicate`.
+    fn is_every_host(&self, predicate: impl Fn(&Peer) -> bool) -> bool {
+        self.other_hosts().all(|host| {
+            let peer = self.membership.peers.get(host);
+            peer.is_some_and(|peer| peer.alive && predicate(peer))
+        })
+    }
+
     /// Returns the names of the other hosts in the config.
     pub(super) fn other_hosts(&self) -> impl Iterator<Item = &String> {
         self.cluster.hosts.keys().filter(|host| **host != self.me)
@@ -58,7 +80,7 @@ impl Node {
 
     /// Records whether this host is in contact with a majority.
     pub(super) fn update_majority_contact(&mut self, now: Time) {
-        if self.is_majority(|p| now.since(p.heard) < self.timing.silence_timeout()) {
+        if self.is_voting_majority(|p| now.since(p.heard) < self.timing.silence_timeout()) {
             self.quorum.majority_heard = now;
         }
 
@@ -84,8 +106,12 @@ impl Node {
     /// - The missing hosts have had time to learn that this host has no majority, and their leases
     ///   have expired.
     pub(super) fn may_decide(&self, now: Time) -> bool {
-        self.partition == Partition::Majority
-            || self.is_majority(|p| self.backs_lease(p, now) && !self.has_just_restarted(p, now))
+        if self.partition == Partition::Majority {
+            // The lease requires a quorum too, but counts hosts with any config.
+            return !self.serves() || self.has_voting_quorum();
+        }
+
+        self.is_voting_majority(|p| self.backs_lease(p, now) && !self.has_just_restarted(p, now))
             || (self.missing_hosts_lack_majority(now)
                 && self
                     .membership
@@ -93,6 +119,15 @@ impl Node {
                     .all(|p| self.backs_lease(p, now)))
             || now >= self.may_decide_alone_at()
             || self.is_rule_disabled(Broken::TakesOverUnannounced)
+    }
+
+    /// Returns whether this host and the live voters form a quorum, or no host is missing.
+    fn has_voting_quorum(&self) -> bool {
+        let is_voter = |host: &String| match self.membership.peers.get(host) {
+            Some(peer) => peer.alive && self.can_vote(peer),
+            None => *host == self.me,
+        };
+        self.partition.allows_serving(&self.cluster, is_voter) || self.is_every_host(|_| true)
     }
 
     /// Returns whether a peer's previous incarnation may still support the lease of a host that the
@@ -149,7 +184,8 @@ impl Node {
     ///
     /// Hosts that were already down do not count towards their leases, and one that returns does
     /// not count for another expiry period. A host that has left or is isolated holds no slices,
-    /// but its last acknowledgements may still support another host's lease.
+    /// but its last acknowledgements may still support another host's lease. So may those of a host
+    /// that can no longer vote.
     fn missing_hosts_lack_majority(&self, now: Time) -> bool {
         if self.quorum.is_merging {
             return false;
@@ -162,7 +198,9 @@ impl Node {
         let missing = peers
             .filter(|(host, _)| view.members.contains_key(*host))
             .map(|(_, peer)| peer)
-            .filter(|peer| !peer.alive || self.has_just_restarted(peer, now));
+            .filter(|peer| {
+                !peer.alive || !self.can_vote(peer) || self.has_just_restarted(peer, now)
+            });
         let mut slice_holders = missing
             .clone()
             .filter(|peer| {
@@ -227,8 +265,9 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::super::testing::{NOW, host, ms, peer, report};
-    use super::super::{Node, StartParams};
+    use super::super::{Node, Partition, StartParams};
     use crate::report::HostState;
+    use crate::view::ConfigId;
 
     /// In a four-host cluster, `b` hears from some hosts and the rest are down.
     #[test]
@@ -275,6 +314,40 @@ mod tests {
                 .for_each(|name| report(&mut node, name).state = HostState::Left);
             assert_eq!(node.may_decide(NOW), may_decide, "{left:?}");
         }
+    }
+
+    /// `b` has declared `a` down. `c` holds no slices, but may be acknowledging `a`.
+    #[test]
+    fn host_with_another_config_completes_no_majority() {
+        for partition in [Partition::Serve, Partition::Majority] {
+            let mut node = host(&["a", "c"]);
+            node.partition = partition;
+            node.record_consensus();
+            node.quorum.majority_heard = NOW;
+
+            peer(&mut node, "a").alive = false;
+            assert!(node.may_decide(NOW), "{partition:?}");
+
+            report(&mut node, "c").config = ConfigId([6; 16]);
+            assert!(!node.may_decide(NOW), "{partition:?}");
+
+            peer(&mut node, "a").alive = true;
+            assert!(node.may_decide(NOW), "{partition:?}");
+        }
+    }
+
+    /// Without the announcement, `a` would keep renewing its lease with the support of `c`.
+    #[test]
+    fn takeover_is_announced_if_only_a_host_with_another_config_is_heard() {
+        let mut node = host(&["a", "c"]);
+        report(&mut node, "c").config = ConfigId([6; 16]);
+        node.update_majority_contact(NOW);
+        assert!(!node.report().candidate);
+
+        peer(&mut node, "a").heard = NOW - ms(400);
+        node.last_step = NOW + ms(1);
+        node.update_majority_contact(node.last_step);
+        assert!(node.report().candidate);
     }
 
     /// The majority relies on the notice period, which the previous agent may have only just

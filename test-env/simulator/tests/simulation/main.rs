@@ -1,6 +1,7 @@
 //! Scenario tests and randomised runs for the simulator.
 
 mod boots;
+mod config_splits;
 mod delivery_failure;
 mod disturbances;
 mod fault_isolation;

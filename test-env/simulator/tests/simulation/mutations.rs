@@ -12,7 +12,8 @@ use onemac_sim::summary::{Runs, Series, run_all};
 const SEEDS: u64 = 2000;
 
 /// Rules that other simulator tests, the explorer's tests or the core's `mutation` tests disable.
-const TESTED_ELSEWHERE: [&str; 16] = [
+const TESTED_ELSEWHERE: [&str; 17] = [
+    "voting-quorum",
     "limited-promise",
     "taken-back",
     "guards",

@@ -53,6 +53,8 @@ rules! {
     "votes" => AlwaysVote,
     /// Agreement ignores hosts with a different config, even if they hold slices.
     "other-definitions" => IgnoreOtherConfigs,
+    /// Hosts with a different config count towards the quorum that allows a takeover.
+    "voting-quorum" => OtherConfigsCount,
     /// The old owner reassigns slices that another host has already acquired through its relay.
     "handed" => ForgetHandedOver,
     /// The peers' acknowledgements are lost on restart.
