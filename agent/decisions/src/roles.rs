@@ -3,7 +3,8 @@
 //!
 //! Roles follow from what the kernel accepts. They never influence which host serves.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_config::{AllFailed, ClusterConfig, Mode, Role, RoleHook, Service};
 use onemac_core::node::Node;
@@ -98,14 +99,43 @@ pub(crate) struct Roles {
     inherited: BTreeMap<String, Role>,
     /// The counts from [`SplitBrains`] that have been dealt with.
     split_brains: BTreeMap<String, u64>,
+    /// The services in which this host may still have slices from before they were active/standby.
+    /// Such slices must not make it active, so its role waits until it has released them or the
+    /// hosts have chosen it.
+    undecided: BTreeSet<String>,
 }
 
 impl Roles {
     /// Creates the state for an agent that resumes from one that had run the hooks for these roles.
-    pub fn resuming(inherited: BTreeMap<String, Role>) -> Self {
+    ///
+    /// That agent may have ended just after a reload. `is_owner` returns whether this host has all
+    /// slices of a service, and its last view gives them to it.
+    pub fn resuming(
+        inherited: BTreeMap<String, Role>,
+        config: &ClusterConfig,
+        is_owner: impl Fn(&str) -> bool,
+    ) -> Self {
+        let mut undecided = single_services(config);
+        undecided.retain(|name| inherited.get(name) != Some(&Role::Active) && !is_owner(name));
+
         Roles {
             inherited,
+            undecided,
             ..Roles::default()
+        }
+    }
+
+    /// Records a switch of configs. `before` are the old config's [`single_services`].
+    ///
+    /// A service that is new, or newly active/standby, begins with the slices that its ports had.
+    pub fn handle_reload(&mut self, before: &BTreeSet<String>, config: &ClusterConfig) {
+        let after = single_services(config);
+        self.undecided.retain(|name| after.contains(name));
+
+        for name in after.difference(before) {
+            self.undecided.insert(name.clone());
+            // Any such role dates from an earlier service of this name.
+            self.inherited.remove(name);
         }
     }
 
@@ -118,20 +148,16 @@ impl Roles {
     /// interface.
     pub fn update(&mut self, agent: &Agent, is_link_up: bool) -> Vec<Transition> {
         let config = agent.configs.active();
-        let mut claims = None;
+        let claims = LazyCell::new(|| agent.own_claims());
+        // A joining host has no lease, although it claims its old slices until its kernel has
+        // dropped them.
+        let serves = |service: &str| holds(&claims, service) && agent.state() != HostState::Joining;
+
+        self.undecided
+            .retain(|service| serves(service) && !is_only_active_host(agent, service));
+
         let mut transitions = self.assign(config, |service, before| {
-            let claims = claims.get_or_insert_with(|| agent.own_claims());
-            let claimed = claims.get(&service.name).map_or(0, SliceSet::len);
-
-            // After a reload, a new active/standby service begins with the slices that its ports
-            // had before, which several hosts may share. Their first roles wait for the handover.
-            if before.is_none() && (1..config.slices).contains(&claimed) {
-                return None;
-            }
-
-            // A joining host has no lease, although it claims its old slices until its kernel has
-            // dropped them.
-            let role = if claimed > 0 && agent.state() != HostState::Joining {
+            if serves(&service.name) {
                 Role::Active
             } else if matches!(agent.state(), HostState::Leaving | HostState::Left) {
                 Role::Stopped
@@ -142,8 +168,7 @@ impl Roles {
                 Role::Fault
             } else {
                 Role::Standby
-            };
-            Some(role)
+            }
         });
 
         transitions.extend(self.finish_split_brains(agent));
@@ -178,21 +203,24 @@ impl Roles {
 
     /// Gives up all roles, because the agent is about to exit.
     pub fn stop(&mut self, config: &ClusterConfig) -> Vec<Transition> {
-        self.assign(config, |_, _| Some(Role::Stopped))
+        self.undecided.clear();
+        self.assign(config, |_, _| Role::Stopped)
     }
 
-    /// Assigns each active/standby service the role that `decide` returns for its previous one, if any.
+    /// Assigns each active/standby service the role that `decide` returns for its previous one,
+    /// unless it is undecided.
+    ///
     /// Returns a transition for each service that is new, has another role or other hooks, or has
     /// to stop because it was removed from the config.
     fn assign(
         &mut self,
         config: &ClusterConfig,
-        mut decide: impl FnMut(&Service, Option<Role>) -> Option<Role>,
+        mut decide: impl FnMut(&Service, Option<Role>) -> Role,
     ) -> Vec<Transition> {
         let mut transitions = self.remove_former_services(config);
 
         for service in &config.services {
-            if service.mode != Mode::Single {
+            if service.mode != Mode::Single || self.undecided.contains(&service.name) {
                 continue;
             }
 
@@ -203,9 +231,7 @@ impl Roles {
                 Some((role, _)) => Some(*role),
                 None => self.inherited.remove(name),
             };
-            let Some(role) = decide(service, before) else {
-                continue;
-            };
+            let role = decide(service, before);
             if known.is_some_and(|(old, old_hooks)| *old == role && old_hooks == hooks) {
                 continue;
             }
@@ -257,6 +283,26 @@ impl Roles {
     }
 }
 
+/// Returns the names of a config's active/standby services.
+pub(crate) fn single_services(config: &ClusterConfig) -> BTreeSet<String> {
+    let services = config.services.iter();
+    services
+        .filter(|service| service.mode == Mode::Single)
+        .map(|service| service.name.clone())
+        .collect()
+}
+
+/// Returns whether this host claims all slices of a service, and its table gives them to it.
+pub(crate) fn is_sole_owner(agent: &Agent, service: &str) -> bool {
+    let claimed = agent.own_claims().get(service).map_or(0, SliceSet::len);
+    claimed == agent.configs.active().slices && is_named_by_table(agent, service)
+}
+
+fn is_named_by_table(agent: &Agent, service: &str) -> bool {
+    let owner = agent.table(service).and_then(|table| table.owner(0));
+    owner == Some(agent.configs.me.name.as_str())
+}
+
 /// Returns whether a fault keeps a service unhealthy. `before` is this host's previous role in it.
 fn has_health_fault(agent: &Agent, service: &Service, before: Option<Role>) -> bool {
     match agent.healths.unhealthy_reason(&service.name) {
@@ -267,13 +313,13 @@ fn has_health_fault(agent: &Agent, service: &Service, before: Option<Role>) -> b
     }
 }
 
-/// Returns whether this host stays active for a service, and every peer has stepped down.
+/// Returns whether the hosts agree that this host is active for a service, and every peer has
+/// released its slices.
 fn is_only_active_host(agent: &Agent, service: &str) -> bool {
     let me = agent.configs.me.name.as_str();
 
     // The host that is about to step down is still active for a moment.
-    let owner = agent.table(service).and_then(|table| table.owner(0));
-    if !agent.agreed() || owner != Some(me) {
+    if !agent.agreed() || !is_named_by_table(agent, service) {
         return false;
     }
 
@@ -321,10 +367,19 @@ mod tests {
         ))
     }
 
+    fn resuming(inherited: Option<Role>, is_owner: impl Fn(&str) -> bool) -> Roles {
+        let inherited = inherited.map(|role| ("db".to_owned(), role));
+        Roles::resuming(
+            inherited.into_iter().collect(),
+            &with_hooks(HOOKS),
+            is_owner,
+        )
+    }
+
     /// Returns the events and the commands that result from taking on a role.
     fn assign(roles: &mut Roles, config: &ClusterConfig, role: Role) -> String {
         let words = roles
-            .assign(config, |_, _| Some(role))
+            .assign(config, |_, _| role)
             .into_iter()
             .flat_map(|it| {
                 let event = it.is_event.then(|| it.role.to_string());
@@ -373,9 +428,62 @@ mod tests {
     #[test]
     fn resumed_agent_runs_hooks_only_if_the_role_has_changed() {
         for (role, expected) in [(Role::Active, "active"), (Role::Standby, "standby /down")] {
-            let mut roles = Roles::resuming([("db".into(), Role::Active)].into());
+            let mut roles = resuming(Some(Role::Active), |_| true);
             assert_eq!(assign(&mut roles, &with_hooks(HOOKS), role), expected);
         }
+    }
+
+    #[test]
+    fn resumed_agent_waits_only_if_it_was_neither_active_nor_the_owner() {
+        for (inherited, is_owner, expected) in [
+            (None, true, "active /up"),
+            (None, false, ""),
+            (Some(Role::Stopped), false, ""),
+            (Some(Role::Active), false, "active"),
+        ] {
+            let mut roles = resuming(inherited, |_| is_owner);
+            let outcome = assign(&mut roles, &with_hooks(HOOKS), Role::Active);
+            assert_eq!(outcome, expected, "{inherited:?}, {is_owner}");
+        }
+    }
+
+    #[test]
+    fn reload_delays_only_the_roles_of_new_active_standby_services() {
+        for (before, expected) in [
+            ("", ""),
+            ("{ name: db, ports: [1] }", ""),
+            ("{ name: db, ports: [2], mode: single }", "active /up"),
+        ] {
+            let mut roles = Roles::default();
+            let after = with_hooks(HOOKS);
+            roles.handle_reload(&single_services(&config(before)), &after);
+            assert_eq!(
+                assign(&mut roles, &after, Role::Active),
+                expected,
+                "{before}"
+            );
+        }
+    }
+
+    #[test]
+    fn undecided_service_is_stopped_with_the_agent() {
+        let mut roles = Roles::default();
+        let config = with_hooks(HOOKS);
+        roles.handle_reload(&BTreeSet::new(), &config);
+
+        roles.stop(&config);
+        assert_eq!(roles.get("db"), Some(Role::Stopped));
+    }
+
+    #[test]
+    fn new_service_inherits_no_role_from_an_earlier_one_of_its_name() {
+        let inherited = [("db".into(), Role::Active)].into();
+        let mut roles = Roles::resuming(inherited, &config(""), |_| false);
+
+        let config = with_hooks(HOOKS);
+        roles.handle_reload(&BTreeSet::new(), &config);
+        roles.undecided.clear();
+        assert_eq!(assign(&mut roles, &config, Role::Active), "active /up");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use onemac_core::time::Time;
 
 use super::Agent;
 use crate::operator::{OperatorOverrides, PersistentDrain};
-use crate::roles::Roles;
+use crate::roles::{Roles, is_sole_owner};
 use crate::shares::OwnShares;
 
 /// What earlier agents have left in the kernel and on disk, apart from the core's checkpoint.
@@ -43,7 +43,9 @@ impl Agent {
             let unhealthy = self.as_member().unhealthy;
             self.sync_health(now, Some(&unhealthy), Some(&unhealthy));
             self.lease_until = inherited.lease_until;
-            self.roles = Roles::resuming(inherited.roles);
+
+            let is_owner = |service: &str| is_sole_owner(self, service);
+            self.roles = Roles::resuming(inherited.roles, self.configs.active(), is_owner);
         }
 
         self.shares.continue_after_restart(now, inherited.shares);

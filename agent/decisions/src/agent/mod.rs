@@ -35,7 +35,7 @@ use crate::message::{Message, VERSION};
 use crate::overload::Overloads;
 use crate::reachability::Reachability;
 use crate::refusal::CommandResult;
-use crate::roles::{Roles, SplitBrains, Transition, holds};
+use crate::roles::{Roles, SplitBrains, Transition, holds, single_services};
 use crate::shares::ShareRules;
 
 /// Minimum interval between two [`Output::Ignored`] outputs.
@@ -404,8 +404,11 @@ impl Agent {
 
     /// Switches to the staged config, after the core has done so.
     fn activate_staged_config(&mut self, now: Time, sources: &Sources) {
+        let single_before = single_services(self.configs.active());
         self.configs.activate_staged(&self.node);
         self.uninstalled_configs += 1;
+        self.roles
+            .handle_reload(&single_before, self.configs.active());
 
         let drained = self.node.as_member().drained;
         self.requests.persistent_drain.follow(drained, sources);

@@ -8,7 +8,8 @@ use super::{Agent, Output};
 use crate::roles::Transition;
 
 impl Agent {
-    /// Returns this host's role in a service, or `None` if the service is not active/standby.
+    /// Returns this host's role in a service, or `None` if the service is not active/standby,
+    /// or has just become so and has no role yet.
     pub fn role(&self, service: &str) -> Option<Role> {
         self.roles.get(service)
     }
