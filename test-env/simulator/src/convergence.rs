@@ -82,7 +82,7 @@ fn expected_slices(world: &World) -> Rc<[Mask]> {
     }
 
     let mut by_host = vec![Mask::default(); world.config.hosts];
-    for (number, service) in cluster.services.iter().enumerate() {
+    for (number, service) in world.config.services_in(cluster) {
         let table = service.table(cluster, &members);
         for slice in 0..cluster.slices {
             if let Some(owner) = table.owner(slice).and_then(index) {

@@ -12,7 +12,7 @@ use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_decisions::configs::HashedConfig;
 
-use crate::config::Config;
+use crate::config::{Config, ServiceChange};
 use crate::name::name;
 use crate::rng::{SimRng, stream};
 use crate::world::VIPS;
@@ -29,6 +29,8 @@ pub const NO_OP_CHANGE: u8 = 7;
 const ADDED_PORT: u8 = 1;
 /// With [`Config::reloads_move_ports`], the file in which each service has only that second port.
 const CHANGED_PORT: u8 = 2;
+/// With [`Config::service_change`], the files that do not have the change.
+const BEFORE_SERVICE_CHANGE: [u8; 3] = [0, FEWER_HOSTS, NO_OP_CHANGE];
 /// The interface that the first service may track.
 pub const TRACKED_INTERFACE: &str = "eth1";
 /// The interval of the services' health checks.
@@ -68,6 +70,11 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     if config.local.tracks_link {
         file.services[0].track_interfaces = vec![TRACKED_INTERFACE.into()];
     }
+    if let Some(change) = config.service_change
+        && BEFORE_SERVICE_CHANGE.contains(&number)
+    {
+        undo_service_change(&mut file.services, change);
+    }
 
     if let Some(relay) = config.relay {
         file.link = file::Link::Relay;
@@ -89,6 +96,20 @@ pub fn foreign_cluster_file(config: &Config, host: usize) -> HashedConfig {
     cluster_config.cluster = "copy".into();
     cluster_config.hosts.retain(|it| it.name == name(host));
     HashedConfig::new(cluster_config, &SECRET)
+}
+
+fn undo_service_change(services: &mut Vec<file::Service>, change: ServiceChange) {
+    match change {
+        ServiceChange::Added => {
+            services.remove(0);
+        }
+        ServiceChange::MadeSingle => {
+            let service = &mut services[0];
+            service.mode = file::Mode::Shared;
+            service.preempt = file::Service::default().preempt;
+            service.hosts.clear();
+        }
+    }
 }
 
 /// Gives each of the first services all ports of one VIP.

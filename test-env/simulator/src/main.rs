@@ -249,10 +249,11 @@ fn print_config(config: &Config) {
     );
 
     println!(
-        "releases {:?}, changing shares {:?}, reloads move ports {}",
+        "releases {:?}, changing shares {:?}, reloads move ports {}, service change {:?}",
         config.releases(),
         config.shares,
-        config.reloads_move_ports
+        config.reloads_move_ports,
+        config.service_change
     );
     println!("{:?}", config.local);
 }

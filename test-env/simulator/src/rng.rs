@@ -27,6 +27,7 @@ pub(crate) mod stream {
     pub const FEATURES: u64 = 21;
     pub const LOCAL_FEATURES: u64 = 22;
     pub const TRACKED_LINK_FAILURES: u64 = 23;
+    pub const SERVICE_CHANGE: u64 = 28;
     /// The edits in a config file. Add the file's number.
     pub const FILE_EDITS: u64 = 100;
 }

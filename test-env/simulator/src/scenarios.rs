@@ -44,6 +44,7 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         relay: None,
         shares: ShareChanges::None,
         reloads_move_ports: false,
+        service_change: None,
         local: LocalFeatures::default(),
         variants: Variants::default(),
     }

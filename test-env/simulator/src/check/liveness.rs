@@ -135,11 +135,26 @@ fn unserved(world: &World) -> Vec<u32> {
         return Vec::new();
     }
 
-    servable_services(world, &available_hosts(world))
-        .into_iter()
-        .flat_map(|service| world.config.slices_of(service))
-        .filter(|slice| !served.contains(*slice))
-        .collect()
+    let served_over_ipv4 = served.or(&world.slices_served_by(has_lost_only_ipv6));
+
+    let mut unserved = Vec::new();
+    for (service, best_host) in servable_services(world, &available_hosts(world)) {
+        // A host that has lost IPv6 ranks above one that has lost the service's tracked link. If
+        // there is no better host than these, the service's IPv6 clients fail: a known outage.
+        let counted = if world.hosts[best_host].has_lost_link_of(service) {
+            &served_over_ipv4
+        } else {
+            &served
+        };
+
+        let slices = world.config.slices_of(service);
+        unserved.extend(slices.filter(|slice| !counted.contains(*slice)));
+    }
+    unserved
+}
+
+fn has_lost_only_ipv6(host: &Host) -> bool {
+    host.has_broken_client_path() && !host.has_broken_ipv4_path()
 }
 
 /// Returns the healthy hosts that are free to serve. Hosts that cannot agree with a serving host
@@ -168,8 +183,8 @@ fn is_unheard_by_a_serving_peer(world: &World, host: usize) -> bool {
 }
 
 /// Returns the indexes of the services that the config allows these hosts to serve without the
-/// others.
-fn servable_services(world: &World, hosts: &[usize]) -> Vec<usize> {
+/// others, each with a host that would get slices.
+fn servable_services(world: &World, hosts: &[usize]) -> Vec<(usize, usize)> {
     let Some(agent) = hosts
         .first()
         .and_then(|host| world.hosts[*host].node.as_ref())
@@ -190,11 +205,13 @@ fn servable_services(world: &World, hosts: &[usize]) -> Vec<usize> {
         member.set_last_resort();
     }
 
-    let services = cluster.services.iter().enumerate();
-    services
-        .filter(|(_, service)| service.table(&cluster, &members).owner(0).is_some())
-        .map(|(index, _)| index)
-        .collect()
+    let mut servable = Vec::new();
+    for (number, service) in world.config.services_in(&cluster) {
+        if let Some(owner) = service.table(&cluster, &members).owner(0).and_then(index) {
+            servable.push((number, owner));
+        }
+    }
+    servable
 }
 
 /// Returns the largest quorum among these hosts whose links to each other all work, or no hosts if

@@ -125,7 +125,8 @@ impl Observer for Checks {
         self.keep_first(violation);
     }
 
-    fn on_activation(&mut self) {
+    fn on_activation(&mut self, world: &World, host: usize, service: &str) {
+        self.keep_first(roles::check_activation(world, host, service).err());
         self.roles.is_due = true;
     }
 

@@ -69,7 +69,8 @@ impl OwnershipChecker {
         }
 
         for (index, service) in world.config.services.iter().enumerate() {
-            if matches!(service.mode, Mode::Single { .. }) {
+            // A service that becomes active/standby begins with its slices on several hosts.
+            if matches!(service.mode, Mode::Single { .. }) && !world.config.is_changing(index) {
                 self.check_single(world, index, &served)?;
             }
         }

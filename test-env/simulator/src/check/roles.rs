@@ -1,6 +1,7 @@
-//! Checks that two hosts are never active for one service, and that the right one is active once
-//! the faults have ended. A host is active from the transition that queues its `active` hooks until
-//! the one that queues those of another role.
+//! Checks that two hosts are never active for one service, that a host becomes active only if the
+//! hosts have chosen it, and that the right one is active once the faults have ended. A host is
+//! active from the transition that queues its `active` hooks until the one that queues those of
+//! another role.
 //!
 //! The exceptions are those of the manual:
 //! - The two that apply to the owners of slices: a partition with `partition: serve`, and a host
@@ -10,7 +11,7 @@
 
 use onemac_config::Role;
 use onemac_core::node::Partition;
-use onemac_core::service::Mode;
+use onemac_core::service::{Mode, Service};
 
 use super::owners::{has_outdated_lease, pairs};
 use crate::config::Config;
@@ -37,9 +38,10 @@ impl ActiveHosts {
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
         self.is_due = false;
 
-        for (_, service) in single_services(&world.config) {
+        for service in world.config.services.iter().filter(|it| is_single(it)) {
+            let service = &service.name;
             let mut active: Vec<usize> = (0..world.hosts.len()).collect();
-            active.retain(|&host| world.hosts[host].roles.get(service) == Some(&Role::Active));
+            active.retain(|&host| is_active(&world.hosts[host], service));
 
             for (first, second) in pairs(active.len()) {
                 let (a, b) = (active[first], active[second]);
@@ -63,6 +65,26 @@ impl ActiveHosts {
     }
 }
 
+/// Checks that a host that has just become active was chosen for the service. Having its slices is
+/// not enough, because it may have had them since before the service was active/standby.
+pub(super) fn check_activation(world: &World, host: usize, service: &str) -> Result<(), Violation> {
+    if world.hosts[host].chosen_for.contains(service) {
+        return Ok(());
+    }
+
+    let text = format!("no agreed table names {} for {service}", name(host));
+    Err(world.violation(Severity::Safety, "only a chosen host becomes active", text))
+}
+
+/// A role ends without hooks when its service becomes active/active.
+fn is_active(host: &Host, service: &str) -> bool {
+    let has_ended = host.node.as_ref().is_some_and(|agent| {
+        let configured = agent.configs.active().service(service);
+        configured.is_some_and(|it| it.mode == onemac_config::Mode::Shared)
+    });
+    host.roles.get(service) == Some(&Role::Active) && !has_ended
+}
+
 /// Returns whether a host has no lease, and its agent cannot run the hooks that would say so.
 fn is_fenced_without_hooks(world: &World, host: &Host) -> bool {
     // This is cleared when the agent has caught up with its pause.
@@ -75,7 +97,9 @@ fn is_fenced_without_hooks(world: &World, host: &Host) -> bool {
 /// Checks that in a cluster that has recovered, the host that serves a service is active, and that
 /// all other running hosts are standbys.
 pub fn check_after_recovery(world: &World) -> Result<(), Violation> {
-    for (index, service) in single_services(&world.config) {
+    let services = world.config.services_in(&world.cluster);
+    for (index, service) in services.filter(|(_, service)| is_single(service)) {
+        let service = &service.name;
         for (host, machine) in world.hosts.iter().enumerate() {
             let first_slice = world.config.slices_of(index).start;
             let expected = if world.accepted_slices(host).contains(first_slice) {
@@ -95,10 +119,6 @@ pub fn check_after_recovery(world: &World) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Returns the index and the name of each service with `mode: single`.
-fn single_services(config: &Config) -> impl Iterator<Item = (usize, &str)> {
-    let services = config.services.iter().enumerate();
-    services
-        .filter(|(_, service)| matches!(service.mode, Mode::Single { .. }))
-        .map(|(index, service)| (index, service.name.as_str()))
+fn is_single(service: &Service) -> bool {
+    matches!(service.mode, Mode::Single { .. })
 }

@@ -36,7 +36,10 @@ impl Served {
     }
 
     fn check_everything_is_served(&mut self, world: &World) -> Result<(), Violation> {
-        let unserved = world.config.total_slices() - world.slices_served_by(|_| true).len();
+        let required = world
+            .config
+            .slices_where(|it| is_in_every_config(world, it));
+        let unserved = required.minus(&world.slices_served_by(|_| true)).len();
         let running_host = match world.hosts.iter().position(Host::is_staying) {
             Some(host) if unserved > 0 => name(host),
             _ => {
@@ -57,6 +60,12 @@ impl Served {
             format!("{unserved} slices are unserved for {ms} ms, though {running_host} runs");
         Err(world.violation(Severity::TimeBound, "at least one host serves", text))
     }
+}
+
+/// Returns whether all running agents have a service. Otherwise its ports may belong to `default`.
+fn is_in_every_config(world: &World, service: &str) -> bool {
+    let mut agents = world.hosts.iter().filter_map(|host| host.node.as_ref());
+    agents.all(|agent| agent.configs.active().service(service).is_some())
 }
 
 fn check_nothing_is_served(world: &World) -> Result<(), Violation> {

@@ -10,6 +10,7 @@ use onemac_core::node::{Mutation, Partition};
 use onemac_core::report::Claims;
 use onemac_core::service::Service;
 use onemac_core::time::Timing;
+use onemac_core::view::Cluster;
 
 pub use self::variants::{LAST_PROTOCOL_WITHOUT_SHARES, PREVIOUS_PROTOCOL, Releases, Variants};
 use crate::clock::{SimTime, nanos};
@@ -84,6 +85,16 @@ impl ShareChanges {
     }
 }
 
+/// What a reload does to the first service, which has `mode: single` in [`Config::services`]. A reload
+/// of the first file undoes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceChange {
+    /// The first file lacks the service.
+    Added,
+    /// In the first file, all hosts share the service.
+    MadeSingle,
+}
+
 /// The features by which a host's own state decides whether it serves.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalFeatures {
@@ -150,6 +161,8 @@ pub struct Config {
     /// Whether the config files differ in the ports of their services, so that a reload moves
     /// traffic from one service to another.
     pub reloads_move_ports: bool,
+    /// How the config files differ in their first service.
+    pub service_change: Option<ServiceChange>,
     /// Health checks, tracked links, persistent drains and the stop timeout.
     pub local: LocalFeatures,
     /// Further settings, which the seed decides unless a test sets them.
@@ -191,6 +204,20 @@ impl Config {
     pub fn slices_of(&self, service: usize) -> Range<u32> {
         let first = service as u32 * self.slices;
         first..first + self.slices
+    }
+
+    /// Returns the services that one config file has, each with its index in [`Self::services`].
+    pub fn services_in<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+    ) -> impl Iterator<Item = (usize, &'a Service)> {
+        let services = self.services.iter().enumerate();
+        services.filter_map(|(index, service)| Some((index, cluster.service(&service.name)?)))
+    }
+
+    /// Returns whether the service with this index is subject to a [`ServiceChange`].
+    pub fn is_changing(&self, service: usize) -> bool {
+        service == 0 && self.service_change.is_some()
     }
 
     /// Returns all slices of the services that are selected by name.

@@ -11,7 +11,7 @@ use onemac_core::time::Timing;
 use super::variants::{Turns, Variants};
 use super::{
     BUSY_CLIENT_INTERVAL_MS, CONNECTIONS_CLOSE_PERMILLE, Config, DRIFT_MAX_PPM, LocalFeatures,
-    Router, RunKind, ShareChanges,
+    Router, RunKind, ServiceChange, ShareChanges,
 };
 use crate::name::name;
 use crate::rng::{SimRng, stream};
@@ -28,6 +28,7 @@ const GOSSIP_NETWORK_PERMILLE: u64 = 300;
 const PLAIN_SERVICE_PERMILLE: u64 = 600;
 const MOVING_PORTS_PERMILLE: u64 = 500;
 const CHANGING_SHARES_PERMILLE: u64 = 150;
+const CHANGING_SERVICE_PERMILLE: u64 = 250;
 const TRACKED_LINK_PERMILLE: u64 = 200;
 const PERSISTENT_DRAINS_PERMILLE: u64 = 500;
 
@@ -159,6 +160,7 @@ impl Config {
             relay: None,
             shares: ShareChanges::None,
             reloads_move_ports: false,
+            service_change: None,
             local: LocalFeatures::default(),
             variants: Variants::default(),
         };
@@ -173,7 +175,36 @@ impl Config {
         if rng.chance(CHANGING_SHARES_PERMILLE) {
             self.shares = ShareChanges::Random;
         }
+
+        self.draw_service_change();
         self
+    }
+
+    /// In some of the runs that have reloads, makes them add an active/standby service.
+    fn draw_service_change(&mut self) {
+        let mut rng = SimRng::new(self.seed, stream::SERVICE_CHANGE);
+        let has_reloads = matches!(
+            self.kind,
+            RunKind::AnyFault | RunKind::Operator | RunKind::Admin
+        );
+        if !has_reloads || !rng.chance(CHANGING_SERVICE_PERMILLE) {
+            return;
+        }
+        self.service_change = Some(rng.pick(&[ServiceChange::Added, ServiceChange::MadeSingle]));
+
+        let mut service = Service::shared("service0");
+        service.mode = Mode::Single {
+            preempt: rng.chance(500),
+        };
+        // The admin's config files omit hosts, so services must not list any.
+        if self.kind != RunKind::Admin {
+            let first = rng.index(self.hosts);
+            let listed = (first..).take(rng.between(1, 2) as usize);
+            service.hosts = listed.map(|host| (name(host % self.hosts), None)).collect();
+        }
+
+        self.services.retain(|it| it.name != service.name);
+        self.services.insert(0, service);
     }
 
     /// Draws the [`LocalFeatures`], which is a separate step for the same reason.

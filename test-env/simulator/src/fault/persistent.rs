@@ -21,8 +21,8 @@ pub(super) fn plan(config: &Config) -> Vec<PlannedFault> {
     } else {
         lasting_faults(&mut rng, config, at_ms, host)
     };
-    // If another host lost the link, a pair would have no healthy host for the service.
     if config.local.tracks_link {
+        let host = SimRng::new(config.seed, stream::TRACKED_LINK_FAILURES).index(config.hosts);
         let fault = Fault::TrackedLinkDown { host, ms: FOREVER };
         plan.push(PlannedFault::at_ms(at_ms, fault));
     }

@@ -158,6 +158,7 @@ impl World {
     fn install_config(&mut self, host: usize, sources: Sources) {
         self.hosts[host].store_persistent_drain();
         self.update_unknown_peers(host);
+        self.forget_former_choices(host);
 
         if let Some(agent) = &self.hosts[host].node {
             let tracked = connection_tracking(agent.configs.active()).services;
@@ -202,6 +203,11 @@ impl World {
     fn record_decision(&mut self, host: usize, decision: &Decision) {
         self.counts.lost_leases += u64::from(decision.is_lost_lease());
         self.counts.moves += u64::from(matches!(decision, Decision::SlicesMoved { .. }));
+
+        // A resumed agent goes by the view in its checkpoint.
+        if matches!(decision, Decision::Agreed { .. } | Decision::Resumed { .. }) {
+            self.record_choices(host);
+        }
 
         self.record_host_failures(host, decision);
         self.observer.on_decision(host, decision, self.now);

@@ -18,7 +18,12 @@ impl Host {
     /// Returns whether the service with this index really is unusable on this host, whatever its
     /// agent believes.
     pub(super) fn is_service_broken(&self, service: usize) -> bool {
-        self.health_failures[service] > 0 || (service == 0 && self.tracked_link_faults > 0)
+        self.health_failures[service] > 0 || self.has_lost_link_of(service)
+    }
+
+    /// Returns whether the service with this index tracks an interface that is down.
+    pub(crate) fn has_lost_link_of(&self, service: usize) -> bool {
+        service == 0 && self.tracked_link_faults > 0
     }
 
     /// Returns those of the tracked interfaces that are up.

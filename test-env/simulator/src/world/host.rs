@@ -55,6 +55,9 @@ pub struct Host {
     pub knows_kernel_state: bool,
     /// The role that the hooks have last announced for each service. A crash does not change it.
     pub roles: BTreeMap<String, Role>,
+    /// The active/standby services that an agreed table has given to this host, at any time since
+    /// they became active/standby.
+    pub chosen_for: BTreeSet<String>,
     /// When the latest stop may give up its connections, on the host's clock.
     pub(super) stop_timeout_at: Time,
     /// Whether systemd has stopped the agent only to start it again.
@@ -233,9 +236,12 @@ impl Host {
 
     /// Returns whether some clients cannot reach the host or do not receive its replies.
     pub fn has_broken_client_path(&self) -> bool {
+        self.has_broken_ipv4_path() || self.no_ipv6_delivery > 0 || self.ipv6_replies_lost > 0
+    }
+
+    /// Returns whether IPv4 clients cannot reach the host or do not receive its replies.
+    pub fn has_broken_ipv4_path(&self) -> bool {
         !self.receives_client_traffic()
-            || self.no_ipv6_delivery > 0
-            || self.ipv6_replies_lost > 0
             || self.no_return_path > 0
             || self.cannot_send > 0
             || self.uplink_loss > 0

@@ -97,7 +97,7 @@ pub trait Observer {
     fn on_decision(&mut self, _host: usize, _decision: &Decision, _now: SimTime) {}
 
     /// Called when a host has become active for a service.
-    fn on_activation(&mut self) {}
+    fn on_activation(&mut self, _world: &World, _host: usize, _service: &str) {}
 
     /// Called just before a host publishes a report.
     fn on_publish(&mut self, _world: &World, _host: usize, _report: &Report) {}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use onemac_core::service::Service;
 use onemac_core::view::Member;
 
 use super::{Host, World};
@@ -19,10 +20,16 @@ impl World {
             .allows_serving(cluster, |host| index(host) != excluded);
         let members = self.members(|host| Some(host) != excluded);
 
-        let services = cluster.services.iter();
-        services
-            .map(|service| has_quorum && service.table(cluster, &members).owner(0).is_some())
-            .collect()
+        let has_owner = |service: &Service| service.table(cluster, &members).owner(0).is_some();
+
+        let mut is_servable = vec![false; self.config.services.len()];
+        for (index, service) in self.config.services_in(cluster) {
+            // The hosts may have either form of a changing service.
+            let has_owner_after_reload =
+                !self.config.is_changing(index) || has_owner(&self.config.services[index]);
+            is_servable[index] = has_quorum && has_owner(service) && has_owner_after_reload;
+        }
+        is_servable
     }
 
     /// Returns a view's members for the running hosts that `includes` selects, based on their

@@ -1,10 +1,10 @@
 //! Stands in for the daemon's role hooks, which finish at once here.
 
-use onemac_config::Role;
+use onemac_config::{Mode, Role};
 use onemac_decisions::roles::Transition;
 
 use super::World;
-use crate::name::name;
+use crate::name::{index, name};
 
 impl World {
     /// Records what a transition's hooks would tell the host's server.
@@ -12,11 +12,36 @@ impl World {
         let Transition { service, role, .. } = transition;
         self.log(|| format!("{} is {role} for {service}", name(host)));
 
-        let before = self.hosts[host].roles.insert(service, role);
+        let before = self.hosts[host].roles.insert(service.clone(), role);
         if role == Role::Active && before != Some(Role::Active) {
             self.counts.activations += 1;
-            self.observer.on_activation();
+            self.with_observer(|observer, world| observer.on_activation(world, host, &service));
         }
+    }
+
+    /// Records the active/standby services that an agent's current tables give to its own host.
+    pub(super) fn record_choices(&mut self, host: usize) {
+        let machine = &mut self.hosts[host];
+        let Some(agent) = &machine.node else { return };
+
+        for service in &agent.configs.active().services {
+            let owner = agent.table(&service.name).and_then(|table| table.owner(0));
+            if service.mode == Mode::Single && owner.and_then(index) == Some(host) {
+                machine.chosen_for.insert(service.name.clone());
+            }
+        }
+    }
+
+    /// Forgets the choices for services that a host's new config does not have as active/standby.
+    pub(super) fn forget_former_choices(&mut self, host: usize) {
+        let machine = &mut self.hosts[host];
+        let Some(agent) = &machine.node else { return };
+
+        let config = agent.configs.active();
+        machine.chosen_for.retain(|name| {
+            let service = config.service(name);
+            service.is_some_and(|service| service.mode == Mode::Single)
+        });
     }
 
     /// Runs the `stopped` hooks of an agent that is about to exit.

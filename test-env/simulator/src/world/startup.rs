@@ -61,6 +61,7 @@ impl World {
         self.create_agent(host, node, configs, inherited);
 
         self.update_unknown_peers(host);
+        self.forget_former_choices(host);
         self.check_vip_in_use(host);
         self.follow_up(host);
         if needs_reload {

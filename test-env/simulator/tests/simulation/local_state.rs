@@ -29,7 +29,9 @@ fn pair_with(edit: impl FnOnce(&mut ClusterConfig)) -> World {
 #[test]
 fn files_with_local_features_are_valid() {
     for seed in 0..50 {
-        let mut config = Config::admin_from_seed(seed, None).with_local_features();
+        let mut config = Config::admin_from_seed(seed, None)
+            .with_random_features()
+            .with_local_features();
         config.local.tracks_link = true;
         // The simulator also gives `default` an `all_failed` that no file may.
         for service in &mut config.services {

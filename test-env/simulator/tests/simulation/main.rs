@@ -11,6 +11,7 @@ mod local_state;
 mod maintenance;
 mod moves;
 mod mutations;
+mod new_roles;
 mod overload;
 mod pairs;
 mod phases;
