@@ -6,7 +6,7 @@ use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, ServiceChange};
-use onemac_sim::fault::{Fault, Incarnation};
+use onemac_sim::fault::{AdminCommand, Fault, Incarnation};
 use onemac_sim::name::name;
 use onemac_sim::scenarios::{advance, config, converged_cluster, node};
 use onemac_sim::world::World;
@@ -165,4 +165,22 @@ fn resumed_agent_without_an_earlier_role_is_active_at_once() {
     world.start(1, Incarnation::Same);
     assert!(!node(&world, 1).agreed());
     assert_eq!(roles(&world), [Some(Standby), Some(Active)]);
+}
+
+/// ns1 still relays its former slices to ns0, so at first it is ready only for the others.
+#[test]
+fn service_moves_as_a_whole_right_after_its_first_handover() {
+    let mut config = cluster(3, ServiceChange::MadeSingle);
+    config.services[0].hosts.clear();
+    let mut world = converged_cluster(&config);
+
+    reload(&mut world, 0..3, NEW_FILE);
+    let is_active = |world: &World| roles(world)[0] == Some(Active);
+    assert_eq!(world.run(world.now + 1000 * MS, is_active), Ok(true));
+    advance(&mut world, 30);
+
+    let (host, command) = (0, AdminCommand::Drain);
+    world.inject_fault(Fault::Command { host, command });
+    advance(&mut world, 1000);
+    assert_eq!(roles(&world), [Standby, Active, Standby].map(Some));
 }

@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::{Action, Broken, Change, Event, Node, Phase};
 use crate::report::{Claims, Report, service_slices};
+use crate::service::Mode;
 use crate::slice_states::{self, ServiceSlices, SliceStates};
 use crate::slices::SliceSet;
 use crate::time::Time;
@@ -441,7 +442,13 @@ impl Node {
         let unclaimed = undecided
             .difference(claimed_by_peers)
             .difference(&next.accepted);
-        let outgoing = leaving.union(&unclaimed);
+
+        let outgoing = if self.would_split_single_service(service, leaving) {
+            next.accepted.union_with(leaving);
+            unclaimed
+        } else {
+            leaving.union(&unclaimed)
+        };
         if outgoing.is_empty() {
             return;
         }
@@ -469,6 +476,23 @@ impl Node {
                 next.accepted.insert(slice);
             }
         }
+    }
+
+    /// Returns whether the new owner of an active/standby service may still become ready for more of
+    /// the `leaving` slices. Handing over only some would make both hosts active.
+    fn would_split_single_service(&self, service: &str, leaving: &SliceSet) -> bool {
+        if leaving.is_empty() || self.handover.deadline.is_none() {
+            return false;
+        }
+
+        let mode = self.cluster.service(service).map(|service| &service.mode);
+        let owner = self.table(service).and_then(|table| table.owner(0));
+        let Some(report) = owner.and_then(|owner| self.live_report(owner)) else {
+            return false;
+        };
+
+        let unready = leaving.difference(service_slices(&report.ready, service));
+        matches!(mode, Some(Mode::Single { .. })) && !unready.is_empty()
     }
 
     /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different
