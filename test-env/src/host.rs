@@ -385,6 +385,11 @@ impl Host {
         agent.process.wait_exit(limit)
     }
 
+    /// Lets the next agent start at once, even if the last two were killed just after their start.
+    pub fn forget_short_runs(&self) {
+        let _ = fs::remove_file(self.run_dir().join("short-runs.json"));
+    }
+
     /// Kills the agent with SIGKILL, leaving its kernel state in place.
     pub fn kill_agent(&self) {
         self.programs.lock().agent = None;

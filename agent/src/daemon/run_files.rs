@@ -22,6 +22,7 @@ use crate::storage::checkpoint::{self, CheckpointFile};
 use crate::storage::generation_file::GenerationFile;
 use crate::storage::kernel_objects::Persisted;
 use crate::storage::recording::{Entry, Recorder};
+use crate::storage::short_runs;
 use crate::util::clock;
 use crate::util::error::Result;
 use crate::util::files;
@@ -147,6 +148,7 @@ pub fn remove(run_dir: &Path, all: bool) {
     let mut names = vec![checkpoint::FILE, active_config::FILE];
     if all {
         names.extend([OVERRIDES, SHARES, APPLIED]);
+        short_runs::clear(run_dir);
     }
 
     for name in names {

@@ -20,6 +20,8 @@ const FILE: &str = "short-runs.json";
 pub const SHORT_RUN: Duration = Duration::from_secs(3);
 /// The wait before a start that follows two short runs. It never grows.
 const DELAY: Duration = Duration::from_secs(5);
+/// So long after the last start, the peers have taken over, even if that start was slow.
+const SERIES_GAP: Duration = Duration::from_secs(60);
 
 #[derive(Serialize, Deserialize)]
 struct Series {
@@ -58,12 +60,9 @@ pub fn clear(run_dir: &Path) {
 }
 
 /// Returns how long a new agent must wait before it starts, if it has peers.
-pub fn remaining_delay(run_dir: &Path, now: Time) -> Duration {
+pub fn delay(run_dir: &Path, now: Time) -> Duration {
     match load(run_dir) {
-        Some(series) if series.runs >= 2 => {
-            let ended_by = series.last_started_at + SHORT_RUN;
-            DELAY.saturating_sub(now.since(ended_by))
-        }
+        Some(series) if series.runs >= 2 && now.since(series.last_started_at) < SERIES_GAP => DELAY,
         _ => Duration::ZERO,
     }
 }
@@ -80,7 +79,7 @@ mod tests {
     /// Starts an agent that is killed at once, and returns the wait for the next one.
     fn kill_at_start(run_dir: &Path, now: Time) -> Duration {
         std::mem::forget(Guard::begin(run_dir, now));
-        remaining_delay(run_dir, now)
+        delay(run_dir, now)
     }
 
     #[test]
@@ -91,8 +90,8 @@ mod tests {
         let delays = starts.map(|now| kill_at_start(dir.path(), now));
         assert_eq!(delays, [Duration::ZERO, DELAY, DELAY, DELAY]);
 
-        let much_later = starts[3] + SHORT_RUN + DELAY;
-        assert_eq!(remaining_delay(dir.path(), much_later), Duration::ZERO);
+        let much_later = starts[3] + SERIES_GAP;
+        assert_eq!(delay(dir.path(), much_later), Duration::ZERO);
     }
 
     #[test]

@@ -71,7 +71,7 @@ fn wait_after_crashes(run_dir: &Path) {
 }
 
 fn wait_after_short_runs(config: &Path, run_dir: &Path) {
-    let delay = short_runs::remaining_delay(run_dir, clock::now());
+    let delay = short_runs::delay(run_dir, clock::now());
     if delay.is_zero() || !has_peers(config, run_dir) {
         return;
     }
@@ -79,7 +79,7 @@ fn wait_after_short_runs(config: &Path, run_dir: &Path) {
     tracing::warn!(
         "the last two agents were killed just after their start, so this one waits {} s to let \
          the other hosts take over; look for the cause, such as a memory limit, in the system log",
-        delay.as_secs_f64().ceil()
+        delay.as_secs()
     );
     std::thread::sleep(delay);
 }

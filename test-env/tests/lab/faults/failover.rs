@@ -356,6 +356,7 @@ fn restart_after_kill_causes_no_duplicate_replies() -> Result<()> {
     let watch = prober(&lab).watch(EVERY)?;
     for _ in 0..3 {
         lab.host(3).kill_agent();
+        lab.host(3).forget_short_runs();
         lab.host(3).start_agent()?;
         lab.wait_settled()?;
     }

@@ -635,6 +635,7 @@ fn kill_after_file_has_changed(lab: &Lab, host: &Host, before: &Value) -> Result
     for (file, staged) in [("cluster: [".to_owned(), false), (more, true)] {
         std::fs::write(host.config_path(), file)?;
         host.kill_agent();
+        host.forget_short_runs();
         host.start_agent()?;
         wait_for(lab, "it to go on", || {
             let back = host.status()?;
@@ -653,6 +654,7 @@ fn kill_while_drained(lab: &Lab, host: &Host, before: &Value) -> Result<()> {
     ensure_output(host, 0, &["drain"], &[])?;
     lab.wait_settled()?;
     host.kill_agent();
+    host.forget_short_runs();
     host.start_agent()?;
     wait_for(lab, "it to be back", || {
         Ok(host.status().is_ok_and(|s| s["view"]["agreed"] == true))
