@@ -16,6 +16,10 @@ impl ArgumentMask {
         let mut entries = command.to_vec();
         entries.retain(|entry| entry.split_whitespace().count() > 1);
 
+        // coreutils doubles the backslashes in what it quotes.
+        let quoted: Vec<String> = entries.iter().map(|it| it.replace('\\', r"\\")).collect();
+        entries.extend(quoted);
+
         // One entry may be the beginning of another.
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.len()));
         ArgumentMask { entries }
@@ -48,5 +52,11 @@ mod tests {
         let masked = mask.apply(b"timeout: cannot run 'check -p4711' after 5 s");
         assert_eq!(masked, "timeout: cannot run 'check …' after 5 s".as_bytes());
         assert_eq!(mask.apply(b"check \xff-p4711"), b"check \xff-p4711");
+    }
+
+    #[test]
+    fn entry_with_an_escaped_backslash_is_masked() {
+        let mask = ArgumentMask::new(&[r"check -p47\11".to_owned()]);
+        assert_eq!(mask.apply(br"'check -p47\\11'"), "'check …'".as_bytes());
     }
 }

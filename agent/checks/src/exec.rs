@@ -439,16 +439,15 @@ struct CapturedOutput {
 impl CapturedOutput {
     fn add(&mut self, bytes: &[u8]) {
         self.total += bytes.len();
-        let bytes = &self.mask.apply(bytes);
-
-        if let Some(log) = &mut self.log {
-            log.add(bytes);
-        }
-
         let room = MAX_EXCERPT_LEN - self.first.len();
         self.first.extend(bytes.iter().take(room));
 
-        self.last.extend_from_slice(bytes);
+        let masked = self.mask.apply(bytes);
+        if let Some(log) = &mut self.log {
+            log.add(&masked);
+        }
+
+        self.last.extend(masked);
         let excess = self.last.len().saturating_sub(MAX_EXCERPT_LEN);
         self.last.drain(..excess);
     }
