@@ -139,7 +139,8 @@ impl Roles {
         }
     }
 
-    /// Returns this host's role in a service, or `None` if the service is not active/standby.
+    /// Returns this host's role in a service, or `None` if the service is not active/standby or is
+    /// still undecided.
     pub fn get(&self, service: &str) -> Option<Role> {
         self.current.get(service).map(|(role, _)| *role)
     }

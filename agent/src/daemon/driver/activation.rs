@@ -145,6 +145,9 @@ impl Driver {
         let hosts = new.config.hosts.iter().map(|host| host.gossip.ip());
         self.kernel
             .set_external_addresses(wanted.vips.clone(), hosts.collect());
+
+        // Other real servers count too, because they can need other sysctls. If the rules turn out
+        // to be the same, no transaction is sent.
         if wanted == previous {
             self.adopt(*new);
             return;
