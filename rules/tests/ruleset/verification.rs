@@ -75,7 +75,7 @@ fn verification_detects_each_kind_of_tampering() {
                  : 00:00:00:00:00:02 }"
                     .into(),
                 format!("{table}, set states"),
-                Some("elements { 4 : 0x000000000001 }"),
+                Some("elements { 4 : 00:00:00:00:00:01 }"),
                 Some("elements { 4 : 0x000000000002 }"),
             ),
             (

@@ -215,9 +215,8 @@ fn documented_times(addresses: usize, rate: f64) -> [u64; 2] {
 
     let mut cells = row.unwrap().split('|');
     [(); 2].map(|()| {
-        let (number, unit) = cells.next().unwrap().trim().split_once(' ').unwrap();
-        let unit_s = if unit == "min" { MINUTE } else { 1 };
-        number.parse::<u64>().unwrap() * unit_s
+        let seconds = cells.next().unwrap().trim().trim_end_matches(" s");
+        seconds.parse().unwrap()
     })
 }
 

@@ -30,8 +30,9 @@ codes! {
         "VIP traffic may not reach a host"
         "Hosts send each other probes addressed to the cluster MAC, and these do not arrive at a \
          host or are dropped there. If other hosts do receive them, they take over its clients, \
-         unless only an input rule of its firewall drops the probes. If no host does, clients may \
-         not reach the VIP at all."
+         unless only an input rule of its firewall drops the probes. The host keeps the services \
+         that no other can take, and the warning names them. If no host receives the probes, \
+         clients may not reach the VIP at all."
         "If the network cannot flood, as on VMware, Hyper-V and OpenStack, use `link: relay`. \
          Otherwise make sure that the switch floods traffic for the cluster MAC to every host's \
          port, and has not learned that address on one port. It learns it if another guest's \

@@ -20,10 +20,10 @@ codes! {
          reply. The warning counts slices, each of which stands for one or more clients. It does \
          not know the cause, and moves no clients. It ends when the host serves its share again \
          or is drained, or after a quarter of an hour with too few clients to tell."
-        "`onemac drain --host NAME` moves the clients to the other hosts, but test first if you \
-         can, because the tests need clients. Deal with any other warning about that host. Then \
-         run these commands there and on a healthy host, and compare. `onemac clients` lists \
-         addresses to use as CLIENT.\n\
+        "Run `onemac doctor` on that host. `onemac drain --host NAME` moves the clients to the \
+         other hosts, but test first if you can, because the tests need clients. If `doctor` finds \
+         nothing, deal with any other warning about that host. Then run these commands there and \
+         on a healthy host, and compare. `onemac clients` lists addresses to use as CLIENT.\n\
          - `ss -lntup` lacks the port: the server does not listen on it, although the check passes \
          on another.\n\
          - `tcpdump -ni INTERFACE port PORT` shows no requests: an ACL on the switch port or a \
