@@ -26,6 +26,9 @@ fn hold_down_grows_for_flapping_server() -> Result<()> {
             held = told["held_out_s"].as_u64().unwrap_or(0);
             Ok(told["healthy"] == false)
         })?;
+        // Otherwise the wait at the end of this round could pass before the slices have left.
+        wait_owned(&lab, "dns", &[1024, 0])?;
+
         // The server responds again immediately, but is still held down.
         flapping.start_nameserver()?;
         if pauses.last().is_none_or(|last| held > *last) && held > 0 {
