@@ -97,7 +97,8 @@ impl Condition {
                         hosts.join(", ")
                     }
                 ),
-                "compare the output of `onemac status` on those hosts",
+                "if those hosts have a different configuration, resolve that first; otherwise \
+                 compare the output of `onemac status` on them",
             ),
             Self::HostDown {
                 host,
@@ -336,8 +337,8 @@ pub(super) fn host_down_advice(partitioned: bool, serving: bool) -> &'static str
              between the hosts first"
         }
         (false, true) => {
-            "its clients have failed over to the remaining hosts; check the machine, its agent and \
-             its network (if the agent is running, the network is partitioned)"
+            "its clients fail over as soon as the remaining hosts agree; check the machine, its \
+             agent and its network (if the agent is running, the network is partitioned)"
         }
         (false, false) => "check that machine, its agent and its network",
     }
