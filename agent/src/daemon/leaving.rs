@@ -18,17 +18,15 @@ pub fn quorum_loss_warning(configs: &Configs, status: &Status) -> Option<Problem
         return None;
     }
 
-    // A host with another config takes over nothing, and does not count towards a quorum.
-    let start = configs.start_params();
     let stay = status
         .hosts
         .iter()
         .filter(|host| host.name != *me && host.alive)
-        .filter(|host| host.report.config == start.cluster.config)
         .filter(|host| !matches!(host.report.state, HostState::Leaving | HostState::Left))
         .map(|host| host.name.clone())
         .collect();
 
+    let start = configs.start_params();
     cost(start.partition, &start.cluster, me, &stay)
 }
 
