@@ -89,6 +89,14 @@ fn count_events(lab: &Lab, kind: &str) -> Result<usize> {
     Ok(count)
 }
 
+fn ensure_no_host_warns(lab: &Lab) -> Result<()> {
+    for host in lab.hosts() {
+        let status = host.status()?;
+        ensure!(!has_warning(&status, CODE), "{status}");
+    }
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn switch_acl_is_reported_across_restarts_and_moves_no_clients() -> Result<()> {
@@ -177,12 +185,7 @@ fn host_whose_clients_stay_away_is_watched_but_not_reported() -> Result<()> {
             })?;
         }
         sleep(CONFIRMATION_TIME);
-
-        for host in lab.hosts() {
-            let status = host.status()?;
-            ensure!(!has_warning(&status, CODE), "{status}");
-        }
-        Ok(())
+        ensure_no_host_warns(&lab)
     })
 }
 
@@ -210,11 +213,7 @@ fn cluster_that_grows_from_one_host_raises_no_warning() -> Result<()> {
     // A suspicion takes no longer than its confirmation.
     with_visitors(&lab, &client_v4(200), || {
         sleep(CONFIRMATION_TIME * 2);
-        for host in lab.hosts() {
-            let status = host.status()?;
-            ensure!(!has_warning(&status, CODE), "{status}");
-        }
-        Ok(())
+        ensure_no_host_warns(&lab)
     })
 }
 
