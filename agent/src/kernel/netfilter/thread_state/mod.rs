@@ -105,7 +105,14 @@ impl State {
                 lease,
                 ..wanted.clone()
             });
-            rules.install_in_batches(&ruleset)?;
+
+            // Nothing renews an inherited lease until this function returns, so leave it to the
+            // next check to read the rules back.
+            if lease.is_some() {
+                rules.replace_in_batches(&ruleset)?;
+            } else {
+                rules.install_in_batches(&ruleset)?;
+            }
         }
         xdp_filter.sync(&wanted);
 
