@@ -75,6 +75,7 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     {
         undo_service_change(&mut file.services, change);
     }
+    inherit_modes(&mut file.services);
 
     if let Some(relay) = config.relay {
         file.link = file::Link::Relay;
@@ -108,6 +109,16 @@ fn undo_service_change(services: &mut Vec<file::Service>, change: ServiceChange)
             service.mode = file::Mode::Shared;
             service.preempt = file::Service::default().preempt;
             service.hosts.clear();
+        }
+    }
+}
+
+/// Gives each follower the mode of the service that it follows, as the parser does.
+fn inherit_modes(services: &mut [file::Service]) {
+    for index in 0..services.len() {
+        let follows = services[index].follows.as_ref();
+        if let Some(leader) = services.iter().find(|it| Some(&it.name) == follows) {
+            services[index].mode = leader.mode;
         }
     }
 }

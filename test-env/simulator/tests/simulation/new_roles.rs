@@ -12,6 +12,7 @@ use onemac_sim::scenarios::{advance, config, converged_cluster, node};
 use onemac_sim::world::World;
 
 const DATABASE: &str = "database";
+const FOLLOWER: &str = "backup";
 const CHANGES: [ServiceChange; 2] = [ServiceChange::Added, ServiceChange::MadeSingle];
 /// The numbers of the files without and with the change.
 const OLD_FILE: u8 = 0;
@@ -41,8 +42,12 @@ fn reload(world: &mut World, hosts: impl IntoIterator<Item = usize>, file: u8) {
 
 /// Returns each running agent's role in the database.
 fn roles(world: &World) -> Vec<Option<Role>> {
+    roles_in(world, DATABASE)
+}
+
+fn roles_in(world: &World, service: &str) -> Vec<Option<Role>> {
     let agents = world.hosts.iter().filter_map(|host| host.node.as_ref());
-    agents.map(|agent| agent.role(DATABASE)).collect()
+    agents.map(|agent| agent.role(service)).collect()
 }
 
 /// Lets the cluster settle, and asserts that the last host is active and no other one ever was.
@@ -167,20 +172,36 @@ fn resumed_agent_without_an_earlier_role_is_active_at_once() {
     assert_eq!(roles(&world), [Some(Standby), Some(Active)]);
 }
 
-/// ns1 still relays its former slices to ns0, so at first it is ready only for the others.
+/// ns1 still relays its former slices to ns0, so at first it is ready only for the others. The drain
+/// comes at every stage of that first handover. The world itself checks the database's roles.
 #[test]
-fn service_moves_as_a_whole_right_after_its_first_handover() {
+fn service_and_its_follower_move_as_a_whole_during_their_first_handover() {
     let mut config = cluster(3, ServiceChange::MadeSingle);
     config.services[0].hosts.clear();
-    let mut world = converged_cluster(&config);
+    let follower = Service {
+        mode: Mode::Follows(DATABASE.into()),
+        ..Service::shared(FOLLOWER)
+    };
+    config.services.insert(1, follower);
 
-    reload(&mut world, 0..3, NEW_FILE);
-    let is_active = |world: &World| roles(world)[0] == Some(Active);
-    assert_eq!(world.run(world.now + 1000 * MS, is_active), Ok(true));
-    advance(&mut world, 30);
+    let has_two_active_followers = |world: &World| {
+        let roles = roles_in(world, FOLLOWER);
+        roles.iter().filter(|role| **role == Some(Active)).count() > 1
+    };
 
-    let (host, command) = (0, AdminCommand::Drain);
-    world.inject_fault(Fault::Command { host, command });
-    advance(&mut world, 1000);
-    assert_eq!(roles(&world), [Standby, Active, Standby].map(Some));
+    for delay_ms in (0..200).step_by(2) {
+        let mut world = converged_cluster(&config);
+        reload(&mut world, 0..3, NEW_FILE);
+        advance(&mut world, delay_ms);
+
+        let (host, command) = (0, AdminCommand::Drain);
+        world.inject_fault(Fault::Command { host, command });
+        let outcome = world.run(world.now + 1000 * MS, has_two_active_followers);
+        assert_eq!(outcome, Ok(false), "after {delay_ms} ms");
+
+        for service in [DATABASE, FOLLOWER] {
+            let expected = [Standby, Active, Standby].map(Some);
+            assert_eq!(roles_in(&world, service), expected, "after {delay_ms} ms");
+        }
+    }
 }

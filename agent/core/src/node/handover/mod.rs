@@ -481,18 +481,24 @@ impl Node {
     /// Returns whether the new owner of an active/standby service may still become ready for more of
     /// the `leaving` slices. Handing over only some would make both hosts active.
     fn would_split_single_service(&self, service: &str, leaving: &SliceSet) -> bool {
-        if leaving.is_empty() || self.handover.deadline.is_none() {
+        if leaving.is_empty() || self.handover.deadline.is_none() || !self.is_single(service) {
             return false;
         }
 
-        let mode = self.cluster.service(service).map(|service| &service.mode);
         let owner = self.table(service).and_then(|table| table.owner(0));
         let Some(report) = owner.and_then(|owner| self.live_report(owner)) else {
             return false;
         };
 
         let unready = leaving.difference(service_slices(&report.ready, service));
-        matches!(mode, Some(Mode::Single { .. })) && !unready.is_empty()
+        !unready.is_empty()
+    }
+
+    /// Returns whether a service, or the one that it follows, is active/standby.
+    fn is_single(&self, service: &str) -> bool {
+        let service = self.cluster.service(service);
+        let leader = service.map(|service| service.leader(&self.cluster));
+        leader.is_some_and(|leader| matches!(leader.mode, Mode::Single { .. }))
     }
 
     /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different
