@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, Plan, ensure_on_time, known_phrase};
+use onemac_test_env::{Direction, Host, Lab, Plan, TrafficClass, ensure_on_time, known_phrase};
 
 use super::{LEASE, PATIENCE, SCALED_TIMING, clients, plan, wait_served_by};
 
@@ -39,10 +39,22 @@ fn healthy_host_keeps_its_lease() -> Result<()> {
         let (healthy, crashing) = (lab.host(1), lab.host(2));
         let incarnation = healthy.incarnation()?;
 
+        // Each run ends before it has acknowledged a heartbeat. The loss makes that independent of
+        // how fast the test is.
+        crashing.kill_agent();
+        let switch = lab.switch();
+        switch.inject_loss(
+            &crashing.port(),
+            Direction::To,
+            TrafficClass::AgentMessages,
+            100,
+        )?;
+
         let start = Instant::now();
         while start.elapsed() < LEASE * 5 {
             replace_agent(crashing)?;
         }
+        switch.clear_loss()?;
         ensure_on_time!(healthy.incarnation()? == incarnation, "h1 lost its lease");
 
         let waits = count_waits(crashing);
