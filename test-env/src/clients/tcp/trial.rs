@@ -11,6 +11,7 @@ use anyhow::{Result, ensure};
 use super::connection::CloseReason;
 use super::{AttemptLog, ConnectionGenerator, ConnectionPool, Load, Phase, Report};
 use crate::clients::dns::{Counts, Dnsperf};
+use crate::known_phrase;
 use crate::lab::{Lab, Plan};
 use crate::moves::{CompletedOperation, Kind, Operation, Operator, Script};
 
@@ -47,6 +48,8 @@ pub struct Row {
     pub broken: usize,
     /// Longest wait for an echo on any connection.
     pub longest_gap: Duration,
+    /// Number of leases that have expired since the hosts started.
+    pub expired_leases: usize,
     /// The connections that were opened during the operation.
     pub newcomers: AttemptLog,
     /// State of the long-lived connections after the operation.
@@ -138,6 +141,7 @@ pub fn run_operations(
             done,
             broken: lost.saturating_sub(broken),
             longest_gap,
+            expired_leases: count_expired_leases(&lab),
             newcomers,
             report,
         };
@@ -150,6 +154,12 @@ pub fn run_operations(
         eprintln!("{}", lab.report());
     }
     Ok(report)
+}
+
+fn count_expired_leases(lab: &Lab) -> usize {
+    let phrase = known_phrase("the lease expired because");
+    let logs = lab.hosts().iter().map(|host| host.agent_log(10_000));
+    logs.map(|log| log.matches(phrase).count()).sum()
 }
 
 /// Starts the servers and agents of a lab, then starts the traffic and lets it run briefly.

@@ -14,7 +14,7 @@ use onemac_test_env::{Plan, ensure_on_time};
 const DEFAULT_LEASE: Duration = Duration::from_millis(800);
 
 /// Retransmissions are allowed, because User Mode Linux can take longer than TCP's shortest timeout
-/// to deliver a segment. A stall that costs the lease holds every connection up for longer than that.
+/// to deliver a segment.
 fn ensure_no_stall(row: &Row) -> Result<()> {
     let when = row.done.operation.to_string();
     ensure!(row.broken == 0, "{when}: connections broke: {}", row.report);
@@ -52,6 +52,8 @@ fn drain_and_resume_lose_nothing_with_the_default_lease() -> Result<()> {
     retry_on_disturbance(|| {
         let report = trial::run_operations(&plan, &script, traffic, |row| {
             eprintln!("{row}");
+            ensure_on_time!(row.expired_leases == 0, "a lease has expired");
+
             if is_user_mode_linux {
                 ensure_no_stall(row)
             } else {
