@@ -158,7 +158,12 @@ impl Roles {
             .retain(|service| serves(service) && !is_only_active_host(agent, service));
 
         let mut transitions = self.assign(config, |service, before| {
-            if serves(&service.name) {
+            // The slices may arrive in several steps, and the previous host is active until it has
+            // released the last of them.
+            let may_be_active =
+                || before == Some(Role::Active) || !peer_holds(agent, &service.name);
+
+            if serves(&service.name) && may_be_active() {
                 Role::Active
             } else if matches!(agent.state(), HostState::Leaving | HostState::Left) {
                 Role::Stopped
@@ -317,19 +322,19 @@ fn has_health_fault(agent: &Agent, service: &Service, before: Option<Role>) -> b
 /// Returns whether the hosts agree that this host is active for a service, and every peer has
 /// released its slices.
 fn is_only_active_host(agent: &Agent, service: &str) -> bool {
-    let me = agent.configs.me.name.as_str();
-
     // The host that is about to step down is still active for a moment.
-    if !agent.agreed() || !is_named_by_table(agent, service) {
-        return false;
-    }
+    agent.agreed() && is_named_by_table(agent, service) && !peer_holds(agent, service)
+}
 
+/// Returns whether a live peer claims any slice of a service.
+fn peer_holds(agent: &Agent, service: &str) -> bool {
+    let me = agent.configs.me.name.as_str();
     let hosts = &agent.configs.active().hosts;
     hosts
         .iter()
         .filter(|host| host.name != me)
         .filter_map(|host| agent.live_report(&host.name))
-        .all(|report| !holds(&report.claims, service))
+        .any(|report| holds(&report.claims, service))
 }
 
 /// Returns the hooks for `role`. One that also covers the role `before` runs only with `repeat`.

@@ -172,10 +172,10 @@ fn resumed_agent_without_an_earlier_role_is_active_at_once() {
     assert_eq!(roles(&world), [Some(Standby), Some(Active)]);
 }
 
-/// ns1 still relays its former slices to ns0, so at first it is ready only for the others. The drain
-/// comes at every stage of that first handover. The world itself checks the database's roles.
+/// The slices come from three hosts, so ns0 gets them in several steps. The drain comes at every stage
+/// of that, and ns1 can then take some slices before ns0 has released the others.
 #[test]
-fn service_and_its_follower_move_as_a_whole_during_their_first_handover() {
+fn drain_during_the_first_handover_never_makes_two_hosts_active() {
     let mut config = cluster(3, ServiceChange::MadeSingle);
     config.services[0].hosts.clear();
     let follower = Service {
@@ -184,24 +184,38 @@ fn service_and_its_follower_move_as_a_whole_during_their_first_handover() {
     };
     config.services.insert(1, follower);
 
-    let has_two_active_followers = |world: &World| {
-        let roles = roles_in(world, FOLLOWER);
-        roles.iter().filter(|role| **role == Some(Active)).count() > 1
-    };
+    for slow_ms in [1, 5, 20] {
+        for delay_ms in 0..200 {
+            let mut world = converged_cluster(&config);
+            for host in 0..3 {
+                let refuses = 0;
+                world.inject_fault(Fault::Kernel {
+                    host,
+                    slow_ms,
+                    refuses,
+                });
+            }
 
-    for delay_ms in (0..200).step_by(2) {
-        let mut world = converged_cluster(&config);
-        reload(&mut world, 0..3, NEW_FILE);
-        advance(&mut world, delay_ms);
+            reload(&mut world, 0..3, NEW_FILE);
+            advance(&mut world, delay_ms);
+            let (host, command) = (0, AdminCommand::Drain);
+            world.inject_fault(Fault::Command { host, command });
 
-        let (host, command) = (0, AdminCommand::Drain);
-        world.inject_fault(Fault::Command { host, command });
-        let outcome = world.run(world.now + 1000 * MS, has_two_active_followers);
-        assert_eq!(outcome, Ok(false), "after {delay_ms} ms");
+            // The world itself checks the roles in the database.
+            let case = format!("drain after {delay_ms} ms, commits of up to {slow_ms} ms");
+            let outcome = world.run(world.now + 1000 * MS, has_two_active_followers);
+            assert_eq!(outcome, Ok(false), "{case}");
 
-        for service in [DATABASE, FOLLOWER] {
-            let expected = [Standby, Active, Standby].map(Some);
-            assert_eq!(roles_in(&world, service), expected, "after {delay_ms} ms");
+            // Without preemption, the host that still holds slices may keep the service.
+            let allowed = [[Standby, Active, Standby], [Standby, Standby, Active]];
+            let is_allowed = allowed.iter().any(|it| roles(&world) == it.map(Some));
+            assert!(is_allowed, "{case}: {:?}", roles(&world));
+            assert_eq!(roles_in(&world, FOLLOWER), roles(&world), "{case}");
         }
     }
+}
+
+fn has_two_active_followers(world: &World) -> bool {
+    let roles = roles_in(world, FOLLOWER);
+    roles.iter().filter(|role| **role == Some(Active)).count() > 1
 }

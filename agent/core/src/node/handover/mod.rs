@@ -16,7 +16,6 @@ use serde::Serialize;
 
 use super::{Action, Broken, Change, Event, Node, Phase};
 use crate::report::{Claims, Report, service_slices};
-use crate::service::Mode;
 use crate::slice_states::{self, ServiceSlices, SliceStates};
 use crate::slices::SliceSet;
 use crate::time::Time;
@@ -442,13 +441,7 @@ impl Node {
         let unclaimed = undecided
             .difference(claimed_by_peers)
             .difference(&next.accepted);
-
-        let outgoing = if self.would_split_single_service(service, leaving) {
-            next.accepted.union_with(leaving);
-            unclaimed
-        } else {
-            leaving.union(&unclaimed)
-        };
+        let outgoing = leaving.union(&unclaimed);
         if outgoing.is_empty() {
             return;
         }
@@ -476,29 +469,6 @@ impl Node {
                 next.accepted.insert(slice);
             }
         }
-    }
-
-    /// Returns whether the new owner of an active/standby service may still become ready for more of
-    /// the `leaving` slices. Handing over only some would make both hosts active.
-    fn would_split_single_service(&self, service: &str, leaving: &SliceSet) -> bool {
-        if leaving.is_empty() || self.handover.deadline.is_none() || !self.is_single(service) {
-            return false;
-        }
-
-        let owner = self.table(service).and_then(|table| table.owner(0));
-        let Some(report) = owner.and_then(|owner| self.live_report(owner)) else {
-            return false;
-        };
-
-        let unready = leaving.difference(service_slices(&report.ready, service));
-        !unready.is_empty()
-    }
-
-    /// Returns whether a service, or the one that it follows, is active/standby.
-    fn is_single(&self, service: &str) -> bool {
-        let service = self.cluster.service(service);
-        let leader = service.map(|service| service.leader(&self.cluster));
-        leader.is_some_and(|leader| matches!(leader.mode, Mode::Single { .. }))
     }
 
     /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different
