@@ -176,14 +176,18 @@ impl Kernel {
         }
         let (netfilter, leftover, commits) = installed?;
 
+        let checked_vips = wanted.vips.clone();
+        let base = packet_path::Base::new(&service, &interfaces.macvlan, &interfaces.gateway);
+        let path = PacketPath::new(wanted, configured_name, service, base);
+
         let kernel = Kernel {
             links,
             netfilter,
             sysctls: Mutex::new(sysctls),
             gate,
             xdp,
-            checked_vips: Mutex::new(wanted.vips.clone()),
-            path: tokio::sync::Mutex::new(PacketPath::new(wanted, configured_name, service)),
+            checked_vips: Mutex::new(checked_vips),
+            path: tokio::sync::Mutex::new(path),
             service_routes: tokio::sync::Mutex::new(service_routes),
             has_service_routes: AtomicBool::new(false),
             external: watch::Sender::new(external),

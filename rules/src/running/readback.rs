@@ -9,7 +9,7 @@ use super::renewal;
 use crate::{
     desired::{
         EGRESS, HOLDERS, HOSTS, LEASE, Lease, RELAYING_HOSTS, RELAYS, REMOTE_CONNECTIONS4,
-        REMOTE_CONNECTIONS6, Route, SLICES, Service, SliceState, Token, kind_and_service,
+        REMOTE_CONNECTIONS6, Route, SLICES, STATES, Service, SliceState, Token, kind_and_service,
     },
     model::{Family, MacAddr},
     netlink::{Error, Netfilter, Socket, TableId, keys, read},
@@ -33,6 +33,8 @@ pub struct ReadBack {
     pub lease: Option<Lease>,
     /// The token that the rules use to recognise renewal frames.
     pub token: Option<Token>,
+    /// Whether the table has the maps that the rules use for slices. That of release 0.9.0 does not.
+    pub has_state_maps: bool,
 }
 
 impl Netfilter {
@@ -59,6 +61,7 @@ fn read_back(socket: &mut Socket, table: TableId<'_>) -> Result<Option<ReadBack>
         relaying: BTreeSet::new(),
         lease: None,
         token: None,
+        has_state_maps: false,
     };
     let sets = read::sets(socket, table)?;
     for set in &sets {
@@ -104,6 +107,7 @@ impl ReadBack {
             }
         }
 
+        self.has_state_maps |= kind == STATES;
         if kind == SLICES {
             let states = slices(socket, table, &Service::catch_all(service, false))?;
             self.services.insert(service.to_owned(), states);

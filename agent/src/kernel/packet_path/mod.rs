@@ -52,8 +52,7 @@ pub(super) struct PacketPath {
     pub base: Option<Base>,
     /// Whether the rules have been regenerated since the interface's XDP program was last checked.
     needs_xdp_check: bool,
-    /// Whether the rules were just replaced, in which case the netfilter thread verifies them on
-    /// its own.
+    /// Whether the rules were just replaced, in which case a later check verifies them.
     pub rules_replaced: bool,
     /// Whether an interface has been removed since the rules were last checked. The kernel may have
     /// deleted its chains, even if it is back and looks the same.
@@ -88,6 +87,22 @@ pub(super) struct Base {
     pub gateway: Option<(MacAddr, u32)>,
 }
 
+impl Base {
+    pub fn new(
+        service: &ServiceInterface,
+        macvlan: &Interface,
+        gateway: &Option<GatewayInterface>,
+    ) -> Self {
+        Base {
+            service_index: service.index,
+            service_name: service.name.clone(),
+            service_mac: service.mac,
+            macvlan_index: macvlan.index,
+            gateway: gateway_identity(gateway),
+        }
+    }
+}
+
 /// The macvlan that has the real servers' gateway addresses, and the interface below it.
 pub(super) struct GatewayInterface {
     parent: ServiceInterface,
@@ -117,15 +132,21 @@ pub struct PathState {
 }
 
 impl PacketPath {
-    pub fn new(wanted: DesiredState, configured_name: String, service: ServiceInterface) -> Self {
+    /// Describes a path whose rules have just been installed for `base`.
+    pub fn new(
+        wanted: DesiredState,
+        configured_name: String,
+        service: ServiceInterface,
+        base: Base,
+    ) -> Self {
         PacketPath {
             guests: GuestForwarding::new(&wanted),
             wanted,
             configured_name,
             service,
-            base: None,
-            needs_xdp_check: false,
-            rules_replaced: false,
+            base: Some(base),
+            needs_xdp_check: true,
+            rules_replaced: true,
             may_lack_chains: false,
             torn_down: false,
             rule_repairs: 0,
@@ -246,14 +267,7 @@ impl Kernel {
         gateway: &Option<GatewayInterface>,
         host_addresses: &[HostAddress],
     ) -> Result<()> {
-        let base = Base {
-            service_index: service.index,
-            service_name: service.name.clone(),
-            service_mac: service.mac,
-            macvlan_index: macvlan.index,
-            gateway: gateway_identity(gateway),
-        };
-
+        let base = Base::new(&service, macvlan, gateway);
         if path.base.as_ref() != Some(&base) {
             self.regenerate_rules(path, &service, macvlan).await?;
             path.base = Some(base);

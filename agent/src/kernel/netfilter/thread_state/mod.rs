@@ -85,9 +85,9 @@ impl State {
         look_up_interfaces(&mut wanted.addresses);
 
         let previous = if take_over { rules.read_back()? } else { None };
-        let had_lease = previous
+        let may_match = previous
             .as_ref()
-            .is_some_and(|previous| previous.lease.is_some());
+            .is_some_and(|previous| previous.lease.is_some() && previous.has_state_maps);
         wanted.token = previous
             .as_ref()
             .and_then(reusable_token)
@@ -99,7 +99,7 @@ impl State {
         let lease_until = leftover.lease_until;
 
         // Leave the rules untouched if they already match.
-        if !had_lease || !rules.verify(&ruleset(&wanted))?.is_empty() {
+        if !may_match || !rules.verify(&ruleset(&wanted))?.is_empty() {
             let lease = lease_until.and_then(lease::remaining_lease);
             let ruleset = ruleset(&DesiredState {
                 lease,
