@@ -158,10 +158,10 @@ impl Roles {
             .retain(|service| serves(service) && !is_only_active_host(agent, service));
 
         let mut transitions = self.assign(config, |service, before| {
-            // The slices may arrive in several steps, and the previous host is active until it has
+            // The slices may move in several steps, and the previous host is active until it has
             // released the last of them.
             let may_be_active =
-                || before == Some(Role::Active) || !peer_holds(agent, &service.name);
+                || before == Some(Role::Active) || holds_all(&claims, config, &service.name);
 
             if serves(&service.name) && may_be_active() {
                 Role::Active
@@ -300,8 +300,12 @@ pub(crate) fn single_services(config: &ClusterConfig) -> BTreeSet<String> {
 
 /// Returns whether this host claims all slices of a service, and its table gives them to it.
 pub(crate) fn is_sole_owner(agent: &Agent, service: &str) -> bool {
-    let claimed = agent.own_claims().get(service).map_or(0, SliceSet::len);
-    claimed == agent.configs.active().slices && is_named_by_table(agent, service)
+    let config = agent.configs.active();
+    holds_all(&agent.own_claims(), config, service) && is_named_by_table(agent, service)
+}
+
+fn holds_all(claims: &Claims, config: &ClusterConfig, service: &str) -> bool {
+    claims.get(service).map_or(0, SliceSet::len) == config.slices
 }
 
 fn is_named_by_table(agent: &Agent, service: &str) -> bool {
@@ -322,19 +326,19 @@ fn has_health_fault(agent: &Agent, service: &Service, before: Option<Role>) -> b
 /// Returns whether the hosts agree that this host is active for a service, and every peer has
 /// released its slices.
 fn is_only_active_host(agent: &Agent, service: &str) -> bool {
-    // The host that is about to step down is still active for a moment.
-    agent.agreed() && is_named_by_table(agent, service) && !peer_holds(agent, service)
-}
-
-/// Returns whether a live peer claims any slice of a service.
-fn peer_holds(agent: &Agent, service: &str) -> bool {
     let me = agent.configs.me.name.as_str();
+
+    // The host that is about to step down is still active for a moment.
+    if !agent.agreed() || !is_named_by_table(agent, service) {
+        return false;
+    }
+
     let hosts = &agent.configs.active().hosts;
     hosts
         .iter()
         .filter(|host| host.name != me)
         .filter_map(|host| agent.live_report(&host.name))
-        .any(|report| holds(&report.claims, service))
+        .all(|report| !holds(&report.claims, service))
 }
 
 /// Returns the hooks for `role`. One that also covers the role `before` runs only with `repeat`.
