@@ -39,6 +39,10 @@ fn healthy_host_keeps_its_lease() -> Result<()> {
         let (healthy, crashing) = (lab.host(1), lab.host(2));
         let incarnation = healthy.incarnation()?;
 
+        // A host that receives no frames at all knows that it is isolated, and limits no lease.
+        let clients = clients(&lab);
+        let traffic = clients.watch(Duration::from_millis(20))?;
+
         // Each run ends before it has acknowledged a heartbeat. The loss makes that independent of
         // how fast the test is.
         crashing.kill_agent();
@@ -55,11 +59,12 @@ fn healthy_host_keeps_its_lease() -> Result<()> {
             replace_agent(crashing)?;
         }
         switch.clear_loss()?;
+        traffic.stop()?;
         ensure_on_time!(healthy.incarnation()? == incarnation, "h1 lost its lease");
 
         let waits = count_waits(crashing);
         ensure!(waits > 0, "no start was delayed");
-        wait_served_by(&lab, &[1, 2], &clients(&lab))?;
+        wait_served_by(&lab, &[1, 2], &clients)?;
 
         // The agent that has lasted ends the series.
         sleep(SHORT_RUN);
