@@ -153,15 +153,17 @@ impl Roles {
         // A joining host has no lease, although it claims its old slices until its kernel has
         // dropped them.
         let serves = |service: &str| holds(&claims, service) && agent.state() != HostState::Joining;
+        let has_all_slices = |service: &str| holds_all(&claims, config, service);
 
+        let is_chosen =
+            |service: &str| has_all_slices(service) && is_only_active_host(agent, service);
         self.undecided
-            .retain(|service| serves(service) && !is_only_active_host(agent, service));
+            .retain(|service| serves(service) && !is_chosen(service));
 
         let mut transitions = self.assign(config, |service, before| {
             // The slices may move in several steps, and the previous host is active until it has
             // released the last of them.
-            let may_be_active =
-                || before == Some(Role::Active) || holds_all(&claims, config, &service.name);
+            let may_be_active = || before == Some(Role::Active) || has_all_slices(&service.name);
 
             if serves(&service.name) && may_be_active() {
                 Role::Active

@@ -40,6 +40,16 @@ fn reload(world: &mut World, hosts: impl IntoIterator<Item = usize>, file: u8) {
     }
 }
 
+fn slow_down_kernels(world: &mut World, slow_ms: u64) {
+    for host in 0..world.hosts.len() {
+        world.inject_fault(Fault::Kernel {
+            host,
+            slow_ms,
+            refuses: 0,
+        });
+    }
+}
+
 /// Returns each running agent's role in the database.
 fn roles(world: &World) -> Vec<Option<Role>> {
     roles_in(world, DATABASE)
@@ -69,6 +79,20 @@ fn new_service_promotes_only_its_own_host() {
             reload(&mut world, 0..hosts, NEW_FILE);
             assert_only_last_host_becomes_active(&mut world);
         }
+    }
+}
+
+/// Its `standby` hooks would stop a server that has clients.
+#[test]
+fn chosen_host_is_no_standby_while_it_gathers_the_slices() {
+    for slow_ms in 1..20 {
+        let mut world = converged_cluster(&cluster(4, ServiceChange::MadeSingle));
+        slow_down_kernels(&mut world, slow_ms);
+        reload(&mut world, 0..4, NEW_FILE);
+
+        let has_role = |world: &World| roles(world)[3].is_some();
+        assert_eq!(world.run(world.now + 4000 * MS, has_role), Ok(true));
+        assert_eq!(roles(&world)[3], Some(Active), "commits of {slow_ms} ms");
     }
 }
 
@@ -187,14 +211,7 @@ fn drain_during_the_first_handover_never_makes_two_hosts_active() {
     for slow_ms in [1, 5, 20] {
         for delay_ms in 0..200 {
             let mut world = converged_cluster(&config);
-            for host in 0..3 {
-                let refuses = 0;
-                world.inject_fault(Fault::Kernel {
-                    host,
-                    slow_ms,
-                    refuses,
-                });
-            }
+            slow_down_kernels(&mut world, slow_ms);
 
             reload(&mut world, 0..3, NEW_FILE);
             advance(&mut world, delay_ms);
