@@ -71,6 +71,13 @@ fn rejects_foreign_interface_named_onemac0() -> Result<()> {
     let host = lab.host(1);
     host.netns()
         .ip("link add onemac0 type veth peer name other\nlink set onemac0 up")?;
+
+    // Linux 6.1 can take a second to update a new interface's operational state.
+    lab.wait_until("the interface has no carrier", PATIENCE, || {
+        let link = host.netns().ip("link show onemac0")?;
+        Ok(link.contains("NO-CARRIER"))
+    })?;
+
     let before = host.netns().run("ip", &["link"])?;
     host.start_agent()?;
     let status = host.wait_agent_exit(PATIENCE)?;
