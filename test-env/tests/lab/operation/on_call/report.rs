@@ -9,10 +9,14 @@ use onemac_test_env::Host;
 use super::{run, wait_for_events};
 use crate::director::deploys::site;
 
+// The test needs the checks' output in the events. On a slow machine, the default timeout would
+// kill them before they print it.
 const FAILING_SERVICE: &str = "  - { name: app, ports: [81], check: { type: exec, \
+                               interval: 2s, timeout: 2s, \
                                command: [/bin/ls, /hidden-argument] } } # hidden-comment\n";
 /// Its check prints a word that is not in the config.
 const ECHOING_SERVICE: &str = "  - { name: api, ports: [82], check: { type: exec, \
+                               interval: 2s, timeout: 2s, \
                                command: [/bin/sh, -c, 'echo neddih | rev; false'] } }\n";
 
 fn write_report(host: &Host, name: &str) -> Result<String> {
