@@ -138,9 +138,10 @@ fn redis_clients_survive_a_returning_peer_and_learn_of_a_shutdown() -> Result<()
 fn mariadb_releases_the_lock_of_a_closed_connection() -> Result<()> {
     const SETUP: &str =
         "create database app;\ncreate table app.t (n int);\ninsert into app.t values (0);\n";
+    // By default, the buffer pool reserves more address space than User Mode Linux has.
     const SERVER: &str = "mkdir /run/data; mariadbd --no-defaults --user=root --datadir=/run/data \
         --socket=/run/socket --skip-grant-tables --skip-name-resolve --innodb-log-file-size=8M \
-        --init-file=$DIR/config";
+        --loose-innodb-buffer-pool-size-max=128M --init-file=$DIR/config";
 
     let lab = Lab::build(&plan(2, "unicast", "drain_timeout: 2s", ""))?;
     let _mariadb = serve(&lab, lab.neighbour(), 3306, SETUP, SERVER)?;
