@@ -73,6 +73,25 @@ impl Netns {
     pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
         command::run_command(self.command(program).args(args))
     }
+
+    /// Reads one of an interface's statistics, such as `tx_packets`.
+    ///
+    /// # Errors
+    /// Returns an error if there is no such interface or counter.
+    pub fn interface_counter(&self, interface: &str, counter: &str) -> Result<u64> {
+        let file = format!("/sys/class/net/{interface}/statistics/{counter}");
+        Ok(self.run("cat", &[&file])?.trim().parse()?)
+    }
+
+    /// Returns the ID of the XDP program on an interface, if it has one.
+    ///
+    /// # Errors
+    /// Returns an error if there is no such interface.
+    pub fn xdp_program(&self, interface: &str) -> Result<Option<u64>> {
+        let listing = self.run("ip", &["-j", "link", "show", interface])?;
+        let links: serde_json::Value = serde_json::from_str(&listing)?;
+        Ok(links[0]["xdp"]["prog"]["id"].as_u64())
+    }
 }
 
 impl Deref for Netns {

@@ -7,11 +7,9 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::{Host, Lab, Plan};
 
-/// Returns the ID of the XDP program on the service interface, as reported by `ip`.
+/// Returns the ID of the XDP program on the service interface.
 fn program(host: &Host) -> Result<Option<u64>> {
-    let links: serde_json::Value =
-        serde_json::from_str(&host.netns().run("ip", &["-j", "link", "show", "eth0"])?)?;
-    Ok(links[0]["xdp"]["prog"]["id"].as_u64())
+    host.netns().xdp_program("eth0")
 }
 
 fn dropped(host: &Host) -> Result<u64> {

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::errno::Errno;
 use nix::libc;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use onemac_test_env::client_v4;
 use openssl::ssl::{Ssl, SslContext, SslMethod, SslStream};
 use socket2::{Domain, Socket, Type};
@@ -58,6 +59,15 @@ impl Workload {
             Self::TlsDownload => "1 MB download over TLS",
             Self::FastDownload => "1 MB download by a fast client",
         }
+    }
+
+    pub fn is_download(self) -> bool {
+        !matches!(self, Self::KeepAlive | Self::NewConnection)
+    }
+
+    /// Whether the clients receive many segments at once, as GRO delivers them on a fast link.
+    pub fn merges_segments(self) -> bool {
+        matches!(self, Self::FastDownload)
     }
 }
 
@@ -139,9 +149,8 @@ impl Clients {
         match workload {
             Workload::KeepAlive => self.reuse_connections(),
             Workload::NewConnection => self.open_connections(),
-            Workload::Download => download_slowly(self.one_per_server()),
-            Workload::TlsDownload => download_slowly(self.with_tls.iter_mut().collect()),
-            Workload::FastDownload => download_quickly(self.one_per_server()),
+            Workload::Download | Workload::FastDownload => download(self.one_per_server()),
+            Workload::TlsDownload => download(self.with_tls.iter_mut().collect()),
         }
     }
 
@@ -172,31 +181,27 @@ impl Clients {
     }
 }
 
-fn download_slowly(mut streams: Vec<&mut impl Connection>) -> Result<usize> {
-    // Below the low-water mark, Linux acknowledges every second segment, as a client behind a
-    // slower link does. Those acknowledgements are what every host has to receive.
+fn download(mut streams: Vec<&mut impl Connection>) -> Result<usize> {
+    // These clients share a CPU with the servers, so they cannot read data as it arrives, and Linux
+    // would delay their acknowledgements. It does not do that below the low-water mark.
     for stream in &mut streams {
         set_low_water_mark(stream.socket(), DOWNLOAD.size)?;
         request(stream, DOWNLOAD, "keep-alive")?;
     }
 
     for stream in &mut streams {
-        stream.socket().peek(&mut [0])?;
+        wait_for_low_water_mark(stream.socket())?;
         set_low_water_mark(stream.socket(), 1)?;
         read_reply(stream, DOWNLOAD)?;
     }
     Ok(streams.len())
 }
 
-/// Without a low-water mark, Linux acknowledges many segments at once.
-fn download_quickly(mut streams: Vec<&mut TcpStream>) -> Result<usize> {
-    for stream in &mut streams {
-        request(stream, DOWNLOAD, "keep-alive")?;
-    }
-    for stream in &mut streams {
-        read_reply(stream, DOWNLOAD)?;
-    }
-    Ok(streams.len())
+fn wait_for_low_water_mark(stream: &TcpStream) -> Result<()> {
+    let mut sockets = [PollFd::new(stream.as_fd(), PollFlags::POLLIN)];
+    let ready = poll(&mut sockets, PollTimeout::try_from(TIMEOUT)?)?;
+    ensure!(ready > 0, "a download has not arrived within {TIMEOUT:?}");
+    Ok(())
 }
 
 /// Accepts any certificate, because the servers sign their own.

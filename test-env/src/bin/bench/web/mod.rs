@@ -5,17 +5,20 @@
 
 mod cables;
 mod clients;
+mod report;
 mod site;
 
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use aya::sys::{Stats, enable_stats};
 use clap::Args;
-use onemac_test_env::{Rng, median};
-use onemac_testkit::{progress, say};
+use onemac_test_env::Rng;
+use onemac_testkit::progress;
 
 use self::clients::{Clients, Workload};
+use self::report::{RequestCost, Series};
 use self::site::{Setup, Site};
 
 /// How long the hosts get for the last acknowledgements of a turn.
@@ -37,6 +40,8 @@ pub struct Options {
 
 pub fn run(options: &Options) -> Result<()> {
     let _progress = progress::show();
+    let _bpf_statistics = enable_stats(Stats::RunTime).context("enabling BPF statistics")?;
+
     if options.quick {
         return compare(2, 1);
     }
@@ -57,15 +62,8 @@ fn compare(hosts: u8, rounds: u16) -> Result<()> {
 
     for workload in Workload::ALL {
         progress::set_message(workload.name());
-        let costs_us = measure(&mut contenders, workload, rounds)?;
-
-        say!(
-            "\n{}, {hosts} hosts: CPU time, and its ratio (quartiles)",
-            workload.name()
-        );
-        for (setup, own_us) in Setup::ALL.into_iter().zip(&costs_us) {
-            print_row(setup, own_us, &costs_us[0]);
-        }
+        let results = measure(&mut contenders, workload, rounds)?;
+        report::print_table(workload, hosts, &results);
     }
     Ok(())
 }
@@ -76,45 +74,40 @@ struct Contender {
 }
 
 impl Contender {
-    /// Sends one turn's requests, and returns the CPU time per request.
-    fn cost_us(&mut self, workload: Workload) -> Result<f64> {
-        let before = self.site.cpu_time()?;
+    /// Sends one turn's requests.
+    fn take_turn(&mut self, workload: Workload) -> Result<RequestCost> {
+        let packets_before = self.site.client_packets()?;
+        let time_before = self.site.cpu_time()?;
+
         let requests = self.site.as_client(|| self.clients.send(workload))?;
         sleep(TAIL);
 
-        let used = self.site.cpu_time()? - before;
-        Ok(used.as_secs_f64() * 1e6 / requests as f64)
+        let time = self.site.cpu_time()? - time_before;
+        let packets = self.site.client_packets()? - packets_before;
+        Ok(RequestCost {
+            cpu_us: time.as_secs_f64() * 1e6 / requests as f64,
+            client_packets: packets as f64 / requests as f64,
+        })
     }
 }
 
-/// Returns each contender's cost in every round.
-fn measure(contenders: &mut [Contender], workload: Workload, rounds: u16) -> Result<Vec<Vec<f64>>> {
+fn measure(contenders: &mut [Contender], workload: Workload, rounds: u16) -> Result<Vec<Series>> {
     // The first turn only warms up the caches and the congestion windows.
     for contender in &mut *contenders {
-        contender.cost_us(workload)?;
+        contender.site.prepare(workload)?;
+        contender.take_turn(workload)?;
     }
 
     let mut rng = Rng::new(1);
     let mut order = Vec::from_iter(0..contenders.len());
-    let mut costs_us = vec![Vec::new(); contenders.len()];
+    let setups = contenders.iter().map(|contender| contender.site.setup);
+    let mut results = Vec::from_iter(setups.map(Series::new));
     for _ in 0..rounds {
         order.sort_by_cached_key(|_| rng.next_u64());
         for &index in &order {
-            costs_us[index].push(contenders[index].cost_us(workload)?);
+            let cost = contenders[index].take_turn(workload)?;
+            results[index].rounds.push(cost);
         }
     }
-    Ok(costs_us)
-}
-
-fn print_row(setup: Setup, costs_us: &[f64], plain_us: &[f64]) {
-    let rounds = costs_us.iter().zip(plain_us);
-    let mut ratios: Vec<f64> = rounds.map(|(own, plain)| own / plain).collect();
-    ratios.sort_by(f64::total_cmp);
-    let [low, middle, high] = [1, 2, 3].map(|quartile| ratios[ratios.len() * quartile / 4]);
-
-    let cost_us = median(costs_us.to_vec());
-    say!(
-        "  {:24}{cost_us:8.1} µs  {middle:.2} ({low:.2} to {high:.2})",
-        setup.name()
-    );
+    Ok(results)
 }

@@ -11,7 +11,7 @@ use onemac_test_env::measure::watch::CpuUsage;
 use onemac_test_env::{Host, Lab, Plan, Process, addr, owned_slices, poll_until};
 
 use super::cables;
-use super::clients::{DOWNLOAD, PAGE};
+use super::clients::{DOWNLOAD, PAGE, Workload};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -67,10 +67,14 @@ impl Setup {
 }
 
 pub struct Site {
+    pub setup: Setup,
     /// The addresses to which clients connect.
     pub addresses: Vec<IpAddr>,
     /// The servers, and the kernel threads that receive for them.
     measured: Vec<Pid>,
+    /// The IDs of the hosts' XDP programs. A tap device runs them in the thread that writes a frame,
+    /// which is not measured.
+    xdp_programs: Vec<u64>,
     _servers: Vec<Process>,
     lab: Lab,
 }
@@ -79,9 +83,6 @@ impl Site {
     pub fn start(setup: Setup, web_servers: u8) -> Result<Self> {
         let lab = Lab::build(&setup.plan(web_servers))?;
         let mut measured = cables::rewire(&lab)?;
-
-        // The router segments the replies, so that clients acknowledge frames of the usual size.
-        lab.router().ip("link set eth1 gso_max_segs 1")?;
 
         let (web_hosts, proxies) = lab.hosts().split_at(web_servers.into());
         let mut servers = web_hosts
@@ -106,12 +107,31 @@ impl Site {
         for &thread in &measured {
             cables::share_cpu(thread)?;
         }
+
+        let mut xdp_programs = Vec::new();
+        if setup == Setup::Xdp {
+            for host in web_hosts {
+                let program = host.netns().xdp_program("eth0")?;
+                xdp_programs.push(program.context("a host has no XDP program")?);
+            }
+        }
+
         Ok(Self {
+            setup,
             addresses,
             measured,
+            xdp_programs,
             _servers: servers,
             lab,
         })
+    }
+
+    /// Lets the router split the replies into frames of the usual size, or pass them on as the
+    /// servers' TSO has built them. That decides how many acknowledgements the clients send.
+    pub fn prepare(&self, workload: Workload) -> Result<()> {
+        let segments = if workload.merges_segments() { 65535 } else { 1 };
+        let command = format!("link set eth1 gso_max_segs {segments}");
+        self.lab.router().ip(&command).map(drop)
     }
 
     /// Runs `work` in the clients' namespace.
@@ -124,11 +144,28 @@ impl Site {
 
     /// Returns the CPU time that all hosts have spent on packets and requests so far.
     pub fn cpu_time(&self) -> Result<Duration> {
-        self.measured
-            .iter()
-            .map(|&pid| Ok(CpuUsage::for_process(pid)?.ran))
-            .sum()
+        let mut total = Duration::ZERO;
+        for &thread in &self.measured {
+            total += CpuUsage::for_process(thread)?.ran;
+        }
+        for &program in &self.xdp_programs {
+            total += bpf_run_time(program)?;
+        }
+        Ok(total)
     }
+
+    /// Returns how many packets the router has passed from the clients to the hosts so far.
+    pub fn client_packets(&self) -> Result<u64> {
+        self.lab.router().interface_counter("eth0", "tx_packets")
+    }
+}
+
+/// The kernel counts this time only while its BPF statistics are enabled.
+fn bpf_run_time(id: u64) -> Result<Duration> {
+    // Other software's programs can vanish during the listing.
+    let mut programs = aya::programs::loaded_programs().flatten();
+    let program = programs.find(|program| u64::from(program.id()) == id);
+    Ok(program.context("an XDP program has gone")?.run_time())
 }
 
 fn start_cluster(lab: &Lab) -> Result<()> {
