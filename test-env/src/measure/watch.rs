@@ -223,6 +223,19 @@ impl CpuUsage {
     }
 }
 
+/// Returns one of a process's memory sizes in proc_pid_status(5), such as `VmRSS`.
+///
+/// # Errors
+/// Returns an error if there is no such process or size.
+pub fn memory_kib(pid: Pid, name: &str) -> Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let size = status
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+        .with_context(|| format!("no {name} in the status of process {pid}"))?;
+    Ok(size.trim().trim_end_matches(" kB").parse()?)
+}
+
 /// Returns the time that each process spent running and waiting during `span`, as percentages of
 /// one CPU.
 #[must_use]

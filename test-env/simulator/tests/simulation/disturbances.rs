@@ -136,6 +136,7 @@ fn limit_is_between_half_a_lease_and_a_lease() {
             .take_while(tolerates)
             .last()
             .unwrap_or(0);
+        println!("{hosts} hosts: nothing changes up to {limit} ms");
         assert!(
             (HALF_A_LEASE_MS..800).contains(&limit),
             "{hosts} hosts: {limit} ms"
@@ -163,11 +164,8 @@ fn stalling_peer_does_not_stop_the_healthy_host() {
             }
         }
     }
-    assert!(
-        stops.is_empty(),
-        "the healthy host stopped in {} of {runs} runs: {stops:?}",
-        stops.len()
-    );
+    println!("the healthy host stopped in {} of {runs} runs", stops.len());
+    assert!(stops.is_empty(), "the healthy host stopped in {stops:?}");
 }
 
 #[test]

@@ -229,8 +229,12 @@ fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
         },
     )?;
     say!("\n{:<8} {:>5} {:>9} {:>7}", "kind", "times", "sent", "lost");
-    for (kind, (times, sent, lost)) in by_kind {
+    for (kind, (times, sent, lost)) in &by_kind {
         say!("{kind:<8} {times:>5} {sent:>9} {lost:>7}");
     }
+
+    let sent: u64 = by_kind.values().map(|(_, sent, _)| sent).sum();
+    let lost: u64 = by_kind.values().map(|(_, _, lost)| lost).sum();
+    say!("In total, {lost} of {sent} queries were lost.");
     Ok(failures)
 }

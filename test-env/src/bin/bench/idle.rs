@@ -1,5 +1,5 @@
-//! Measures the CPU time and the wake-ups of an idle agent next to those of an idle keepalived, and
-//! the traffic and the startup time of a larger cluster.
+//! Measures the CPU time and the wake-ups of an idle agent next to those of an idle keepalived, the
+//! agent's memory, and the traffic and the startup time of a larger cluster.
 //!
 //! Run it with `test-env/bench/idle`.
 
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Args;
 use nix::unistd::Pid;
-use onemac_test_env::measure::watch::CpuUsage;
+use onemac_test_env::measure::watch::{CpuUsage, memory_kib};
 use onemac_test_env::{Host, Lab, Plan, Process, Vrrp};
 use onemac_testkit::{progress, say};
 
@@ -46,6 +46,12 @@ struct Group {
     thread: Option<&'static str>,
 }
 
+struct PairResults {
+    /// The CPU usage of plain keepalived, to which all rows are compared.
+    keepalived_percent: f64,
+    agent_resident_kib: u64,
+}
+
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     say!(
@@ -55,10 +61,13 @@ pub fn run(options: Options) -> Result<()> {
         "relative",
         "wake-ups/s"
     );
-    let reference = pairs(&options)?;
+    let pair = pairs(&options)?;
     if !options.quick {
-        larger_cluster(&options, reference)?;
+        larger_cluster(&options, pair.keepalived_percent)?;
     }
+
+    let resident_mib = pair.agent_resident_kib as f64 / 1024.0;
+    say!("An agent of the pair has {resident_mib:.1} MiB of resident memory.");
     Ok(())
 }
 
@@ -87,15 +96,12 @@ fn larger_cluster(options: &Options, reference: f64) -> Result<()> {
 
 /// Returns the bytes that a host has sent and received.
 fn traffic(host: &Host) -> Result<[f64; 2]> {
-    let read = |counter: &str| -> Result<f64> {
-        let file = format!("/sys/class/net/eth0/statistics/{counter}");
-        Ok(host.netns().run("cat", &[&file])?.trim().parse()?)
-    };
-    Ok([read("tx_bytes")?, read("rx_bytes")?])
+    let read = |counter| host.netns().interface_counter("eth0", counter);
+    Ok([read("tx_bytes")? as f64, read("rx_bytes")? as f64])
 }
 
-/// Measures the pairs, and returns the CPU usage of plain keepalived.
-fn pairs(options: &Options) -> Result<f64> {
+/// Measures the pairs, and prints their rows.
+fn pairs(options: &Options) -> Result<PairResults> {
     let (one_way, two_way, ours) = (
         Lab::build(&Plan::hosts(2).default_timing())?,
         Lab::build(&Plan::hosts(2).default_timing())?,
@@ -128,7 +134,13 @@ fn pairs(options: &Options) -> Result<f64> {
             Some("devices"),
         )?,
     ];
-    measure(options, &groups, None)
+    let keepalived_percent = measure(options, &groups, None)?;
+
+    let agent = ours.host(1).agent_pid().context("no agent")?;
+    Ok(PairResults {
+        keepalived_percent,
+        agent_resident_kib: memory_kib(agent, "VmRSS")?,
+    })
 }
 
 /// Starts a cluster, and also returns how long its agents took to agree.

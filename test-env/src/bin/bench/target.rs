@@ -32,11 +32,13 @@ impl Target {
 impl fmt::Display for Target {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = if self.is_met() { "Met" } else { "MISSED" };
-        let measured = (self.measured * 1e3).round() / 1e3;
+        let rounded = |value: f64| (value * 1e3).round() / 1e3;
         write!(
             out,
-            "{verdict}: {}: {measured} (target: at most {})",
-            self.description, self.at_most
+            "{verdict}: {}: {} (target: at most {})",
+            self.description,
+            rounded(self.measured),
+            rounded(self.at_most)
         )
     }
 }

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::clients::numbered::{Clients, Load};
 use onemac_test_env::faults::flood::{Flood, kinds};
+use onemac_test_env::measure::watch::memory_kib;
 use onemac_test_env::network::frames::{Injector, mac, udp_datagram};
 use onemac_test_env::{
     AgentOptions, Host, Lab, Plan, addr, has_warning, neighbour_v4, warning_says,
@@ -253,22 +254,9 @@ fn agent_memory_is_locked() -> Result<()> {
     let host = lab.host(1);
     host.start_agent()?;
     lab.wait_settled()?;
-    let status = fs::read_to_string(format!(
-        "/proc/{}/status",
-        host.agent_pid().context("no agent")?
-    ))?;
-    let kib = |key: &str| -> Result<u64> {
-        let line = status
-            .lines()
-            .find(|line| line.starts_with(key))
-            .with_context(|| status.clone())?;
-        Ok(line
-            .split_whitespace()
-            .nth(1)
-            .context("no number")?
-            .parse()?)
-    };
-    let (locked, resident) = (kib("VmLck:")?, kib("VmRSS:")?);
+    let agent = host.agent_pid().context("no agent")?;
+    let locked = memory_kib(agent, "VmLck")?;
+    let resident = memory_kib(agent, "VmRSS")?;
     ensure!(
         locked >= resident,
         "{locked} KiB are locked of {resident} KiB"
@@ -511,11 +499,8 @@ fn entries(recording: &Path) -> Result<usize> {
 }
 
 fn frames_sent(host: &Host) -> Result<usize> {
-    Ok(host
-        .netns()
-        .run("cat", &["/sys/class/net/eth0/statistics/tx_packets"])?
-        .trim()
-        .parse()?)
+    let frames = host.netns().interface_counter("eth0", "tx_packets")?;
+    Ok(frames.try_into()?)
 }
 
 #[test]

@@ -78,13 +78,11 @@ impl fmt::Display for Row {
 }
 
 fn write_timeline(out: &mut fmt::Formatter<'_>, timeline: &Timeline) -> fmt::Result {
-    let mut serving = timeline.serving_hosts.clone();
-    serving.dedup();
-    write!(
-        out,
-        ", {} slices moved, hosts serving {serving:?}",
-        timeline.slices_moved
-    )?;
+    write!(out, ", {} slices moved", timeline.slices_moved)?;
+
+    for period in timeline.serving_hosts.chunk_by(PartialEq::eq) {
+        write!(out, ", {} hosts serving for {} s", period[0], period.len())?;
+    }
 
     for code in &timeline.warnings {
         write!(out, ", {code}")?;

@@ -26,6 +26,7 @@ pub struct Timeline {
 pub fn record(host: &Host, phases: &[Demand]) -> Result<Vec<Timeline>> {
     let mut timelines = Vec::new();
     let mut phase_end = Instant::now();
+    let mut next_sample = phase_end;
     let mut previous = Vec::new();
 
     for phase in phases {
@@ -38,7 +39,10 @@ pub fn record(host: &Host, phases: &[Demand]) -> Result<Vec<Timeline>> {
             timeline.add_slices(&previous, &slices);
 
             previous = slices;
-            sleep(INTERVAL);
+
+            // The report takes the number of samples for the duration.
+            next_sample += INTERVAL;
+            sleep(next_sample.saturating_duration_since(Instant::now()));
         }
         timelines.push(timeline);
     }

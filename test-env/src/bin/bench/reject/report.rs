@@ -94,6 +94,13 @@ pub fn ratio(one: &Measurement, other: &Measurement) -> f64 {
     )
 }
 
+/// Like [`ratio`], but returns the difference.
+fn extra_ns(one: &Measurement, other: &Measurement) -> f64 {
+    let rounds = one.ns.iter().zip(&other.ns);
+    let differences: Vec<f64> = rounds.map(|(one, other)| one - other).collect();
+    quantile(&differences, 0.5)
+}
+
 fn quantile(values: &[f64], share: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -109,24 +116,23 @@ impl Outcome {
     /// Formats the results as a human-readable table.
     pub fn table(&self) -> String {
         let bare = self.figures.iter().find(|figure| figure.name == BARE);
-        // If the bare drop was not measured, use the first contender as the baseline.
-        let compared = if bare.is_some() { "x bare" } else { "x first" };
-        let bare = bare.or(self.figures.first());
+        let compared = if bare.is_some() { "bare" } else { "first" };
+        let ratio_heading = format!("x {compared}");
+        let difference_heading = format!("ns over {compared}");
         let mut text = format!(
-            "{:<30} {:>8} {:>15} {compared:>8}\n",
+            "{:<30} {:>8} {:>15} {ratio_heading:>8} {difference_heading:>14}\n",
             "ns per packet", "median", "10-90 %"
         );
         for figure in &self.figures {
+            let baseline = bare.unwrap_or(&self.figures[0]);
             text += &format!(
-                "{:<30} {:>8.0} {:>7.0}-{:<7.0} {:>8}\n",
+                "{:<30} {:>8.0} {:>7.0}-{:<7.0} {:>8.3} {:>14.0}\n",
                 figure.name,
                 quantile(&figure.ns, 0.5),
                 quantile(&figure.ns, 0.1),
                 quantile(&figure.ns, 0.9),
-                bare.map_or(String::from("-"), |bare| format!(
-                    "{:.3}",
-                    ratio(figure, bare)
-                )),
+                ratio(figure, baseline),
+                extra_ns(figure, baseline),
             );
         }
         text += &format!(

@@ -52,11 +52,12 @@ pub struct Options {
 
 pub fn run(options: &Options) -> Result<()> {
     say!(
-        "{:<24}{:>8}{:>20}{:>14}",
+        "{:<24}{:>8}{:>20}{:>14}{:>20}",
         "",
         "ns",
         "x the least rules",
-        "x no rules"
+        "x no rules",
+        "ns over no rules"
     );
 
     let mut targets = one_vip(options)?;
@@ -193,12 +194,16 @@ impl Bench {
 
         let onemac = &exchanges[0];
         let to_least = ratio(onemac, &exchanges[1]);
-        let to_none = match exchanges.get(2) {
-            Some(no_rules) => format!("{:.2}", ratio(onemac, no_rules)),
-            None => "-".into(),
+        let against_no_rules = match exchanges.get(2) {
+            Some(no_rules) => format!(
+                "{:>14.2}{:>20.0}",
+                ratio(onemac, no_rules),
+                added_ns(onemac, no_rules)
+            ),
+            None => String::new(),
         };
         say!(
-            "{name:<24}{:>8.0}{to_least:>20.3}{to_none:>14}",
+            "{name:<24}{:>8.0}{to_least:>20.3}{against_no_rules}",
             median(onemac.ns.clone())
         );
 
@@ -241,4 +246,9 @@ impl Bench {
 fn ratio(measured: &Exchange, reference: &Exchange) -> f64 {
     let rounds = measured.ns.iter().zip(&reference.ns);
     median(rounds.map(|(ns, reference_ns)| ns / reference_ns).collect())
+}
+
+fn added_ns(measured: &Exchange, reference: &Exchange) -> f64 {
+    let rounds = measured.ns.iter().zip(&reference.ns);
+    median(rounds.map(|(ns, reference_ns)| ns - reference_ns).collect())
 }
