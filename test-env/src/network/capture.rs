@@ -21,6 +21,11 @@ use crate::network::netns::Netns;
 
 /// Socket buffer size in bytes. It holds about ten thousand small frames between two reads.
 const BUFFER: usize = 32 << 20;
+/// A capture that is being stopped still records the frames in flight, until the link is silent for
+/// this long.
+const SILENCE: Duration = Duration::from_millis(20);
+/// For how long it waits for that silence, which steady traffic never allows.
+const MAX_WAIT_FOR_SILENCE: Duration = Duration::from_secs(1);
 
 /// A captured frame.
 #[derive(Clone, Debug)]
@@ -54,7 +59,7 @@ impl Capture {
         setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
             .context("could not enlarge the tap's buffer")?;
         setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
-        socket.set_read_timeout(Some(Duration::from_millis(20)))?;
+        socket.set_read_timeout(Some(SILENCE))?;
         let frames = Arc::new(Mutex::new(Vec::new()));
         let stop = Arc::new(AtomicBool::new(false));
         let thread = {
@@ -105,7 +110,7 @@ impl Drop for Capture {
     }
 }
 
-/// Reads frames until `stop` is set and the queue is empty.
+/// Reads frames until `stop` is set, and then those that are queued or in flight.
 fn record(
     socket: &OwnedFd,
     started: (Instant, SystemTime),
@@ -113,8 +118,14 @@ fn record(
     stop: &AtomicBool,
 ) -> Result<()> {
     let mut buffer = vec![0; 1 << 16];
+    let mut end = None;
     loop {
+        if end.is_none() && stop.load(Ordering::Relaxed) {
+            end = Some(Instant::now() + MAX_WAIT_FOR_SILENCE);
+        }
+
         match receive(socket, &mut buffer, started) {
+            Ok(frame) if end.is_some_and(|end| frame.at > end) => break,
             Ok(frame) => frames.lock().push(frame),
             Err(Errno::EAGAIN | Errno::EINTR) if stop.load(Ordering::Relaxed) => break,
             Err(Errno::EAGAIN | Errno::EINTR) => {}
@@ -123,6 +134,7 @@ fn record(
             Err(error) => return Err(error).context("the tap cannot read"),
         }
     }
+
     let lost = lost_frames(socket)?;
     ensure!(
         lost == 0,

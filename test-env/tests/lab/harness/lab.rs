@@ -4,12 +4,13 @@
 use std::cell::Cell;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
-use std::{env, fs};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::{RETRY_LOG, retry_on_disturbance};
+use onemac_test_env::network::frames::{Injector, arp_request, mac};
 use onemac_test_env::{
     Capture, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6, fetch_tcp,
     ping_all, run,
@@ -52,17 +53,37 @@ fn host_is_reachable_and_switch_learns_its_mac() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn capture_stops_during_steady_traffic() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    let injector = Injector::open(host.netns(), "eth0")?;
+    let frame = arp_request(mac(&host.mac()), host.v4(), addr::ROUTER4);
+
+    let capture = Capture::start(host.netns(), "eth0")?;
+    injector.send(&frame)?;
+    let stopping = thread::spawn(|| capture.stop());
+
+    let deadline = Instant::now() + PATIENCE;
+    while !stopping.is_finished() {
+        ensure!(Instant::now() < deadline, "the capture has not stopped");
+        injector.send(&frame)?;
+        thread::sleep(Duration::from_millis(1));
+    }
+
+    let captured = stopping.join().expect("the capture has panicked")?;
+    assert!(captured.iter().any(|captured| captured.data == frame));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
 fn fdb_watch_detects_briefly_learned_mac() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let mut watch = lab.switch().watch(lab.dir())?;
     let unknown_mac = "02:00:00:00:99:99";
     assert!(watch.changes_for_mac(unknown_mac)?.is_empty());
-    let frame = onemac_test_env::network::frames::arp_request(
-        onemac_test_env::network::frames::mac(unknown_mac),
-        "192.0.2.99".parse()?,
-        addr::VIP4,
-    );
-    onemac_test_env::network::frames::Injector::open(lab.neighbour(), "eth0")?.send(&frame)?;
+    let frame = arp_request(mac(unknown_mac), "192.0.2.99".parse()?, addr::VIP4);
+    Injector::open(lab.neighbour(), "eth0")?.send(&frame)?;
     lab.wait_until("the switch learns the MAC address", PATIENCE, || {
         Ok(lab.switch().learned_port(unknown_mac)?.is_some())
     })?;
