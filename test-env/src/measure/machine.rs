@@ -1,4 +1,4 @@
-//! Detects stalls and packet drops of the test machine itself, and retries the tests that they
+//! Detects a slow test machine, and its stalls and packet drops, and retries the tests that those
 //! disturbed.
 
 use std::fs::{self, File};
@@ -16,6 +16,14 @@ const STALL: Duration = Duration::from_millis(400);
 /// Environment variable that names a file to which each retry adds a line. `test-env/test` prints
 /// it in its summary.
 pub const RETRY_LOG: &str = "ONEMAC_RETRY_LOG";
+
+/// Returns whether this is User Mode Linux, which has one CPU and slow system calls.
+///
+/// # Errors
+/// Returns an error if `/proc` is not mounted.
+pub fn is_user_mode_linux() -> Result<bool> {
+    Ok(fs::read_to_string("/proc/cpuinfo")?.contains("User Mode Linux"))
+}
 
 /// Runs `attempt`, and repeats it if it failed with [`LossOrDelay`] while the machine stalled or
 /// dropped frames.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::numbered::{Clients, Load};
+use onemac_test_env::measure::machine::is_user_mode_linux;
 use onemac_test_env::{
     BackgroundSender, FdbWatch, Host, Lab, Plan, addr, has_event, has_warning, owned_slices,
     warning_says,
@@ -18,13 +19,19 @@ use onemac_test_env::{
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const LOAD: Load = Load {
-    v4: 40,
-    v6: 40,
-    interval: Duration::from_millis(40),
-};
 /// Linux 6.1 refuses to rename an interface that is up.
 const RENAME_VIP_INTERFACE: &str = "ip link set onemac0 name mine0 || { ip link set onemac0 down; ip link set onemac0 name mine0; }";
+
+fn start_clients(lab: &Lab) -> Result<Clients> {
+    // 2,000 requests per second would overload User Mode Linux.
+    let interval_ms = if is_user_mode_linux()? { 200 } else { 40 };
+    let load = Load {
+        v4: 40,
+        v6: 40,
+        interval: Duration::from_millis(interval_ms),
+    };
+    Clients::start(lab.clients(), load)
+}
 
 /// A three-host cluster with clients that send numbered requests, and a monitor on the switch's MAC
 /// table.
@@ -42,7 +49,7 @@ impl Fixture {
         lab.start_responders()?;
         lab.start_agents()?;
         lab.wait_settled()?;
-        let clients = Clients::start(lab.clients(), LOAD)?;
+        let clients = start_clients(&lab)?;
         let scene = Self {
             lab,
             switch,
@@ -513,7 +520,7 @@ fn handles_mac_and_mtu_changes_on_service_interface() -> Result<()> {
     ensure_same_incarnation(host, life)?;
     // During planned moves, packets that still reach the old owner are relayed to the new MAC
     // address.
-    let others = Clients::start(scene.lab.clients(), LOAD)?;
+    let others = start_clients(&scene.lab)?;
     for order in ["drain", "resume"] {
         let done = scene.lab.host(1).onemac(&[order])?;
         ensure!(done.code == 0, "{done:?}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::tcp::trial::{self, Row, Traffic};
 use onemac_test_env::clients::tcp::{Load, PORT};
-use onemac_test_env::measure::machine::retry_on_disturbance;
+use onemac_test_env::measure::machine::{is_user_mode_linux, retry_on_disturbance};
 use onemac_test_env::moves::Operation::{Drain, Resume};
 use onemac_test_env::moves::Script;
 use onemac_test_env::{Plan, ensure_on_time};
@@ -48,7 +48,7 @@ fn drain_and_resume_lose_nothing_with_the_default_lease() -> Result<()> {
         moves: vec![Drain(2), Resume(2), Drain(1), Resume(1)],
     };
 
-    let is_user_mode_linux = std::fs::read_to_string("/proc/cpuinfo")?.contains("User Mode Linux");
+    let is_user_mode_linux = is_user_mode_linux()?;
     retry_on_disturbance(|| {
         let report = trial::run_operations(&plan, &script, traffic, |row| {
             eprintln!("{row}");
