@@ -45,7 +45,7 @@ pub use incident::{Incident, Verdict};
 pub use lab::{Lab, Plan, owned_slices};
 pub use measure::arrivals::ArrivalCounters;
 pub use measure::generation::generation;
-pub use measure::median::median;
+pub use measure::median::{median, median_difference, median_ratio};
 pub use measure::snapshot::Snapshot;
 pub use network::bridge::{FdbEntry, FdbWatch, Switch};
 pub use network::capture::{Capture, Frame};

@@ -199,6 +199,14 @@ fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
     Ok(failures)
 }
 
+/// The totals for one kind of operation.
+#[derive(Default)]
+struct QueryTotals {
+    operations: u32,
+    sent: u64,
+    lost: u64,
+}
+
 /// Reports the number of queries sent and lost for each kind of operation.
 fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
     say!(
@@ -206,7 +214,7 @@ fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
         options.queries,
         script.moves.len()
     );
-    let mut by_kind: BTreeMap<Kind, (u32, u64, u64)> = BTreeMap::new();
+    let mut by_kind: BTreeMap<Kind, QueryTotals> = BTreeMap::new();
     let mut failures = Vec::new();
     let calm = |counts| {
         say!("{:<32} {counts}", "baseline");
@@ -220,21 +228,31 @@ fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
         |row| {
             let (what, counts) = (row.done.operation, row.counts);
             say!("{:<32} {counts}", what.to_string());
-            let (times, sent, lost) = by_kind.entry(what.kind()).or_default();
-            (*times, *sent, *lost) = (*times + 1, *sent + counts.sent, *lost + counts.lost);
+
+            let totals = by_kind.entry(what.kind()).or_default();
+            totals.operations += 1;
+            totals.sent += counts.sent;
+            totals.lost += counts.lost;
+
             if row.must_be_lossless() && counts.lost > 0 {
                 failures.push(format!("{what}: {} queries lost", counts.lost));
             }
             Ok(())
         },
     )?;
+
     say!("\n{:<8} {:>5} {:>9} {:>7}", "kind", "times", "sent", "lost");
-    for (kind, (times, sent, lost)) in &by_kind {
-        say!("{kind:<8} {times:>5} {sent:>9} {lost:>7}");
+    for (kind, totals) in &by_kind {
+        say!(
+            "{kind:<8} {:>5} {:>9} {:>7}",
+            totals.operations,
+            totals.sent,
+            totals.lost
+        );
     }
 
-    let sent: u64 = by_kind.values().map(|(_, sent, _)| sent).sum();
-    let lost: u64 = by_kind.values().map(|(_, _, lost)| lost).sum();
+    let sent: u64 = by_kind.values().map(|totals| totals.sent).sum();
+    let lost: u64 = by_kind.values().map(|totals| totals.lost).sum();
     say!("In total, {lost} of {sent} queries were lost.");
     Ok(failures)
 }

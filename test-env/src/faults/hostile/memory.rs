@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use nix::unistd::Pid;
 
 use crate::lab::Lab;
+use crate::measure::watch::memory_kib;
 use crate::processes::cgroup::Cgroup;
 use crate::processes::process::Process;
 
@@ -223,12 +224,9 @@ struct ProcessMemory {
 
 impl ProcessMemory {
     fn for_pid(pid: Pid) -> Result<Self> {
-        let path = format!("/proc/{pid}/status");
-        let text = fs::read_to_string(&path).with_context(|| format!("no {path}"))?;
-        let bytes = |name| Ok::<u64, anyhow::Error>(number_after(&text, name)? << 10);
         Ok(Self {
-            locked: bytes("VmLck:")?,
-            out: bytes("VmSwap:")?,
+            locked: memory_kib(pid, "VmLck")? << 10,
+            out: memory_kib(pid, "VmSwap")? << 10,
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Compares the results with the performance targets and formats them as a table or as JSON.
 
 use anyhow::{Context, Result};
+use onemac_test_env::{median_difference, median_ratio};
 use serde_json::json;
 
 use super::contender::{
@@ -81,24 +82,9 @@ fn find<'a>(figures: &'a [Measurement], name: &str) -> Result<&'a Measurement> {
         .with_context(|| format!("\"{name}\" was not measured"))
 }
 
-/// Returns the cost of `one` as a multiple of `other`. This is the median of the per-round ratios,
-/// so a temporary slowdown of the machine affects both sides equally.
+/// Returns the cost of `one` as a multiple of `other`.
 pub fn ratio(one: &Measurement, other: &Measurement) -> f64 {
-    quantile(
-        &one.ns
-            .iter()
-            .zip(&other.ns)
-            .map(|(one, other)| one / other)
-            .collect::<Vec<_>>(),
-        0.5,
-    )
-}
-
-/// Like [`ratio`], but returns the difference.
-fn extra_ns(one: &Measurement, other: &Measurement) -> f64 {
-    let rounds = one.ns.iter().zip(&other.ns);
-    let differences: Vec<f64> = rounds.map(|(one, other)| one - other).collect();
-    quantile(&differences, 0.5)
+    median_ratio(&one.ns, &other.ns)
 }
 
 fn quantile(values: &[f64], share: f64) -> f64 {
@@ -115,16 +101,19 @@ fn quantile(values: &[f64], share: f64) -> f64 {
 impl Outcome {
     /// Formats the results as a human-readable table.
     pub fn table(&self) -> String {
-        let bare = self.figures.iter().find(|figure| figure.name == BARE);
-        let compared = if bare.is_some() { "bare" } else { "first" };
-        let ratio_heading = format!("x {compared}");
-        let difference_heading = format!("ns over {compared}");
+        let (baseline, baseline_name) = match find(&self.figures, BARE) {
+            Ok(bare) => (bare, "bare"),
+            Err(_) => (&self.figures[0], "first"),
+        };
+
+        let ratio_heading = format!("x {baseline_name}");
+        let difference_heading = format!("ns over {baseline_name}");
         let mut text = format!(
             "{:<30} {:>8} {:>15} {ratio_heading:>8} {difference_heading:>14}\n",
             "ns per packet", "median", "10-90 %"
         );
+
         for figure in &self.figures {
-            let baseline = bare.unwrap_or(&self.figures[0]);
             text += &format!(
                 "{:<30} {:>8.0} {:>7.0}-{:<7.0} {:>8.3} {:>14.0}\n",
                 figure.name,
@@ -132,9 +121,10 @@ impl Outcome {
                 quantile(&figure.ns, 0.1),
                 quantile(&figure.ns, 0.9),
                 ratio(figure, baseline),
-                extra_ns(figure, baseline),
+                median_difference(&figure.ns, &baseline.ns),
             );
         }
+
         text += &format!(
             "\n{} rounds of {} {:?} frames in batches of {}; medians of CPU time on one core.\n\n",
             self.effort.rounds, self.effort.frames, self.effort.transport, self.effort.batch

@@ -19,7 +19,7 @@ use clap::Args;
 use nix::sched::{sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use onemac_test_env::measure::forwarding::{Sink, create_sinks, pin_to_one_cpu, read_counter};
-use onemac_test_env::{Lab, Netns, Plan, addr, median};
+use onemac_test_env::{Lab, Netns, Plan, addr, median, median_difference, median_ratio};
 use onemac_testkit::say;
 
 use self::exchange::{Exchange, Machine, PORT, Traffic, leaving_frames};
@@ -193,12 +193,12 @@ impl Bench {
         };
 
         let onemac = &exchanges[0];
-        let to_least = ratio(onemac, &exchanges[1]);
+        let to_least = median_ratio(&onemac.ns, &exchanges[1].ns);
         let against_no_rules = match exchanges.get(2) {
             Some(no_rules) => format!(
                 "{:>14.2}{:>20.0}",
-                ratio(onemac, no_rules),
-                added_ns(onemac, no_rules)
+                median_ratio(&onemac.ns, &no_rules.ns),
+                median_difference(&onemac.ns, &no_rules.ns)
             ),
             None => String::new(),
         };
@@ -241,14 +241,4 @@ impl Bench {
         }
         Ok(exchanges)
     }
-}
-
-fn ratio(measured: &Exchange, reference: &Exchange) -> f64 {
-    let rounds = measured.ns.iter().zip(&reference.ns);
-    median(rounds.map(|(ns, reference_ns)| ns / reference_ns).collect())
-}
-
-fn added_ns(measured: &Exchange, reference: &Exchange) -> f64 {
-    let rounds = measured.ns.iter().zip(&reference.ns);
-    median(rounds.map(|(ns, reference_ns)| ns - reference_ns).collect())
 }

@@ -1,6 +1,6 @@
 //! Prints the results for one kind of request.
 
-use onemac_test_env::median;
+use onemac_test_env::{median, median_difference};
 use onemac_testkit::say;
 
 use super::clients::{DOWNLOAD, Workload};
@@ -53,7 +53,7 @@ pub fn print_table(workload: Workload, hosts: u8, results: &[Series]) {
 }
 
 fn print_cost_per_gigabit(series: &Series, plain: &Series, hosts: u8) {
-    let added_us = median(series.compare(plain, |own_us, plain_us| own_us - plain_us));
+    let added_us = median_difference(&series.cpu_us(), &plain.cpu_us());
     let cores = added_us * DOWNLOADS_PER_GIGABIT / 1e6;
     let percent_per_host = 100.0 * cores / f64::from(hosts);
 
@@ -73,15 +73,14 @@ impl Series {
         median(self.rounds.iter().map(value).collect())
     }
 
-    /// Applies `comparison` to both CPU times of each round.
-    fn compare(&self, other: &Self, comparison: fn(f64, f64) -> f64) -> Vec<f64> {
-        let rounds = self.rounds.iter().zip(&other.rounds);
-        Vec::from_iter(rounds.map(|(own, other)| comparison(own.cpu_us, other.cpu_us)))
+    fn cpu_us(&self) -> Vec<f64> {
+        self.rounds.iter().map(|cost| cost.cpu_us).collect()
     }
 
     /// Returns the median and the quartiles of the ratios within a round.
     fn describe_ratio(&self, plain: &Self) -> String {
-        let mut ratios = self.compare(plain, |own_us, plain_us| own_us / plain_us);
+        let rounds = self.rounds.iter().zip(&plain.rounds);
+        let mut ratios = Vec::from_iter(rounds.map(|(own, plain)| own.cpu_us / plain.cpu_us));
         ratios.sort_by(f64::total_cmp);
 
         let [low, middle, high] = [1, 2, 3].map(|quartile| ratios[ratios.len() * quartile / 4]);

@@ -108,13 +108,10 @@ impl Site {
             cables::share_cpu(thread)?;
         }
 
-        let mut xdp_programs = Vec::new();
-        if setup == Setup::Xdp {
-            for host in web_hosts {
-                let program = host.netns().xdp_program("eth0")?;
-                xdp_programs.push(program.context("a host has no XDP program")?);
-            }
-        }
+        let xdp_programs = match setup {
+            Setup::Xdp => web_hosts.iter().map(xdp_program).collect::<Result<_>>()?,
+            _ => Vec::new(),
+        };
 
         Ok(Self {
             setup,
@@ -158,6 +155,11 @@ impl Site {
     pub fn client_packets(&self) -> Result<u64> {
         self.lab.router().interface_counter("eth0", "tx_packets")
     }
+}
+
+fn xdp_program(host: &Host) -> Result<u64> {
+    let id = host.netns().xdp_program("eth0")?;
+    id.with_context(|| format!("{} has no XDP program", host.name()))
 }
 
 /// The kernel counts this time only while its BPF statistics are enabled.

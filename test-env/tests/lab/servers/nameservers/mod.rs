@@ -34,9 +34,6 @@ const CONNTRACK_TIMEOUTS: &[(&str, &str)] = &[
     ("net.netfilter.nf_conntrack_udp_timeout_stream", "3600"),
     ("net.netfilter.nf_conntrack_tcp_timeout_time_wait", "3600"),
 ];
-/// NSD 4.6 never finishes a TCP response that does not fit into the send buffer at once. With Linux
-/// 6.1's default, it stops after 46 KB, also without onemac.
-const LARGE_SEND_BUFFER: &[(&str, &str)] = &[("net.ipv4.tcp_wmem", "4096 262144 4194304")];
 /// Number of clients of each family that each host serves.
 const CLIENTS: usize = 2;
 /// Number of times a host is drained and resumed.
@@ -86,9 +83,7 @@ fn test_nameserver(program: &Nameserver) -> Result<()> {
 fn run_checks(lab: &Lab, program: &Nameserver) -> Result<()> {
     for host in lab.hosts() {
         host.netns().sysctl(CONNTRACK_TIMEOUTS)?;
-        if program.name == NSD.name {
-            host.netns().sysctl(LARGE_SEND_BUFFER)?;
-        }
+        host.netns().sysctl(program.sysctls)?;
     }
     let primary = Primary::start(lab)?;
     let onward = DownstreamSecondary::listen(lab)?;

@@ -23,6 +23,8 @@ pub struct Nameserver {
     state: &'static str,
     /// Commands that start the server as its systemd unit does, but in the foreground and as root.
     script: &'static str,
+    /// Kernel settings that the server needs on its host.
+    pub sysctls: &'static [(&'static str, &'static str)],
     /// Whether the server obtains the zone by zone transfer. If not, it is a resolver.
     pub transfers: bool,
     pub tls: bool,
@@ -35,6 +37,7 @@ pub const KNOT: Nameserver = Nameserver {
     files: &["knot.conf"],
     state: "/var/lib/knot",
     script: "install -d -o knot -g knot /run/knot /var/lib/knot; knotd",
+    sysctls: &[],
     transfers: true,
     tls: false,
     cookies: true,
@@ -49,6 +52,9 @@ pub const NSD: Nameserver = Nameserver {
     // hosts.
     script: "mkdir -p /run/nsd /run/tmp; nsd=$(realpath $(command -v nsd)); mount --bind /run/tmp \
              /tmp; $nsd -d -P '' -u ''",
+    // NSD 4.6 never finishes a TCP response that does not fit into the send buffer at once. With
+    // Linux 6.1's default, it stops after 46 KB, also without onemac.
+    sysctls: &[("net.ipv4.tcp_wmem", "4096 262144 4194304")],
     transfers: true,
     tls: true,
     cookies: true,
@@ -60,6 +66,7 @@ pub const BIND: Nameserver = Nameserver {
     files: &["named.conf"],
     state: "/var/cache/bind",
     script: "mkdir /run/named; named -g",
+    sysctls: &[],
     transfers: true,
     tls: true,
     cookies: true,
@@ -74,6 +81,7 @@ pub const POWERDNS: Nameserver = Nameserver {
         base=/var/lib/powerdns/dnssec.sqlite3
         test -e $base || pdnsutil create-bind-db $base
         pdns_server --guardian=no --daemon=no --disable-syslog --write-pid=no",
+    sysctls: &[],
     transfers: true,
     tls: false,
     cookies: true,
@@ -85,6 +93,7 @@ pub const UNBOUND: Nameserver = Nameserver {
     files: &["unbound.conf.d/cluster.conf"],
     state: "/var/lib/unbound",
     script: "unbound -d -d -p -c /etc/unbound/unbound.conf.d/cluster.conf",
+    sysctls: &[],
     transfers: false,
     tls: true,
     cookies: false,
