@@ -9,8 +9,8 @@ import json
 
 HOSTS = [1, 2, 3, 4, 8, 16]
 SERVERS_NS = {"fast server": 10_000, "expensive server": 100_000}
-ACCEPT_NS = 2200
-REJECT_NS = 750
+ACCEPT_NS = 2500
+REJECT_NS = 800
 XDP_NS = 50
 
 
