@@ -87,7 +87,8 @@ impl Capture {
         self.frames.lock().clear();
     }
 
-    /// Stops the capture and returns the frames.
+    /// Stops the capture and returns the frames. During steady traffic, it records for another
+    /// second.
     ///
     /// # Errors
     /// Returns an error if frames were dropped because the buffer was full, since any count would
@@ -127,7 +128,7 @@ fn record(
         match receive(socket, &mut buffer, started) {
             Ok(frame) if end.is_some_and(|end| frame.at > end) => break,
             Ok(frame) => frames.lock().push(frame),
-            Err(Errno::EAGAIN | Errno::EINTR) if stop.load(Ordering::Relaxed) => break,
+            Err(Errno::EAGAIN | Errno::EINTR) if end.is_some() => break,
             Err(Errno::EAGAIN | Errno::EINTR) => {}
             // The interface went down, for example in a power cut, and may come back up.
             Err(Errno::ENETDOWN) => {}

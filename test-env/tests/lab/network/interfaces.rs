@@ -23,7 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const RENAME_VIP_INTERFACE: &str = "ip link set onemac0 name mine0 || { ip link set onemac0 down; ip link set onemac0 name mine0; }";
 
 fn start_clients(lab: &Lab) -> Result<Clients> {
-    // 2,000 requests per second would overload User Mode Linux.
+    // 2,000 requests per second would overload User Mode Linux. The lower rate there can miss
+    // duplicate replies that last under 200 ms.
     let interval_ms = if is_user_mode_linux()? { 200 } else { 40 };
     let load = Load {
         v4: 40,

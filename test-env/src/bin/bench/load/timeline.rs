@@ -40,7 +40,7 @@ pub fn record(host: &Host, phases: &[Demand]) -> Result<Vec<Timeline>> {
 
             previous = slices;
 
-            // The report takes the number of samples for the duration.
+            // The report counts each sample as one second.
             next_sample += INTERVAL;
             sleep(next_sample.saturating_duration_since(Instant::now()));
         }

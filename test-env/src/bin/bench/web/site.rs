@@ -72,8 +72,8 @@ pub struct Site {
     pub addresses: Vec<IpAddr>,
     /// The servers, and the kernel threads that receive for them.
     measured: Vec<Pid>,
-    /// The IDs of the hosts' XDP programs. A tap device runs them in the thread that writes a frame,
-    /// which is not measured.
+    /// The IDs of the hosts' XDP programs. A tap device runs them in the thread that writes a
+    /// frame, which is not measured.
     xdp_programs: Vec<u64>,
     _servers: Vec<Process>,
     lab: Lab,
