@@ -11,7 +11,7 @@ HOSTS = [1, 2, 3, 4, 8, 16]
 SERVERS_NS = {"fast server": 10_000, "expensive server": 100_000}
 ACCEPT_NS = 2500
 REJECT_NS = 800
-XDP_NS = 50
+XDP_NS = 40
 
 
 def gain(hosts: int, serve: float, accept: float, reject: float) -> float:
