@@ -14,7 +14,9 @@ use onemac_test_env::measure::forwarding::{
     Sink, TrafficKind, create_sinks, measure_rounds, time_requests,
 };
 use onemac_test_env::network::frames::mac;
-use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, connect_from, median};
+use onemac_test_env::{
+    Lab, Plan, RealServer, Server, addr, client_v4, connect_from, median, median_ratio,
+};
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet, udp_packet};
 use onemac_testkit::{progress, say};
 
@@ -130,13 +132,7 @@ fn requests(options: &Options) -> Result<()> {
         "per new connection"
     );
     let cell = |ns: &[f64], straight: &[f64]| {
-        let speed = median(
-            straight
-                .iter()
-                .zip(ns)
-                .map(|(straight, ns)| straight / ns)
-                .collect(),
-        );
+        let speed = median_ratio(straight, ns);
         format!("{:.0}  {speed:.3}", median(ns.to_vec()))
     };
     for ((name, ..), way) in ways.iter().zip(&all) {
@@ -257,10 +253,7 @@ fn print_results(kinds: &[TrafficKind; 5]) {
         );
     }
     for (what, direct, nat) in [("TCP", &rest[0], &rest[1]), ("UDP", &rest[2], &rest[3])] {
-        let ratio = |direct: Vec<f64>, nat: Vec<f64>| {
-            median(direct.iter().zip(nat).map(|(d, n)| d / n).collect())
-        };
-        let net = ratio(direct.forwarding_cost(bare), nat.forwarding_cost(bare));
+        let net = median_ratio(&direct.forwarding_cost(bare), &nat.forwarding_cost(bare));
         say!(
             "{}",
             Target::new(

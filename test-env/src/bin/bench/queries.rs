@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::{Result, ensure};
 use clap::Args;
 use onemac_test_env::clients::dns::Dnsperf;
-use onemac_test_env::{Lab, Plan, addr, median};
+use onemac_test_env::{Lab, Plan, addr, median, median_ratio};
 use onemac_testkit::{progress, say};
 use serde::Serialize;
 
@@ -123,17 +123,8 @@ pub fn run(options: Options) -> Result<()> {
         order.reverse();
     }
     for ((address, _), [without, tracked, floor, with]) in servers.iter().zip(rates) {
-        let ratio_of = |rates: &[f64]| {
-            median(
-                rates
-                    .iter()
-                    .zip(&without)
-                    .map(|(rate, bare)| rate / bare)
-                    .collect(),
-            )
-        };
         let [ratio, ratio_of_conntrack, ratio_of_floor] =
-            [&with, &tracked, &floor].map(|rates| ratio_of(rates));
+            [&with, &tracked, &floor].map(|rates| median_ratio(rates, &without));
         let (without_agent, with_agent) = (median(without), median(with));
         let rates = Rates {
             address,

@@ -13,7 +13,7 @@ use anyhow::Result;
 use clap::Args;
 use onemac_test_env::measure::forwarding::{Sink, TrafficKind, create_sinks, measure_rounds};
 use onemac_test_env::network::frames::mac;
-use onemac_test_env::{Host, Lab, Netns, Plan, addr, client_v4, client_v6, median};
+use onemac_test_env::{Host, Lab, Netns, Plan, addr, client_v4, client_v6, median, median_ratio};
 use onemac_testkit::frames::{ethernet_ip, udp_packet};
 use onemac_testkit::{progress, say};
 
@@ -243,15 +243,7 @@ fn print_results(bare: &TrafficKind, kinds: &[TrafficKind], paths: usize) {
     say!("{:<38}{:>14.0}", bare.name, median(bare.ns.clone()));
     for family in kinds.chunks(paths) {
         let routed = family[0].forwarding_cost(bare);
-        let ratio = |kind: &TrafficKind| {
-            median(
-                kind.forwarding_cost(bare)
-                    .iter()
-                    .zip(&routed)
-                    .map(|(own, routed)| own / routed)
-                    .collect(),
-            )
-        };
+        let ratio = |kind: &TrafficKind| median_ratio(&kind.forwarding_cost(bare), &routed);
         for kind in family {
             let (all, net) = (median(kind.ns.clone()), median(kind.forwarding_cost(bare)));
             say!(
