@@ -65,6 +65,9 @@ fi
 %license /usr/share/licenses/onemac
 
 %changelog
+* Mon Jan 04 2027 onemac maintainers <onemac@example.org> - 0.11.0-1
+- See /usr/share/doc/onemac/changelog.gz.
+
 * Sun Jan 03 2027 onemac maintainers <onemac@example.org> - 0.10.0-1
 - See /usr/share/doc/onemac/changelog.gz.
 
