@@ -1,4 +1,4 @@
-//! Tests that this version can read messages recorded from releases 0.1.0 and 0.6.0 to 0.9.0.
+//! Tests that this version can read messages recorded from releases 0.1.0 and 0.6.0 to 0.10.0.
 //!
 //! The files in `released` hold what that release's agents sent in a lab, in hexadecimal, with one
 //! frame or message on each line.
@@ -44,6 +44,8 @@ const SECRET_0_7_0: &str = "18de397a8a105f04b942a7bf080a541a769739892d0cc6976c9f
 const SECRET_0_8_0: &str = "e19e7e3731183da2e9062a6bf899edd582914ca528a71f5c287d2680cd2d78e9";
 /// Secret of the cluster in which 0.9.0 was recorded.
 const SECRET_0_9_0: &str = "ca2084af60a865b030c72465dd4ea25df0783c50c707c9e4b7340b5b2c5cde4b";
+/// Secret of the cluster in which 0.10.0 was recorded.
+const SECRET_0_10_0: &str = "320eaf697894bebc27a9e84a65dc0ba6cb13ae848fed0be929cfd514e164dd45";
 
 fn bytes(digits: &str) -> Vec<u8> {
     let digits: Vec<u8> = digits
@@ -128,15 +130,22 @@ fn verifies_and_decodes_frames_from_0_9_0() {
 }
 
 #[test]
+fn verifies_and_decodes_frames_from_0_10_0() {
+    let frames: Vec<&str> = include_str!("released/0.10.0/frames.txt").lines().collect();
+    check_frames(SECRET_0_10_0, &frames, [119, 120], 15);
+}
+
+#[test]
 fn released_peer_messages_keep_their_encoding() {
     let recorded = concat!(
         include_str!("released/0.6.0/peer-messages.txt"),
         include_str!("released/0.7.0/peer-messages.txt"),
         include_str!("released/0.8.0/peer-messages.txt"),
         include_str!("released/0.9.0/peer-messages.txt"),
+        include_str!("released/0.10.0/peer-messages.txt"),
     );
     let lines: Vec<&str> = recorded.lines().collect();
-    assert_eq!(lines.len(), 35);
+    assert_eq!(lines.len(), 48);
 
     for line in lines {
         let (variant, digits) = line.split_once(' ').unwrap();
@@ -202,6 +211,7 @@ fn decrypts_released_commands_and_replies() {
     check_sealed(SECRET_0_7_0, include_str!("released/0.7.0/sealed.txt"));
     check_sealed(SECRET_0_8_0, include_str!("released/0.8.0/sealed.txt"));
     check_sealed(SECRET_0_9_0, include_str!("released/0.9.0/sealed.txt"));
+    check_sealed(SECRET_0_10_0, include_str!("released/0.10.0/sealed.txt"));
 }
 
 fn check_sealed(secret: &str, recorded: &str) {

@@ -242,6 +242,18 @@ mod tests {
                 "onemac3_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAggDd2ViBQEFcmVsYXnT2J4q3ZS5v4Ifi12wZIsp5_RKzBegu3BKz5sqWEwnMAJoTq69",
                 include_str!("released/0.9.0-wifi.yaml"),
             ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAggDd2ViCQ93d3cuZXhhbXBsZS5vcmcBB3VuaWNhc3QwdMxIYoutaFVryWuwS6jqyA52o9TpMr8XI-uyPK8c6L8k_ZU",
+                include_str!("released/0.10.0-site.yaml"),
+            ),
+            (
+                "onemac2_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAggDZG5zBwtleGFtcGxlLm9yZwEHdW5pY2FzdNfOAlCL_fXAIfPo10xVYs-TkRyFSEtfcAOTVmJhqwnL5-0hAA",
+                include_str!("released/0.10.0-zone.yaml"),
+            ),
+            (
+                "onemac3_BG1haW4BAMAAAlAAkT4CAWEAwAACCwRldGgwAWIAwAACDARldGgwAggDd2ViBQEFcmVsYXn-ZqapEvqV9FJ6NrQZ_5oQl4ysHLuDKe06uX4VNFPR1AL9qA1v",
+                include_str!("released/0.10.0-wifi.yaml"),
+            ),
         ];
         for (token, file) in released {
             assert_eq!(decode(token).unwrap().0.to_yaml("secret.key"), file);
