@@ -4,7 +4,9 @@
 //! checks, and closes the connection. Clients are served one at a time from a cache, so that they
 //! cannot use up the agent's file descriptors or keep its event loop busy.
 
+use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -82,10 +84,11 @@ async fn connect(path: &Path, run_dir: &Path) -> Result<UnixStream> {
             path.display()
         ),
         ErrorKind::PermissionDenied => {
+            let mode = fs::metadata(run_dir).ok().map(|metadata| metadata.mode());
             failed!(
-                "permission denied for {}; give {} the mode 0755",
+                "permission denied for {}; {}",
                 path.display(),
-                run_dir.display()
+                access_advice(run_dir, mode)
             )
         }
         ErrorKind::WouldBlock => failed!(
@@ -94,4 +97,32 @@ async fn connect(path: &Path, run_dir: &Path) -> Result<UnixStream> {
         ),
         _ => client::no_agent(path, &error),
     })
+}
+
+/// `mode` is that of the run directory, if this process may read it.
+fn access_advice(run_dir: &Path, mode: Option<u32>) -> String {
+    const SELINUX: &str = "SELinux probably denies it; run this command through the wrapper in \
+                           docs/how-to/monitoring.md#selinux";
+    let run_dir = run_dir.display();
+
+    match mode {
+        Some(mode) if mode & nix::libc::S_IXOTH == 0 => format!("give {run_dir} the mode 0755"),
+        Some(_) => format!("the mode of {run_dir} allows access, so {SELINUX}"),
+        None => format!("if all users may enter {run_dir} and the directories above it, {SELINUX}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mode_is_advised_only_if_it_is_wrong() {
+        let advice = |mode| access_advice(Path::new("/run/onemac"), mode);
+        assert_eq!(advice(Some(0o750)), "give /run/onemac the mode 0755");
+
+        for mode in [Some(0o755), None] {
+            assert!(advice(mode).contains("SELinux") && !advice(mode).contains("0755"));
+        }
+    }
 }
