@@ -502,7 +502,7 @@ impl Value {
             Self::Number(number) => format!("{number:#x}"),
             Self::Raw(bytes) => hex(bytes),
             Self::Zero | Self::Zero4 => "0".into(),
-            Self::Missing => "missing".into(),
+            Self::Missing | Self::NoRoute => "missing".into(),
             Self::Exists => "exists".into(),
             Self::Name(name) => format!("\"{name}\""),
         }

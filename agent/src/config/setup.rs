@@ -254,6 +254,7 @@ pub fn state_without_forwarding(
         just_moved: false,
         has_local_dnat: false,
         is_network_routed: false,
+        counts_reverse_path_failures: false,
         internal_interfaces: Default::default(),
         gossip: Some(host.gossip),
         probes: Some(Probes {

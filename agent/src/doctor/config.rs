@@ -24,9 +24,9 @@ use crate::kernel::interfaces::internal;
 use crate::kernel::interfaces::link::{Links, ServiceInterface};
 use crate::kernel::interfaces::{ethtool, modes};
 use crate::kernel::monitors::ipv6_forwarding;
+use crate::kernel::monitors::reverse_path::AsymmetricRoute;
 use crate::kernel::{describe_vip_conflict, sysctl, trial};
-use crate::observe::conditions::{KernelFault, Text};
-use crate::observe::warnings::Warnings;
+use crate::observe::conditions::{KernelFault, STOP_KEEPALIVED, Text};
 use crate::util::addresses::{self, IPV6_MTU};
 use crate::util::error::Failure;
 
@@ -261,6 +261,7 @@ impl Site<'_> {
         check_carrier_and_mtu(report, service);
         self.check_forwarding(report, &service.name);
         self.check_default_routes(report).await;
+        self.check_reverse_path_filter(report, service).await;
         self.check_lro(report, &service.name);
         check_attached_guests(report, links, service).await;
         check_interface_modes(report, &service.name);
@@ -429,7 +430,6 @@ impl Site<'_> {
         let vip_use = self.find_vip_use(links, &wanted).await;
         self.report_vip_use(report, vip_use, has_vip_interface);
 
-        self.check_reverse_path_filter(report, service).await;
         machine::report_trial(report, trial::run(wanted, self.host_addresses()));
     }
 
@@ -518,32 +518,47 @@ impl Site<'_> {
         }
     }
 
+    /// Only a running agent can tell whether the filter drops any client, so this is a note.
     async fn check_reverse_path_filter(&self, report: &mut Report, service: &ServiceInterface) {
-        let warnings = Warnings::default();
-        let network = self.external_network(service);
-        if let Err(error) = internal::check_routes(&network, &warnings).await {
-            report.note(
-                "the routes were not checked",
-                error.to_string(),
-                "check `ip route`",
-            );
-        }
+        let route = match internal::scan(&self.external_network(service)).await {
+            Ok(scan) => scan.asymmetric_route,
+            Err(error) => {
+                report.note(
+                    "the routes were not checked",
+                    error.to_string(),
+                    "check `ip route`",
+                );
+                return;
+            }
+        };
 
-        let warnings = warnings.list();
-        if warnings.is_empty() {
+        let Some(route) = route.filter(AsymmetricRoute::is_filtered) else {
             report.good(
                 "reverse path filtering accepts client traffic",
                 "strict filtering drops packets whose replies would leave through another \
                  interface",
             );
-        }
-        for warning in warnings {
-            report.bad(
-                warning.what,
-                "caused by the sysctl rp_filter",
-                warning.advice,
-            );
-        }
+            return;
+        };
+
+        let AsymmetricRoute {
+            interface,
+            reply_interface,
+        } = &route;
+        report.note(
+            format!(
+                "{interface} has strict reverse path filtering (rp_filter is 1), and the default \
+                 route uses {reply_interface}"
+            ),
+            format!(
+                "this host drops any IPv4 client to which it has no route through {interface}; the \
+                 status warns while that happens"
+            ),
+            format!(
+                "if you have such clients, {}",
+                route.clone().into_fault().text().advice
+            ),
+        );
     }
 }
 

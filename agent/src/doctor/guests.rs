@@ -24,12 +24,12 @@ pub async fn check(
 ) {
     let network = site.external_network(service);
     let found = tokio::try_join!(
-        internal::detect(&network),
+        internal::scan(&network),
         tunnels::find_blocked(&network),
         links.all(),
         links.all_addresses()
     );
-    let (internal, blocked_tunnels, interfaces, addresses) = match found {
+    let (scan, blocked_tunnels, interfaces, addresses) = match found {
         Ok(found) => found,
         Err(error) => {
             report.note(
@@ -47,7 +47,7 @@ pub async fn check(
 
     let guests: Vec<String> = interfaces
         .into_iter()
-        .filter(|interface| internal.contains(&interface.index))
+        .filter(|interface| scan.internal.contains(&interface.index))
         .map(|interface| interface.name)
         .collect();
 

@@ -41,7 +41,7 @@ use self::interfaces::gate::Gate;
 use self::interfaces::internal;
 use self::interfaces::link::{Interface, Links, ServiceInterface};
 use self::monitors::return_path::ReturnPath;
-use self::monitors::reverse_path::ReversePath;
+use self::monitors::reverse_path::{AsymmetricRoute, ReversePath};
 pub use self::netfilter::Leftover;
 use self::netfilter::{Committed, Netfilter, Shared};
 pub use self::packet_path::PathState;
@@ -157,8 +157,17 @@ impl Kernel {
             vips: wanted.vips.clone(),
             hosts: hosts.to_vec(),
         };
-        let internal = internal::detect(&external).await?;
+        let internal::Scan {
+            internal,
+            asymmetric_route,
+        } = internal::scan(&external).await?;
         wanted.internal_interfaces = internal.clone();
+
+        // Decide this before the installation, so that a restart finds its rules unchanged.
+        let is_filtered = asymmetric_route
+            .as_ref()
+            .is_some_and(AsymmetricRoute::is_filtered);
+        wanted.counts_reverse_path_failures = is_filtered;
 
         // The rules refer to the agent's interfaces, so create those first and leave them down.
         let interfaces = StartupInterfaces::create(&links, &mut wanted, &service).await?;
@@ -193,7 +202,7 @@ impl Kernel {
             has_service_routes: AtomicBool::new(false),
             external: watch::Sender::new(external),
             guest_networks: watch::Sender::default(),
-            reverse_path: ReversePath::default(),
+            reverse_path: ReversePath::new(asymmetric_route, is_filtered),
             return_path: ReturnPath::default(),
             lacks_ipv6: AtomicBool::new(false),
             bridge_obstacle: Mutex::new(bridge_obstacle),
@@ -287,11 +296,8 @@ impl Kernel {
     /// Delivery probes do not detect these failures, because they come from neighbours and need no
     /// reply.
     pub fn cannot_serve(&self, version: IpVersion) -> bool {
-        self.return_path.is_broken(clock::now(), version)
-            || match version {
-                IpVersion::V4 => self.reverse_path.drops_clients(),
-                IpVersion::V6 => self.lacks_ipv6.load(Ordering::Relaxed),
-            }
+        let lacks_ipv6 = version == IpVersion::V6 && self.lacks_ipv6.load(Ordering::Relaxed);
+        lacks_ipv6 || self.return_path.is_broken(clock::now(), version)
     }
 
     /// Returns the service interface as of the last check.

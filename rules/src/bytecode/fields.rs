@@ -61,7 +61,7 @@ impl Value {
             Self::Number(number) | Self::Named4(number, _) => number.to_ne_bytes().to_vec(),
             Self::Raw(bytes) => bytes.clone(),
             Self::Zero => vec![0; 2],
-            Self::Zero4 => vec![0; 4],
+            Self::Zero4 | Self::NoRoute => vec![0; 4],
             Self::Missing => vec![0],
             Self::Exists => 1u32.to_ne_bytes().to_vec(),
             // Pad with zeros so that longer names with the same prefix do not match.

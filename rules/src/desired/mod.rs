@@ -24,6 +24,7 @@ mod priority_tags;
 mod probes;
 mod ranges;
 mod relay;
+mod reverse_path;
 mod routed;
 mod service_addresses;
 mod slices;
@@ -61,6 +62,7 @@ pub(crate) use self::relay::maps::HOLDERS;
 pub use self::relay::maps::Route;
 pub(crate) use self::relay::misdirected::{MISDIRECTED, MISDIRECTED_RETENTION, RELAYING_HOSTS};
 pub use self::relay::probe::{TEST_CLIENT4, TEST_CLIENT6};
+pub(crate) use self::reverse_path::REVERSE_PATH;
 pub(crate) use self::routed::TRANSIT;
 pub use self::service_addresses::ServiceAddress;
 pub(crate) use self::slices::lookup_rules::FAST;
@@ -188,6 +190,9 @@ pub struct DesiredState {
     /// In relay mode, whether the network ignores MAC addresses, and would return a relayed packet
     /// to this host.
     pub is_network_routed: bool,
+    /// Whether to count the packets for an IPv4 VIP whose source is routed through another
+    /// interface. That costs a route lookup for each packet.
+    pub counts_reverse_path_failures: bool,
     /// This host's gossip address and port, which are exempt from connection tracking.
     pub gossip: Option<SocketAddr>,
     /// The delivery probes from other hosts to let through, or `None` if there are no probes.
@@ -385,8 +390,12 @@ impl<'a> Plan<'a> {
         chains
     }
 
-    fn temporary_chains(&self) -> [Option<Chain>; 2] {
-        [self.probe_trace_chain(), self.connections()]
+    fn temporary_chains(&self) -> [Option<Chain>; 3] {
+        [
+            self.probe_trace_chain(),
+            self.connections(),
+            self.reverse_path_chain(),
+        ]
     }
 
     /// Returns all services, including the catch-all service.
@@ -508,6 +517,7 @@ pub(crate) mod tests {
             watched: Default::default(),
             has_local_dnat: false,
             is_network_routed: false,
+            counts_reverse_path_failures: false,
             internal_interfaces: BTreeSet::new(),
             gossip: None,
             probes: Some(Probes {

@@ -68,6 +68,7 @@ impl Plan<'_> {
             ),
         ];
         chains.extend(self.probe_trace_chain());
+        chains.extend(self.reverse_path_chain());
 
         chains.extend(self.connections());
         if self.tracked {

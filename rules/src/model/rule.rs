@@ -379,6 +379,8 @@ pub enum Value {
     Missing,
     /// Presence of a header or a route.
     Exists,
+    /// The opposite of [`Self::Exists`].
+    NoRoute,
     /// An interface name.
     Name(String),
 }

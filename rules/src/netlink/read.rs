@@ -555,9 +555,10 @@ pub(crate) fn first_cmp_constant(
 pub(crate) fn each_counter(
     socket: &mut Socket,
     table_id: TableId<'_>,
+    only_chain: Option<&str>,
     each: &mut dyn FnMut(&str, &[String], Counter),
 ) -> Result<(), Error> {
-    each_rule(socket, table_id, None, &mut |rule, expressions| {
+    each_rule(socket, table_id, only_chain, &mut |rule, expressions| {
         let mut names = Vec::new();
         let mut counter = None;
 
@@ -607,7 +608,7 @@ unsafe fn copy_counter(expression: *const sys::nftnl_expr) -> Counter {
 /// Returns the rule counters of a table, grouped by chain.
 pub(crate) fn counters(socket: &mut Socket, table_id: TableId<'_>) -> Result<Counters, Error> {
     let mut found = Counters::new();
-    each_counter(socket, table_id, &mut |chain, _, counter| {
+    each_counter(socket, table_id, None, &mut |chain, _, counter| {
         found.entry(chain.to_owned()).or_default().push(counter);
     })?;
     Ok(found)

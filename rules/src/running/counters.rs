@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    desired::{DELIVERED, FAST, FOREIGN, RELAYS, SETTLED, STATES, kind_and_service},
+    desired::{DELIVERED, FAST, FOREIGN, RELAYS, REVERSE_PATH, SETTLED, STATES, kind_and_service},
     model::Family,
     netlink::{Error, Netfilter, read},
 };
@@ -26,11 +26,32 @@ impl Netfilter {
     pub fn packets_to_relay(&mut self) -> Result<u64, Error> {
         let table = self.table_id(Family::Netdev);
         let mut packets = 0;
-        read::each_counter(&mut self.socket, table, &mut |chain, names, counter| {
-            if kind_and_service(chain).0 == FOREIGN && names.is_empty() {
+        read::each_counter(
+            &mut self.socket,
+            table,
+            None,
+            &mut |chain, names, counter| {
+                if kind_and_service(chain).0 == FOREIGN && names.is_empty() {
+                    packets += counter.packets;
+                }
+            },
+        )?;
+        Ok(packets)
+    }
+
+    /// Returns how many packets have been counted for
+    /// [`DesiredState::counts_reverse_path_failures`](crate::DesiredState::counts_reverse_path_failures).
+    pub fn reverse_path_failures(&mut self) -> Result<u64, Error> {
+        let table = self.table_id(Family::Inet);
+        let mut packets = 0;
+        read::each_counter(
+            &mut self.socket,
+            table,
+            Some(REVERSE_PATH),
+            &mut |_, _, counter| {
                 packets += counter.packets;
-            }
-        })?;
+            },
+        )?;
         Ok(packets)
     }
 
@@ -40,23 +61,28 @@ impl Netfilter {
         let mut services: BTreeMap<String, PacketCounts> = BTreeMap::new();
         let table = self.table_id(Family::Netdev);
 
-        read::each_counter(&mut self.socket, table, &mut |chain, names, counter| {
-            for name in names {
-                let (kind, service) = kind_and_service(name);
-                let is_lookup = matches!(kind, SETTLED | STATES) || kind.starts_with(FAST);
-                let count = match kind {
-                    _ if is_lookup => &mut services.entry(service.to_owned()).or_default().all,
-                    RELAYS => &mut services.entry(service.to_owned()).or_default().relayed,
-                    DELIVERED => {
-                        // All services share the target, so the rule's own chain names the service.
-                        let (_, service) = kind_and_service(chain);
-                        &mut services.entry(service.to_owned()).or_default().accepted
-                    }
-                    _ => continue,
-                };
-                *count += counter.packets;
-            }
-        })?;
+        read::each_counter(
+            &mut self.socket,
+            table,
+            None,
+            &mut |chain, names, counter| {
+                for name in names {
+                    let (kind, service) = kind_and_service(name);
+                    let is_lookup = matches!(kind, SETTLED | STATES) || kind.starts_with(FAST);
+                    let count = match kind {
+                        _ if is_lookup => &mut services.entry(service.to_owned()).or_default().all,
+                        RELAYS => &mut services.entry(service.to_owned()).or_default().relayed,
+                        DELIVERED => {
+                            // All services share the target, so the rule's own chain names the service.
+                            let (_, service) = kind_and_service(chain);
+                            &mut services.entry(service.to_owned()).or_default().accepted
+                        }
+                        _ => continue,
+                    };
+                    *count += counter.packets;
+                }
+            },
+        )?;
         Ok(services)
     }
 }

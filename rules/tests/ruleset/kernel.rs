@@ -142,6 +142,7 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 watched: BTreeSet::new(),
                 has_local_dnat: seed % 5 < 2,
                 is_network_routed: false,
+                counts_reverse_path_failures: seed % 7 < 3,
                 serves_directors: which & 32 == 0,
                 test_clients: remote_connections
                     .iter()

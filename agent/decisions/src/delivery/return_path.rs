@@ -10,11 +10,6 @@ use onemac_core::time::Time;
 /// Period after agent startup during which new routes and addresses are added to the baseline.
 pub(crate) const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
-/// This many reverse path filter drops within this window are assumed to be client traffic. Every
-/// machine receives an occasional stray packet.
-const CLIENT_DROPS: u64 = 10;
-const DROP_WINDOW: Duration = Duration::from_secs(10);
-
 /// The routes and addresses available for replying to clients of one IP version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Connectivity {
@@ -93,36 +88,6 @@ fn is_link_local(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
-/// Decides whether the packets dropped by a strict reverse path filter include client traffic.
-#[derive(Debug, Default)]
-pub struct FilterDrops {
-    /// Start time of the current window, and the drop count at that time.
-    window: Option<(Time, u64)>,
-    drops_clients: bool,
-}
-
-impl FilterDrops {
-    /// Records the number of packets dropped since boot. `None` means that the filter is not
-    /// strict.
-    pub fn record(&mut self, now: Time, dropped: Option<u64>) {
-        let Some(dropped) = dropped else {
-            *self = FilterDrops::default();
-            return;
-        };
-
-        let (since, before) = *self.window.get_or_insert((now, dropped));
-        self.drops_clients |= dropped >= before + CLIENT_DROPS;
-        if now.since(since) >= DROP_WINDOW {
-            self.window = Some((now, dropped));
-        }
-    }
-
-    /// Returns whether client packets have been dropped since the filter became strict.
-    pub fn drops_clients(&self) -> bool {
-        self.drops_clients
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -191,21 +156,5 @@ mod tests {
             missing("fe80::1", states),
             [Some(Missing::LinkLocalAddress); 2]
         );
-    }
-
-    #[test]
-    fn stray_packets_are_not_counted_as_clients() {
-        let mut drops = FilterDrops::default();
-        let mut record = |second: u64, dropped| {
-            drops.record(Time::from_millis(second * 1000), dropped);
-            drops.drops_clients()
-        };
-        // Simulate one drop every two seconds for an hour, on top of 1,000 earlier drops.
-        assert!(!(0..3600).any(|second| record(second, Some(1000 + second / 2))));
-        assert!(
-            record(3601, Some(2815)) && record(4000, Some(2815)),
-            "until the setting is corrected"
-        );
-        assert!(!record(4001, None) && !record(4002, Some(2815)));
     }
 }

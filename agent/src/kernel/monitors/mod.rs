@@ -7,4 +7,4 @@ pub mod ipv6_forwarding;
 pub mod netstat;
 pub(super) mod not_routed;
 pub mod return_path;
-pub(super) mod reverse_path;
+pub mod reverse_path;

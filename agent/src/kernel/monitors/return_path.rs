@@ -20,14 +20,16 @@ use crate::observe::warnings::Warnings;
 use crate::util::clock;
 
 /// A shorter loss moves no clients. A restart of systemd-networkd removes the host's addresses and
-/// routes for a moment.
+/// routes for a moment. A host whose link has just returned has no clients, and gets no grace.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Tracks the next hops and whether the return path is broken. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct ReturnPath {
-    /// Since when a required route or address has been missing, for IPv4 and IPv6.
-    lost_since: Arc<Mutex<[Option<Time>; 2]>>,
+    /// While a required route or address is missing, the end of its grace, for IPv4 and IPv6.
+    broken_from: Arc<Mutex<[Option<Time>; 2]>>,
+    /// Whether the service interface has been without a carrier since the last check.
+    had_no_carrier: Arc<AtomicBool>,
     next_hops: Arc<Mutex<Vec<IpAddr>>>,
     default_routes: Arc<Mutex<PerVersion<Option<DefaultRoutes>>>>,
     ignores_default_route: Arc<AtomicBool>,
@@ -44,6 +46,13 @@ impl ReturnPath {
         vips: &[IpAddr],
         warnings: &Warnings,
     ) {
+        let had_no_carrier = self.had_no_carrier.swap(false, Ordering::Relaxed);
+        let grace = if had_no_carrier {
+            Duration::ZERO
+        } else {
+            GRACE
+        };
+
         for version in IpVersion::BOTH {
             let missing = baseline.check(
                 clock::now(),
@@ -56,7 +65,7 @@ impl ReturnPath {
                 && self.ignores_default_route.load(Ordering::Relaxed);
             let is_needed = !is_ignored && versions(vips).contains(&version);
             let lost = if is_needed { missing } else { None };
-            self.record(version, lost);
+            self.record(version, lost, grace);
 
             let is_ipv6 = version == IpVersion::V6;
             let fault = lost.map(|missing| ClientFault::ReturnPathLost {
@@ -68,13 +77,18 @@ impl ReturnPath {
         }
     }
 
-    fn record(&self, version: IpVersion, lost: Option<Missing>) {
-        let since = &mut self.lost_since.lock()[version_index(version)];
+    fn record(&self, version: IpVersion, lost: Option<Missing>, grace: Duration) {
+        let broken_from = &mut self.broken_from.lock()[version_index(version)];
         if lost.is_some() {
-            since.get_or_insert_with(clock::now);
+            broken_from.get_or_insert_with(|| clock::now() + grace);
         } else {
-            *since = None;
+            *broken_from = None;
         }
+    }
+
+    /// Records that there was nothing to check, because the service interface has no carrier.
+    pub(crate) fn record_no_carrier(&self) {
+        self.had_no_carrier.store(true, Ordering::Relaxed);
     }
 
     /// Sets whether the default route may disappear. A route that needs one of a service's
@@ -105,8 +119,8 @@ impl ReturnPath {
 
     /// Returns whether this host is unable to reply to clients of the given IP version.
     pub fn is_broken(&self, now: Time, version: IpVersion) -> bool {
-        let since = self.lost_since.lock()[version_index(version)];
-        since.is_some_and(|since| now.since(since) >= GRACE)
+        let broken_from = self.broken_from.lock()[version_index(version)];
+        broken_from.is_some_and(|from| now >= from)
     }
 }
 

@@ -156,6 +156,11 @@ enum Request {
         trace: bool,
         done: oneshot::Sender<Option<Traces>>,
     },
+    /// Start counting the packets for a VIP that fail a reverse path check, and reply with their
+    /// number, or with `None` on failure.
+    CountReversePathFailures { done: oneshot::Sender<Option<u64>> },
+    /// Remove that counter.
+    StopCountingReversePathFailures,
     /// Reply once all earlier requests have completed.
     Barrier { done: oneshot::Sender<()> },
     /// The lease was renewed. Sent only when requested with
@@ -323,6 +328,16 @@ impl Netfilter {
         let (done, answer) = oneshot::channel();
         let _ = self.requests.send(Request::ProbeCounters { trace, done });
         answer
+    }
+
+    /// Turns on [`DesiredState::counts_reverse_path_failures`], and returns the count so far.
+    pub async fn count_reverse_path_failures(&self) -> Option<u64> {
+        let count = self.call(|done| Request::CountReversePathFailures { done });
+        count.await.ok()?
+    }
+
+    pub fn stop_counting_reverse_path_failures(&self) {
+        let _ = self.requests.send(Request::StopCountingReversePathFailures);
     }
 
     /// Checks that the rules are intact and repairs them if not.

@@ -117,7 +117,9 @@ impl Kernel {
             outcome = self.ensure_with_retry(&mut path).await;
         }
 
-        self.reverse_path.check(&self.warnings);
+        self.reverse_path
+            .check(&self.netfilter, &self.warnings)
+            .await;
         conntrack_limit::make_room(&path.wanted.services);
         conntrack::check_usage(conntrack::table(), &self.warnings);
 

@@ -227,8 +227,9 @@ impl ClientFault {
                      the IPv4 requests of those clients"
                 ),
                 format!(
-                    "run `sysctl -w net/ipv4/conf/{interface}/rp_filter=2`, or route the replies \
-                     to clients through {interface}"
+                    "run `echo net/ipv4/conf/{interface}/rp_filter=2 | tee \
+                     /etc/sysctl.d/99-rp-filter-{interface}.conf | sysctl -p -`, or route the \
+                     replies to clients through {interface}"
                 ),
             ),
             Self::ServiceAddress(fault) => fault.text(),

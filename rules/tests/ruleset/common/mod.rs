@@ -115,6 +115,7 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
         watched: Default::default(),
         has_local_dnat: false,
         is_network_routed: false,
+        counts_reverse_path_failures: false,
         internal_interfaces: Default::default(),
         gossip: Some(SocketAddr::from(([192, 0, 2, 11], 7946))),
         probes: Some(Probes {
@@ -427,6 +428,7 @@ pub fn states_with_single_ports() -> Vec<(&'static str, DesiredState)> {
                 internal_interfaces: [1].into(),
                 has_local_dnat: true,
                 is_network_routed: true,
+                counts_reverse_path_failures: true,
                 indexes: onemac_rules::Indexes {
                     interface: 2,
                     macvlan_on_bridge: Some(5),

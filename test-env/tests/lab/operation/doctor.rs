@@ -275,7 +275,7 @@ fn doctor_finds_problems_before_first_start() -> Result<()> {
     ensure_finding(before_start(third)?, &["already used by", &second.mac()])?;
     second.netns().ip(&format!("addr del {vip}/32 dev eth0"))?;
 
-    // Reverse-path filtering would drop client packets.
+    // Reverse-path filtering may drop client packets, which only a running agent can see.
     third.netns().sysctl(&[
         ("net.ipv4.conf.eth0.rp_filter", "1"),
         ("net.ipv4.conf.all.rp_filter", "1"),
@@ -284,7 +284,9 @@ fn doctor_finds_problems_before_first_start() -> Result<()> {
         "link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
                       addr add 203.0.113.9/24 dev uplink\nroute replace default via 203.0.113.1 dev uplink",
     )?;
-    ensure_finding(before_start(third)?, &["reverse path", "rp_filter=2"])?;
+    let (code, report) = before_start(third)?;
+    ensure!(report.to_string().contains("rp_filter=2"), "{report:#}");
+    ensure_no_faults((code, report))?;
 
     // The configured interface does not exist.
     let mut other = lab.config().clone();

@@ -37,7 +37,7 @@ use super::link::{self, Interface};
 use crate::config::instance::names;
 use crate::kernel::Kernel;
 use crate::kernel::monitors::return_path::ReturnPath;
-use crate::kernel::monitors::reverse_path::{self, ReturnRoute, ReversePath};
+use crate::kernel::monitors::reverse_path::{self, AsymmetricRoute, ReversePath};
 use crate::kernel::routing::routes;
 use crate::kernel::rtnl::{self, attribute};
 use crate::observe::conditions::KernelFault;
@@ -89,12 +89,17 @@ struct NetworkSnapshot {
 }
 
 impl NetworkSnapshot {
-    /// Queries the kernel for the interface it would use to reply to a remote IPv4 client.
-    async fn return_route(
+    /// Queries the kernel for the interface it would use to reply to a remote IPv4 client. Returns
+    /// `None` if that is the service interface, or if there is no IPv4 VIP.
+    async fn asymmetric_route(
         &self,
         handle: &Handle,
         external: &ExternalNetwork,
-    ) -> Option<ReturnRoute> {
+    ) -> Option<AsymmetricRoute> {
+        if !external.vips.iter().any(IpAddr::is_ipv4) {
+            return None;
+        }
+
         let own = self
             .own_v4
             .iter()
@@ -114,13 +119,9 @@ impl NetworkSnapshot {
             return None;
         }
 
-        let has_routed_clients = self
-            .gateways
-            .iter()
-            .any(|hop| hop.interface == external.service && hop.address.is_ipv4());
-        Some(ReturnRoute {
-            interface: other.name.clone(),
-            has_routed_clients,
+        Some(AsymmetricRoute {
+            interface: external.name.clone(),
+            reply_interface: other.name.clone(),
         })
     }
 
@@ -202,18 +203,21 @@ impl NetworkSnapshot {
     }
 }
 
-/// Returns the indices of the internal interfaces.
-pub async fn detect(external: &ExternalNetwork) -> Result<BTreeSet<u32>> {
-    Ok(classify(&read_snapshot(&rtnl::connect()?).await?, external))
+/// What a single scan of the interfaces and routes has found.
+pub struct Scan {
+    /// The indices of the internal interfaces.
+    pub internal: BTreeSet<u32>,
+    pub asymmetric_route: Option<AsymmetricRoute>,
 }
 
-/// Checks the routes once and warns about any that cause client requests to be dropped.
-pub async fn check_routes(external: &ExternalNetwork, warnings: &Warnings) -> Result<()> {
+pub async fn scan(external: &ExternalNetwork) -> Result<Scan> {
     let handle = rtnl::connect()?;
     let snapshot = read_snapshot(&handle).await?;
-    let route = snapshot.return_route(&handle, external).await;
-    ReversePath::default().update_route(&external.name, route, warnings);
-    Ok(())
+
+    Ok(Scan {
+        internal: classify(&snapshot, external),
+        asymmetric_route: snapshot.asymmetric_route(&handle, external).await,
+    })
 }
 
 /// Returns the routers on the service interface that lead to the clients.
@@ -350,16 +354,15 @@ impl Monitor {
         }
     }
 
-    /// Updates the warnings about the reverse path filter and the return path.
+    /// Updates the monitors of the reverse path filter and the return path.
     async fn update_route_monitoring(
         &self,
         snapshot: &NetworkSnapshot,
         external: &ExternalNetwork,
         baseline: &mut Baseline,
     ) {
-        let route = snapshot.return_route(&self.handle, external).await;
-        self.reverse_path
-            .update_route(&external.name, route, &self.warnings);
+        let route = snapshot.asymmetric_route(&self.handle, external).await;
+        self.reverse_path.set_route(route);
 
         if let Some(connectivity) = snapshot.return_paths(external) {
             for version in IpVersion::BOTH {
@@ -376,6 +379,8 @@ impl Monitor {
                 &external.vips,
                 &self.warnings,
             );
+        } else {
+            self.return_path.record_no_carrier();
         }
     }
 

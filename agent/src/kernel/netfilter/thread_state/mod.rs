@@ -201,6 +201,11 @@ impl State {
                 Request::AllowProbesFrom(hosts) => self.allow_probes_from(hosts),
                 Request::RelayingHosts(hosts) => self.set_relaying_hosts(hosts),
                 Request::ProbeCounters { trace, done } => reply(done, self.probe_counters(trace)),
+                Request::CountReversePathFailures { done } => {
+                    self.set_reverse_path_counter(true);
+                    reply(done, self.rules.reverse_path_failures().ok());
+                }
+                Request::StopCountingReversePathFailures => self.set_reverse_path_counter(false),
                 Request::Barrier { done } => reply(done, ()),
                 Request::Renewed => self.handle_renewal(),
                 Request::Repair { error, .. } => {
@@ -362,6 +367,7 @@ impl State {
         wanted.internal_interfaces = std::mem::take(&mut self.wanted.internal_interfaces);
         wanted.has_local_dnat = self.wanted.has_local_dnat;
         wanted.is_network_routed = self.wanted.is_network_routed;
+        wanted.counts_reverse_path_failures = self.wanted.counts_reverse_path_failures;
 
         // The current forwards have more up-to-date real server state than the configuration.
         wanted.forwards =
@@ -468,6 +474,16 @@ impl State {
         if let Some(probes) = &mut self.wanted.probes {
             probes.traced = traced;
         }
+        self.write(&from);
+    }
+
+    fn set_reverse_path_counter(&mut self, is_wanted: bool) {
+        if self.wanted.counts_reverse_path_failures == is_wanted {
+            return;
+        }
+
+        let from = self.wanted.clone();
+        self.wanted.counts_reverse_path_failures = is_wanted;
         self.write(&from);
     }
 

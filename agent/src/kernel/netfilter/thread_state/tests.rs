@@ -144,6 +144,7 @@ fn wanted() -> DesiredState {
         watched: Default::default(),
         has_local_dnat: false,
         is_network_routed: false,
+        counts_reverse_path_failures: false,
         internal_interfaces: Default::default(),
         gossip: None,
         probes: None,

@@ -212,6 +212,9 @@ codes! {
         { delay: None, effect: Failing, nature: Cause, detection: Slow }
         "Strict reverse path filtering drops clients"
         "`rp_filter` is 1 on the VIP interface and replies to remote clients are routed through \
-         another interface, so the kernel drops the requests of those IPv4 clients."
-        "Set `rp_filter` to 2 on the VIP interface, or route the clients through it.";
+         another interface, so the kernel drops the requests of those IPv4 clients. The warning \
+         appears while packets for a VIP are being dropped, and ends 10 s after the last one. The \
+         host keeps its clients."
+        "Set `rp_filter` to 2 for the VIP interface in a file in `/etc/sysctl.d`, or route the \
+         clients through that interface.";
 }
