@@ -36,6 +36,7 @@ mod fields;
 mod foreign_keys;
 mod ineffective_keys;
 mod invisible;
+mod ipvs_offer;
 mod json_schema;
 mod keywords;
 mod limits;

@@ -9,6 +9,7 @@ mod allocate;
 mod backends;
 mod gateways;
 mod header;
+mod input_rules;
 mod merge;
 mod shared_scripts;
 mod text;
@@ -384,6 +385,7 @@ fn render(
         built,
     };
     let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
+    to_review.extend(input_rules::note(&config));
     to_review.extend(shared_scripts::notes(
         &source.tracked_scripts,
         &config.built,
