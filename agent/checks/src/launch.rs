@@ -70,6 +70,14 @@ pub struct Account {
     home: Option<String>,
 }
 
+impl Account {
+    /// Whether the user has the ID 0, under whatever name.
+    #[must_use]
+    pub fn is_root(&self) -> bool {
+        self.uid == 0
+    }
+}
+
 /// How to start a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Launch<'a> {

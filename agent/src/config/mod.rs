@@ -1,10 +1,11 @@
 //! Loads the config and secret files, and derives this host's settings from them. The YAML parser
-//! is a separate crate.
+//! is a separate crate. [`keepalived`] reads the config files of that program.
 
 pub mod changed_keys;
 pub mod combinations;
 mod disruptions;
 pub mod instance;
+pub mod keepalived;
 mod mistakes;
 pub mod secret;
 mod secret_mode;

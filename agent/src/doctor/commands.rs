@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::net::if_::if_nametoindex;
 use onemac_checks::{is_unaffected, look_up_user};
@@ -14,7 +14,7 @@ use onemac_import::scripts::{
 };
 
 use super::unit::{Unit, search_path};
-use super::{Report, Site};
+use super::{Report, Site, script_security};
 use crate::config::instance::names;
 
 /// How much of a script is examined.
@@ -29,14 +29,12 @@ struct Hook<'a> {
 }
 
 pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
-    let is_rehearsal = site.agent.is_none();
-
     for service in &site.config.services {
-        check_health_checks(report, service, is_rehearsal);
+        check_health_checks(report, site, service);
         check_tracked_interfaces(report, service);
     }
     for hook in hooks(site.config) {
-        check_hook(report, hook, unit, is_rehearsal);
+        check_hook(report, site, hook, unit);
     }
 }
 
@@ -75,7 +73,8 @@ fn hooks(config: &ClusterConfig) -> Vec<Hook<'_>> {
     hooks
 }
 
-fn check_hook(report: &mut Report, hook: Hook<'_>, unit: Option<&Unit>, is_rehearsal: bool) {
+fn check_hook(report: &mut Report, site: &Site<'_>, hook: Hook<'_>, unit: Option<&Unit>) {
+    let is_rehearsal = site.agent.is_none();
     let name = hook.name;
     let analysis = analyse(hook.command, Some(find_program));
     if let Some((why, advice)) = start_problem(&analysis, hook.user) {
@@ -88,6 +87,11 @@ fn check_hook(report: &mut Report, hook: Hook<'_>, unit: Option<&Unit>, is_rehea
         format!("{program} exists, for {name}"),
         "hooks are not run by this command",
     );
+
+    let is_agent_root = unit.is_none_or(|unit| !unit.has_other_user);
+    if hook.user.map_or(is_agent_root, script_security::is_root) {
+        script_security::check(report, site, &name, &analysis);
+    }
 
     let subject = format!("{name}, {program},");
     report_address_search(report, &subject, &analysis, is_rehearsal);
@@ -130,9 +134,9 @@ fn report_sandboxed_hook(
     }
 }
 
-fn check_health_checks(report: &mut Report, service: &Service, is_rehearsal: bool) {
+fn check_health_checks(report: &mut Report, site: &Site<'_>, service: &Service) {
     for (index, check) in service.check.iter().enumerate() {
-        check_health_check(report, &check_name(service, index), check, is_rehearsal);
+        check_health_check(report, site, &check_name(service, index), check);
     }
 
     let Some(backends) = &service.backends else {
@@ -141,16 +145,21 @@ fn check_health_checks(report: &mut Report, service: &Service, is_rehearsal: boo
     let name = format!("a check for the real servers of service {}", service.name);
     let server_checks = backends.servers.iter().flat_map(|server| &server.check);
     for check in backends.check.iter().chain(server_checks) {
-        check_health_check(report, &name, check, is_rehearsal);
+        check_health_check(report, site, &name, check);
     }
 }
 
-fn check_health_check(report: &mut Report, name: &str, check: &Check, is_rehearsal: bool) {
+fn check_health_check(report: &mut Report, site: &Site<'_>, name: &str, check: &Check) {
     let CheckKind::Exec { command, user } = &check.kind else {
         return;
     };
 
+    let is_rehearsal = site.agent.is_none();
     let analysis = analyse(command, Some(find_program));
+    if user.as_deref().is_some_and(script_security::is_root) {
+        script_security::check(report, site, name, &analysis);
+    }
+
     if let Some((why, advice)) = start_problem(&analysis, user.as_deref()) {
         report.bad(
             format!("{name} cannot run"),
@@ -250,12 +259,18 @@ fn is_unsplit(file: &str) -> bool {
 
 /// Looks up a file by its path, or a program by its name on the `PATH` that commands get.
 pub fn find_program(name: &str) -> Option<File> {
+    inspect(&locate(name)?)
+}
+
+/// Returns the path of the file that [`find_program`] inspects.
+pub fn locate(name: &str) -> Option<PathBuf> {
     if name.contains('/') {
-        return inspect(&Path::new("/").join(name));
+        return Some(Path::new("/").join(name));
     }
     search_path()
         .split(':')
-        .find_map(|directory| inspect(&Path::new(directory).join(name)))
+        .map(|directory| Path::new(directory).join(name))
+        .find(|path| path.exists())
 }
 
 fn inspect(path: &Path) -> Option<File> {

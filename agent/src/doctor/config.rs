@@ -10,10 +10,9 @@ use onemac_rules::DesiredState;
 
 use super::site::Site;
 use super::unit::Unit;
-use super::{
-    Report, commands, conntrack, files, firewall, keepalived, listeners, machine, rehearsal,
-};
+use super::{Report, commands, conntrack, files, firewall, listeners, machine, rehearsal};
 use crate::config::instance::names;
+use crate::config::keepalived::running as keepalived;
 use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::messages::Status;
@@ -81,9 +80,6 @@ impl Site<'_> {
 
         if self.agent.is_none() {
             let is_migration = keepalived::manages(&self.config.vips);
-            if is_migration && unit.is_some() {
-                keepalived::check_boot(report);
-            }
             rehearsal::check(report, self, unit.as_ref(), is_migration).await;
 
             // Look again, because a script written for keepalived may stop it to force a failover.
@@ -124,6 +120,7 @@ impl Site<'_> {
 
         self.check_local_servers(report);
         listeners::notes::check(report, self);
+        listeners::boot::check(report, self);
         for note in self.config.missing_return_paths() {
             let why = "clients discard a reply that comes from a real server's own address";
             report.bad(note.what, why, note.advice);
@@ -387,6 +384,11 @@ impl Site<'_> {
                     advice,
                 );
             }
+            Ok(Some(what)) if keepalived::manages(&agent.vips) => report.bad(
+                "keepalived is running on this host, and a VIP is in use outside the cluster",
+                what,
+                format!("on every host, {STOP_KEEPALIVED}"),
+            ),
             Ok(Some(what)) => report.bad(
                 "another interface or machine uses a VIP",
                 what,

@@ -27,6 +27,7 @@ const SHORT: [(&str, &str); 4] = [
     ("-C", "conf-file"),
     ("-7", "conf-dir"),
 ];
+const BIND_DYNAMIC: &str = "bind-dynamic";
 /// Maximum number of config files to read, since includes can form a cycle.
 const FILES_MAX: usize = 256;
 
@@ -36,7 +37,25 @@ type Setting = (String, String);
 /// Returns a fault if this process is a dnsmasq that listens on the service interface but not on
 /// the VIPs.
 pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<ServerFault> {
-    let (program, default_files) = BINARIES
+    let settings = read_settings(owner)?;
+
+    let macvlan = &names().vip_interface;
+    misses_vips(&settings, interface, macvlan, vips).then(|| ServerFault::RestrictedToInterface {
+        program: owner.program.clone(),
+        interface: interface.into(),
+        macvlan: macvlan.clone(),
+    })
+}
+
+/// Whether this process is a dnsmasq that binds addresses as they appear.
+pub fn binds_dynamically(owner: &Owner) -> bool {
+    let settings = read_settings(owner).unwrap_or_default();
+    settings.iter().any(|(name, _)| name == BIND_DYNAMIC)
+}
+
+/// Returns `None` unless the process is a dnsmasq.
+fn read_settings(owner: &Owner) -> Option<Vec<Setting>> {
+    let (_, default_files) = BINARIES
         .into_iter()
         .find(|(name, _)| *name == owner.program)?;
 
@@ -48,14 +67,9 @@ pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<ServerFa
             settings.push(("conf-file".into(), file.into()));
         }
     }
-    read_included(&mut settings, &process.join("root"));
 
-    let macvlan = &names().vip_interface;
-    misses_vips(&settings, interface, macvlan, vips).then(|| ServerFault::RestrictedToInterface {
-        program: program.into(),
-        interface: interface.into(),
-        macvlan: macvlan.clone(),
-    })
+    read_included(&mut settings, &process.join("root"));
+    Some(settings)
 }
 
 fn misses_vips(settings: &[Setting], interface: &str, macvlan: &str, vips: &[IpAddr]) -> bool {
@@ -88,6 +102,10 @@ fn parse_command_line(command_line: &str) -> Vec<Setting> {
     let mut settings = Vec::new();
 
     while let Some(word) = words.next() {
+        if word.strip_prefix("--") == Some(BIND_DYNAMIC) {
+            settings.push((BIND_DYNAMIC.to_owned(), String::new()));
+        }
+
         for (short, long) in SHORT {
             let value = match word.strip_prefix("--") {
                 Some(rest) if rest == long => words.next(),
@@ -106,10 +124,11 @@ fn parse_command_line(command_line: &str) -> Vec<Setting> {
 }
 
 fn parse_config_file(text: &str) -> impl Iterator<Item = Setting> {
-    let settings = text
-        .lines()
-        .filter_map(|line| line.split('#').next()?.split_once('='));
-    settings.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()))
+    let lines = text.lines().filter_map(|line| line.split('#').next());
+    lines.filter(|line| !line.trim().is_empty()).map(|line| {
+        let (key, value) = line.split_once('=').unwrap_or((line, ""));
+        (key.trim().to_owned(), value.trim().to_owned())
+    })
 }
 
 /// Appends the settings from all files included by `settings`. `root` is the root directory of the

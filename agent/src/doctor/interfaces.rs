@@ -3,7 +3,8 @@
 
 use onemac_config::Link;
 
-use super::{Report, Site, keepalived};
+use super::{Report, Site};
+use crate::config::keepalived::running as keepalived;
 use crate::config::setup;
 use crate::kernel::interfaces::bridge_filter::{BridgeFilter, Obstacle};
 use crate::kernel::interfaces::link::{Links, ServiceInterface};

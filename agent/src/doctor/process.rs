@@ -16,6 +16,9 @@ pub struct Owner {
     /// Whether the kernel passes each datagram's destination address to the process, or `None` if
     /// this cannot be determined.
     pub receives_destination: Option<bool>,
+    /// Whether the socket can be bound to an address that the host does not have, or `None` if
+    /// this cannot be determined.
+    pub binds_freely: Option<bool>,
 }
 
 /// Returns the owners of these sockets, keyed by inode. Only root can see other users' processes.
@@ -59,23 +62,33 @@ fn read_owner(pid: i32, descriptor: &fs::DirEntry) -> Owner {
     let file_name = descriptor.file_name();
     let number = file_name.to_str().and_then(|name| name.parse().ok());
     let program = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let socket = number.and_then(|number| duplicate_fd(pid, number));
 
     Owner {
         pid,
         program: program.trim().to_owned(),
-        receives_destination: number.and_then(|number| receives_destination(pid, number)),
+        receives_destination: socket.as_ref().map(receives_destination),
+        binds_freely: socket.as_ref().map(binds_freely),
     }
 }
 
 /// Whether a socket has an option that reports the destination of each datagram (ip(7), ipv6(7)).
-fn receives_destination(pid: i32, descriptor: i32) -> Option<bool> {
-    let socket = duplicate_fd(pid, descriptor)?;
+fn receives_destination(socket: &OwnedFd) -> bool {
     let options = [
-        getsockopt(&socket, sockopt::Ipv4PacketInfo),
-        getsockopt(&socket, sockopt::Ipv4OrigDstAddr),
-        getsockopt(&socket, sockopt::Ipv6RecvPacketInfo),
+        getsockopt(socket, sockopt::Ipv4PacketInfo),
+        getsockopt(socket, sockopt::Ipv4OrigDstAddr),
+        getsockopt(socket, sockopt::Ipv6RecvPacketInfo),
     ];
-    Some(options.contains(&Ok(true)))
+    options.contains(&Ok(true))
+}
+
+/// These two options also show their IPv6 counterparts, with which they share a flag.
+fn binds_freely(socket: &OwnedFd) -> bool {
+    let options = [
+        getsockopt(socket, sockopt::IpFreebind),
+        getsockopt(socket, sockopt::IpTransparent),
+    ];
+    options.contains(&Ok(true))
 }
 
 /// Duplicates a socket descriptor from another process without affecting that process

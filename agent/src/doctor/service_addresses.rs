@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use onemac_config::ServiceRoute;
 use onemac_rules::{DesiredState, ServiceAddress};
 
-use super::{Report, Site, keepalived};
+use super::{Report, Site};
 use crate::config::instance::names;
+use crate::config::keepalived::running as keepalived;
 use crate::kernel::interfaces::link::Links;
 use crate::kernel::routing::service_routes::{Route, find_competing};
 use crate::kernel::service_addresses::conflicts;

@@ -55,7 +55,7 @@ pub struct Unit {
     /// The `PATH` that the unit sets, if any.
     path: Option<String>,
     /// Whether `User=` names someone other than root.
-    has_other_user: bool,
+    pub has_other_user: bool,
 }
 
 /// Returns the `PATH` that the agent gives to commands. Without a unit, it is assumed to be started
@@ -69,6 +69,14 @@ pub fn search_path() -> &'static str {
     &PATH
 }
 
+/// Whether systemd has booted this machine, and runs its units in this network namespace.
+pub fn is_under_systemd() -> bool {
+    let is_booted = Path::new("/run/systemd/system").exists();
+    let is_other_namespace = fs::read_link("/proc/1/ns/net")
+        .is_ok_and(|init| Some(init) != fs::read_link("/proc/self/ns/net").ok());
+    is_booted && !is_other_namespace
+}
+
 /// Returns the `PATH` of a unit that does not set its own.
 fn systemd_path() -> Option<String> {
     assigned_path(systemctl(&["show-environment"])?.lines())
@@ -78,10 +86,7 @@ impl Unit {
     /// Returns `None` if the unit is not installed, or if systemd would not run it in this network
     /// namespace.
     pub fn read() -> Option<Self> {
-        let is_booted = Path::new("/run/systemd/system").exists();
-        let is_other_namespace = fs::read_link("/proc/1/ns/net")
-            .is_ok_and(|init| Some(init) != fs::read_link("/proc/self/ns/net").ok());
-        if !is_booted || is_other_namespace {
+        if !is_under_systemd() {
             return None;
         }
 
@@ -180,8 +185,13 @@ fn query_unit(verb: &str) -> Option<String> {
 }
 
 /// Runs systemctl, and returns its output if it succeeds.
-fn systemctl(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("systemctl").args(arguments).output().ok()?;
+pub fn systemctl(arguments: &[&str]) -> Option<String> {
+    output_of("systemctl", arguments)
+}
+
+/// Runs a program, and returns its output if it succeeds.
+pub fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
+    let output = Command::new(program).args(arguments).output().ok()?;
     if !output.status.success() {
         return None;
     }

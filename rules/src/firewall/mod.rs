@@ -7,6 +7,7 @@
 //! routes, are treated as possibly matching. nftables and iptables-nft are supported, but legacy
 //! iptables stores its rules elsewhere.
 
+mod manager;
 mod notrack;
 mod packet;
 mod ports;
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nftnl::nftnl_sys::libc;
 
+pub use self::manager::Manager;
 pub use self::packet::Packet;
 pub use self::ports::PortBoundaries;
 use self::step::{Match, Step, Verdict};
@@ -195,7 +197,19 @@ impl Firewall {
 
     /// Evaluates the rules for a packet addressed to this host, or for its reply.
     pub fn evaluate(&self, packet: &Packet) -> Outcome {
+        self.evaluate_chains(packet, |_| true)
+    }
+
+    /// Evaluates only the chains that an incoming packet traverses before DNAT.
+    pub fn evaluate_before_dnat(&self, packet: &Packet) -> Outcome {
+        self.evaluate_chains(packet, |base| {
+            base.hook as i32 == libc::NF_INET_PRE_ROUTING && base.priority < libc::NF_IP_PRI_NAT_DST
+        })
+    }
+
+    fn evaluate_chains(&self, packet: &Packet, is_selected: impl Fn(&Base) -> bool) -> Outcome {
         let mut bases = self.base_chains(packet, packet.kind());
+        bases.retain(|(base, ..)| is_selected(base));
         bases.sort_by_key(|(base, ..)| (base.hook, base.priority));
 
         let mut outcome = Outcome::Passes;

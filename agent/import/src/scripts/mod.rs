@@ -100,11 +100,24 @@ pub struct Analysis {
     /// Whether it seems to move an address through a hosting provider's API.
     pub(crate) calls_provider: bool,
     pub(crate) servers: Servers,
+    /// The program, and the script if the program is an interpreter.
+    pub own_files: Vec<String>,
+    /// The interpreter in the script's `#!` line, and the scripts that it sources or calls.
+    pub called_files: Vec<String>,
     /// The command line and the scripts, without comments.
     pub(crate) code: String,
 }
 
 impl Analysis {
+    /// Whether a word of the command or its scripts begins with this name of a program or a unit,
+    /// not counting directories and printed messages.
+    #[must_use]
+    pub fn mentions(&self, name: &str) -> bool {
+        let commands = self.code.lines().flat_map(simple_commands);
+        let mut words = commands.filter(|words| !is_message(words)).flatten();
+        words.any(|word| base_name(word).starts_with(name))
+    }
+
     /// Searches the analysed `command` and its scripts for hosts.
     #[must_use]
     pub fn named_hosts(&self, command: &[String]) -> NamedHosts {
@@ -126,8 +139,12 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
     };
 
     let mut text = format!("{}\n{script}", command.join(" "));
+    let mut called_files = Vec::from_iter(interpreter(&script).map(String::from));
     if let Some(find) = find {
-        text += &further_scripts(&text, find);
+        for (path, further) in further_scripts(&text, find) {
+            called_files.push(path);
+            text.extend(["\n", &further]);
+        }
     }
     let code = code_only(&text);
 
@@ -162,6 +179,8 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
         searches_addresses: !is_adapted && addresses::searches(&code),
         calls_provider: addresses::calls_provider(&code),
         servers: Servers::find(commands),
+        own_files: own_files(command),
+        called_files,
         needs_drop_in,
         code,
     }
@@ -204,6 +223,18 @@ pub(crate) fn own_file(command: &[String]) -> Option<&str> {
         program
     };
     (path.starts_with('/') && !is_under(path, &SYSTEM)).then_some(path)
+}
+
+fn own_files(command: &[String]) -> Vec<String> {
+    let Some((program, arguments)) = command.split_first() else {
+        return Vec::new();
+    };
+
+    let mut files = vec![program.clone()];
+    if INTERPRETERS.contains(&base_name(program)) {
+        files.extend(script_argument(arguments).map(String::from));
+    }
+    files
 }
 
 /// Whether a command does nothing but look for a process, and cannot find another run of itself.
@@ -327,14 +358,15 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// Returns the text of the scripts that these lines source or call by their absolute paths.
-fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> String {
+/// Returns the path and the text of each script that these lines source or call by its absolute
+/// path.
+fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> Vec<(String, String)> {
     let commands = text
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'))
         .flat_map(simple_commands);
 
-    let mut scripts = String::new();
+    let mut scripts = Vec::new();
     let mut seen = HashSet::new();
     for words in commands {
         let preceding_words = [""].iter().chain(&words);
@@ -356,7 +388,7 @@ fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> String {
                 && (is_run || file.is_executable)
                 && let Some(text) = file.text
             {
-                scripts.extend(["\n", &text]);
+                scripts.push(((*path).to_owned(), text));
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Checks that the local firewalls accept the required inbound packets and their replies, and that
 //! NAT rules see the packets they are meant to translate.
 
+mod bypass;
 mod catch_all;
 pub mod client;
 mod interception;
@@ -113,6 +114,7 @@ pub async fn check(
     };
     // The agent's periodic check has no use for notes, and must not open connections.
     if ports == Ports::All {
+        bypass::check(report, &search);
         catch_all::check(report, &search);
         interception::check(report, &search);
     }
@@ -181,7 +183,13 @@ fn check_admitted(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]
         for run in runs {
             if let [(ports, Outcome::Dropped { by }), rest @ ..] = run {
                 let last = rest.last().map_or(ports.last, |(ports, _)| ports.last);
-                report_dropped_range(report, &group[0], PortRange { last, ..*ports }, by);
+                report_dropped_range(
+                    report,
+                    firewall,
+                    &group[0],
+                    PortRange { last, ..*ports },
+                    by,
+                );
                 is_open = false;
             }
         }
@@ -196,6 +204,7 @@ fn differ_only_in_port(a: &TestPacket, b: &TestPacket) -> bool {
 /// Reports that a chain drops some ports of the group of packets that begins with `first_test`.
 fn report_dropped_range(
     report: &mut Report,
+    firewall: &Firewall,
     first_test: &TestPacket,
     ports: PortRange,
     chain: &str,
@@ -212,7 +221,7 @@ fn report_dropped_range(
         details: DropDetails {
             last_port: (ports.count() > 1).then_some(ports.last),
             is_further_port: !packet.is_reply && ports.first != packet.port,
-            is_firewalld: chain.starts_with("inet firewalld "),
+            manager: Some(firewall.manager(chain, packet)),
         },
     };
 
@@ -476,11 +485,11 @@ fn check_published(
     if !unlisted.is_empty() {
         report.note(
             format!(
-                "the container that has published port {} is not reachable through the VIPs",
+                "a NAT rule, as for a container's published port, does not apply to port {} of the VIPs",
                 Vec::from_iter(unlisted).join(", ")
             ),
             why,
-            "if it should be, add a service with that port and `track: always` to the config file",
+            "if it should, add a service with that port and `track: always` to the config file",
         );
     }
 }

@@ -4,6 +4,7 @@
 //! UDP server that binds the wildcard address and does not request each datagram's destination from
 //! the kernel replies from the host's own address.
 
+pub mod boot;
 mod docker_proxy;
 pub mod notes;
 
@@ -574,6 +575,7 @@ mod tests {
                 pid: 1,
                 program: program.into(),
                 receives_destination: Some(learns),
+                binds_freely: None,
             };
             inodes.iter().map(|inode| (*inode, owner.clone())).collect()
         };

@@ -1,13 +1,10 @@
-//! Notes about servers that work now, but will fail when a certificate expires or the host boots.
-
-use std::collections::BTreeSet;
+//! Notes about servers that work now, but will fail when a certificate expires.
 
 use onemac_config::{CheckKind, ClusterConfig, Protocol};
 
 use super::{Listener, is_served_locally, read};
 use crate::config::setup;
-use crate::doctor::{Report, Site, process};
-use crate::observe::conditions::ServerFault;
+use crate::doctor::{Report, Site};
 
 const HTTPS: u16 = 443;
 
@@ -16,7 +13,6 @@ pub fn check(report: &mut Report, site: &Site<'_>) {
     listeners.retain(|listener| listener.protocol == Protocol::Tcp);
 
     note_unchecked_https(report, site, &listeners);
-    note_postfix_on_vip(report, site, &listeners);
 }
 
 fn note_unchecked_https(report: &mut Report, site: &Site<'_>, listeners: &[Listener]) {
@@ -46,7 +42,7 @@ fn note_unchecked_https(report: &mut Report, site: &Site<'_>, listeners: &[Liste
 }
 
 /// Returns the service that this one follows, or else the service itself.
-fn leader_of<'a>(config: &'a ClusterConfig, name: &'a str) -> &'a str {
+pub(super) fn leader_of<'a>(config: &'a ClusterConfig, name: &'a str) -> &'a str {
     let leader = config
         .service(name)
         .and_then(|service| service.follows.as_deref());
@@ -64,28 +60,4 @@ fn may_check_https(config: &ClusterConfig, leader: &str) -> bool {
             port == Some(HTTPS) || matches!(check.kind, CheckKind::Exec { .. })
         })
     })
-}
-
-fn note_postfix_on_vip(report: &mut Report, site: &Site<'_>, listeners: &[Listener]) {
-    let on_vip: BTreeSet<u64> = listeners
-        .iter()
-        .filter(|listener| site.config.vips.contains(&listener.address))
-        .map(|listener| listener.inode)
-        .collect();
-    if on_vip.is_empty() {
-        return;
-    }
-
-    let owners = process::owners(&on_vip);
-    if owners
-        .values()
-        .any(|owner| owner.program == ServerFault::POSTFIX)
-    {
-        report.note(
-            "Postfix has a VIP as its listening address",
-            "with the VIP in `inet_interfaces`, it does not start at boot, even with \
-             ip_nonlocal_bind, and may use the VIP as the source of its deliveries",
-            "set `inet_interfaces = all` in main.cf, and restart Postfix",
-        );
-    }
 }

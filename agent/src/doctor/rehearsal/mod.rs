@@ -1,6 +1,7 @@
 //! Rehearses the agent's first start: runs each health check once, as the agent would, and looks
 //! for what a cutover from keepalived would change.
 
+mod boot;
 mod calico;
 mod cron;
 mod master;
@@ -18,8 +19,8 @@ use onemac_decisions::health::check_applies_to_host;
 use onemac_import::scripts::without_env;
 
 use super::commands::{self, check_name, drop_in_advice};
-use super::unit::{Unit, search_path};
-use super::{Report, Site};
+use super::unit::{Unit, is_under_systemd, search_path};
+use super::{Report, Site, script_security};
 use crate::util::addresses;
 
 /// The time that systemd gets to start and stop a transient unit.
@@ -36,6 +37,12 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
         .unwrap_or_default()
         .replace('\0', " ");
 
+    if is_migration && unit.is_some() {
+        boot::check_own_unit(report);
+    }
+    if is_migration && is_under_systemd() {
+        boot::check_dependents(report);
+    }
     if is_migration {
         master::check(report, site, &local);
     }
@@ -54,7 +61,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
                 named_hosts::check(report, site, &name, command);
             }
 
-            match plan(&job, &local, &own_command_line, is_migration) {
+            match plan(&job, site, &local, &own_command_line, is_migration) {
                 Plan::Run => run(report, &name, &job, unit, is_migration).await,
                 Plan::Skip { why, advice } => {
                     report.note(format!("{name} was not run"), why, advice);
@@ -76,10 +83,20 @@ enum Plan {
 }
 
 /// `local` has this host's addresses.
-fn plan(job: &Job, local: &[IpAddr], own_command_line: &str, is_migration: bool) -> Plan {
+fn plan(
+    job: &Job,
+    site: &Site<'_>,
+    local: &[IpAddr],
+    own_command_line: &str,
+    is_migration: bool,
+) -> Plan {
     if let CheckKind::Exec { command, user } = &job.check.kind {
         if !commands::can_be_tried(command, user.as_deref()) {
             // That has been reported, and running the script could make keepalived fail over.
+            return Plan::SkipSilently;
+        }
+        if script_security::refuses_check(site, command, user.as_deref()) {
+            // That has been reported too, and running the script is what keepalived prevents.
             return Plan::SkipSilently;
         }
         if !nix::unistd::geteuid().is_root() {

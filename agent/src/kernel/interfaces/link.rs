@@ -26,6 +26,7 @@ use tokio::runtime;
 
 use super::host_addresses::HostAddress;
 use crate::config::instance::{describe_owner, names};
+use crate::config::keepalived::running as keepalived;
 use crate::kernel::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
 use crate::observe::conditions::LocalConflict;
 use crate::util::error::{Failure, Result};
@@ -298,6 +299,8 @@ impl Links {
             };
             let conflict = if names().belongs_to_other_instance(&interface) {
                 LocalConflict::OtherInstance { vip, interface }
+            } else if keepalived::manages(&[vip]) {
+                LocalConflict::Keepalived { vip, interface }
             } else {
                 LocalConflict::OtherInterface {
                     vip,

@@ -25,6 +25,12 @@ const CONNTRACK_ADVICE: &str = "raise the sysctl net.netfilter.nf_conntrack_max,
                                 net.netfilter.nf_conntrack_tcp_timeout_time_wait; `onemac explain \
                                 conntrack-full` says how to keep that after a reboot";
 
+/// The advice for a keepalived that competes with the agent.
+pub const STOP_KEEPALIVED: &str = "remove any dependency of other units on keepalived (`systemctl \
+                                   list-dependencies --reverse keepalived` shows them), and then \
+                                   run `systemctl disable --now keepalived`; if it has other work, \
+                                   remove the VIPs from its config instead";
+
 /// A fault that affects this host's clients or soon will. Every host shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientFault {
@@ -121,6 +127,11 @@ pub enum LocalConflict {
         prefix: u8,
         interface: String,
     },
+    /// A running keepalived manages the VIP, and would add it again if it were deleted.
+    Keepalived {
+        vip: IpAddr,
+        interface: String,
+    },
 }
 
 impl ClientFault {
@@ -170,12 +181,13 @@ impl ClientFault {
             ),
             Self::Firewall { first, others, .. } => {
                 let Text { what, advice } = first.text();
-                let more = if *others > 0 {
-                    format!(" (and {others} more)")
-                } else {
-                    String::new()
-                };
-                Text::new(what + &more, format!("{advice}; see `onemac doctor`"))
+                if *others == 0 {
+                    return Text::new(what, advice);
+                }
+                Text::new(
+                    format!("{what} (and {others} more)"),
+                    format!("{advice}; `onemac doctor` lists the others"),
+                )
             }
             Self::GossipAddressMissing { address } => Text::new(
                 format!(
@@ -239,6 +251,9 @@ impl ClientFault {
                  `onemac drain` moves the service to another host",
             ),
             Self::ConnectsFromVip { vip, remote } => super::server::from_vip_text(*vip, *remote),
+            Self::VipConflict(LocalConflict::Keepalived { vip, interface }) => {
+                Text::new(describe_keepalived(*vip, interface), STOP_KEEPALIVED)
+            }
             Self::VipConflict(conflict) => Text::new(
                 conflict.to_string(),
                 "remove the VIP from that interface, because it draws clients away from the \
@@ -277,6 +292,10 @@ impl ClientFault {
             ),
         }
     }
+}
+
+fn describe_keepalived(vip: IpAddr, interface: &str) -> String {
+    format!("keepalived is running on this host, and has the VIP {vip} on interface {interface}")
 }
 
 fn ipv6_forwarding_text(is_router: bool) -> Text {
@@ -381,6 +400,13 @@ impl fmt::Display for LocalConflict {
                 "VIP {vip} is already configured on interface {interface} of this host, which \
                  would take all of its traffic; run `ip addr del {vip}/{prefix} dev {interface}`"
             ),
+            Self::Keepalived { vip, interface } => {
+                write!(
+                    f,
+                    "{}; {STOP_KEEPALIVED}",
+                    describe_keepalived(*vip, interface)
+                )
+            }
         }
     }
 }

@@ -4,6 +4,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use onemac_rules::firewall::Manager;
 use serde::{Deserialize, Serialize};
 
 use super::text::Text;
@@ -34,8 +35,8 @@ pub struct DropDetails {
     pub last_port: Option<u16>,
     /// Whether the port is not the first of its service, which may therefore be working otherwise.
     pub is_further_port: bool,
-    /// Whether the rules are firewalld's, which does not let other programs change them.
-    pub is_firewalld: bool,
+    /// The program with which the rules are changed, or `None` for another host's firewall.
+    pub manager: Option<Manager>,
 }
 
 /// Packets that a firewall must accept.
@@ -91,26 +92,16 @@ impl FirewallFault {
                 };
                 let packets = traffic.describe(protocol, &ports, to);
 
-                let states = if *tracked {
-                    ""
-                } else {
-                    ", without `ct state new`: these packets are untracked"
+                let opening = Opening {
+                    is_reply: *traffic == Traffic::Replies,
+                    protocol,
+                    ports: &ports,
+                    interface,
+                    is_tracked: *tracked,
                 };
-                let mut fix = match traffic {
-                    Traffic::Replies => {
-                        format!("add a rule that accepts `{protocol} sport {ports}`{states}")
-                    }
-                    // An interface without a zone gives an empty name, which stands for the default
-                    // zone.
-                    _ if details.is_firewalld => format!(
-                        "run `firewall-cmd --permanent --add-port={ports}/{protocol} \
-                         --zone=$(firewall-cmd --get-zone-of-interface={interface})` and \
-                         `firewall-cmd --reload`"
-                    ),
-                    _ => format!(
-                        "add a rule that accepts `iifname \"{interface}\" {protocol} dport \
-                         {ports}`{states}"
-                    ),
+                let mut fix = match &details.manager {
+                    Some(manager) => opening.advice(manager),
+                    None => "run `onemac doctor`, which says how to open the port".into(),
                 };
                 if details.is_further_port {
                     fix += &format!(
@@ -125,11 +116,89 @@ impl FirewallFault {
             }
             Self::PublishedPortsUntracked { ports } => Text::new(
                 format!(
-                    "VIP traffic does not reach the container that has published port {}",
+                    "VIP traffic does not reach the container that has published port {}, or the \
+                     target of another NAT rule for that port",
                     ports.join(", ")
                 ),
                 "set `track: always` for the service with that port in the config file",
             ),
         }
+    }
+}
+
+/// The ports that a firewall must open, in one direction.
+struct Opening<'a> {
+    is_reply: bool,
+    protocol: &'a str,
+    /// A port, or a range such as `80-90`.
+    ports: &'a str,
+    interface: &'a str,
+    is_tracked: bool,
+}
+
+impl Opening<'_> {
+    fn advice(&self, manager: &Manager) -> String {
+        match manager {
+            Manager::Ufw => self.with_ufw(),
+            // Zones only filter incoming packets.
+            Manager::Firewalld { zone } if !self.is_reply => self.with_firewalld(zone.as_deref()),
+            Manager::Firewalld { .. } | Manager::Plain => self.with_plain_rule(),
+        }
+    }
+
+    fn with_ufw(&self) -> String {
+        let Self {
+            protocol,
+            interface,
+            ..
+        } = self;
+        let ports = self.ports.replace('-', ":");
+        let (direction, end) = if self.is_reply {
+            ("out", "from")
+        } else {
+            ("in", "to")
+        };
+
+        format!(
+            "run `ufw allow {direction} on {interface} {end} any port {ports} proto {protocol}`"
+        )
+    }
+
+    fn with_firewalld(&self, zone: Option<&str>) -> String {
+        let Self {
+            protocol,
+            ports,
+            interface,
+            ..
+        } = self;
+        // An interface without a zone gives an empty name, which stands for the default zone.
+        let zone_of_interface = format!("$(firewall-cmd --get-zone-of-interface={interface})");
+        let zone = zone.unwrap_or(&zone_of_interface);
+
+        format!(
+            "run `firewall-cmd --permanent --add-port={ports}/{protocol} --zone={zone}` and \
+             `firewall-cmd --reload`"
+        )
+    }
+
+    fn with_plain_rule(&self) -> String {
+        let Self {
+            protocol,
+            ports,
+            interface,
+            ..
+        } = self;
+        let rule = if self.is_reply {
+            format!("{protocol} sport {ports}")
+        } else {
+            format!("iifname \"{interface}\" {protocol} dport {ports}")
+        };
+        let states = if self.is_tracked {
+            ""
+        } else {
+            ", without `ct state new`: these packets are untracked"
+        };
+
+        format!("add a rule that accepts `{rule}`{states}")
     }
 }

@@ -39,7 +39,7 @@ use onemac_core::node::HoldReason;
 pub use onemac_core::unhealthy::Unhealthy;
 
 pub use self::address::AddressFault;
-pub use self::client::{ClientFault, Ipv6Fault, LocalConflict};
+pub use self::client::{ClientFault, Ipv6Fault, LocalConflict, STOP_KEEPALIVED};
 pub use self::codes::Code;
 use self::codes::{cluster, config, network, service};
 pub use self::comparison::FailingHost;

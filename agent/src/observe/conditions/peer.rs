@@ -239,6 +239,13 @@ mod tests {
                 }),
                 b"\x09\x01\0\xc0\0\x02\x01\x18\x01e",
             ),
+            (
+                VipConflict(LocalConflict::Keepalived {
+                    vip,
+                    interface: name(),
+                }),
+                b"\x09\x02\0\xc0\0\x02\x01\x01e",
+            ),
             (lost(Missing::Address), b"\x0a\x01\x01e\0"),
             (lost(Missing::LinkLocalAddress), b"\x0a\x01\x01e\x01"),
             (lost(Missing::DefaultRoute), b"\x0a\x01\x01e\x02"),

@@ -105,9 +105,9 @@ codes! {
         "A machine outside the cluster answers ARP or neighbour discovery for a VIP, or the VIP is \
          also configured on another interface of this host. Clients may be sent there instead of \
          to the cluster."
-        "Remove the VIP from that machine or interface, and clear the router's ARP entry for it. \
-         Look for a keepalived instance that is still running. On a real server, run `onemac \
-         realserver apply`.";
+        "If keepalived is running, remove any dependency of other units on it, and then stop and \
+         disable it. Otherwise remove the VIP from that machine or interface; on a real server, run \
+         `onemac realserver apply`. Then clear the router's ARP entry for the VIP.";
 
     ARP_REPLIES_BLOCKED "arp-replies-blocked" []
         { delay: Short, effect: MayFail, nature: Cause, detection: Fast }

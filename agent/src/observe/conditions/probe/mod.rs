@@ -158,10 +158,11 @@ impl ProbeFault {
 
             Self::ForeignHost { vip, mac } => Text::new(
                 format!("a machine outside the cluster ({mac}) is answering for the VIP {vip}"),
-                "remove the VIP from that machine, because it draws clients away from the cluster \
-                 (on a real server, run `onemac realserver apply`); then clear the router's ARP \
-                 entry for the VIP. Until then, a cold start will fail: if all agents stop, none \
-                 of the VIPs will be served",
+                "if keepalived is running there, stop and disable it; otherwise remove the VIP from \
+                 that machine, because it draws clients away from the cluster (on a real server, \
+                 run `onemac realserver apply`); then clear the router's ARP entry for the VIP. \
+                 Until then, a cold start will fail: if all agents stop, none of the VIPs will be \
+                 served",
             ),
             Self::RepliesBlocked {
                 host,

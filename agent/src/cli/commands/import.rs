@@ -1,7 +1,5 @@
 //! `onemac import`: converts keepalived or ipvsadm files into a onemac config.
 
-mod input;
-
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -10,9 +8,9 @@ use onemac_import::{
     keepalived_cluster,
 };
 
-use self::input::{Input, copied_directory};
 use super::init::Peer;
 use crate::cli::Import;
+use crate::config::keepalived::input::{Input, copied_directory};
 use crate::doctor::find_program;
 use crate::util::addresses;
 use crate::util::error::{Failure, Result};

@@ -1,4 +1,5 @@
-//! Reads the files to import, and inserts the files that they include as keepalived does.
+//! Reads config files of keepalived or ipvsadm, and inserts the files that they include as
+//! keepalived does.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::fs::File;

@@ -1,0 +1,195 @@
+//! Finds out what the keepalived in this network namespace is configured to do.
+
+use std::fs;
+use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::input::Input;
+
+const DEFAULT_CONFIG: &str = "/etc/keepalived/keepalived.conf";
+
+/// The addresses and ports that a load balancer serves. `None` stands for any.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VirtualServer {
+    pub address: Option<IpAddr>,
+    pub port: Option<u16>,
+}
+
+/// Whether keepalived runs, and is not known to manage only other addresses.
+pub fn manages(vips: &[IpAddr]) -> bool {
+    configs().any(|config| config.is_none_or(|config| config.may_list(vips)))
+}
+
+/// Whether a keepalived with `enable_script_security` manages the VIPs.
+pub fn has_script_security(vips: &[IpAddr]) -> bool {
+    configs()
+        .flatten()
+        .any(|config| config.may_list(vips) && config.has_word("enable_script_security"))
+}
+
+/// Whether a running keepalived has created this ipvlan interface for `use_ipvlan`. Unless its
+/// config gives a name, that starts with `vrrp`.
+pub fn owns_ipvlan(name: &str) -> bool {
+    let names_it = |config: Config| {
+        config
+            .words
+            .windows(2)
+            .any(|pair| pair == ["use_ipvlan", name])
+    };
+    configs().any(|config| name.starts_with("vrrp") || config.is_some_and(names_it))
+}
+
+pub fn virtual_servers() -> Vec<VirtualServer> {
+    let configs = configs().flatten();
+    configs
+        .flat_map(|config| config.virtual_servers())
+        .collect()
+}
+
+/// Returns the config of each keepalived process, or `None` for one that cannot be read.
+fn configs() -> impl Iterator<Item = Option<Config>> {
+    let own_namespace = network_namespace(Path::new("/proc/self"));
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+
+    entries
+        .map(|entry| entry.path())
+        .filter(move |process| {
+            is_keepalived(process) && network_namespace(process) == own_namespace
+        })
+        .map(|process| Config::read(&process))
+}
+
+fn is_keepalived(process: &Path) -> bool {
+    fs::read_to_string(process.join("comm")).is_ok_and(|name| name.trim() == "keepalived")
+}
+
+/// Returns a number that identifies a process's network namespace. The agent lacks the capability
+/// to read `ns/net`, but each namespace also has its own inodes under `net`.
+fn network_namespace(process: &Path) -> Option<u64> {
+    Some(fs::metadata(process.join("net/dev")).ok()?.ino())
+}
+
+fn config_path(process: &Path) -> Option<PathBuf> {
+    let command_line = fs::read_to_string(process.join("cmdline")).ok()?;
+    let mut words = command_line
+        .split(['\0', '='])
+        .skip_while(|word| !matches!(*word, "-f" | "--use-file"));
+    let path = words.nth(1).unwrap_or(DEFAULT_CONFIG);
+
+    // keepalived may run in a container, into which only root with all capabilities can look.
+    let in_own_root = process.join("root").join(path.strip_prefix('/')?);
+    [in_own_root, path.into()]
+        .into_iter()
+        .find(|file| file.is_file())
+}
+
+/// A config file with the files that it includes, and without comments.
+struct Config {
+    words: Vec<String>,
+}
+
+impl Config {
+    fn read(process: &Path) -> Option<Self> {
+        let has_includes = true;
+        let text = Input::default()
+            .read(&config_path(process)?, has_includes)
+            .ok()?;
+        Some(Self::parse(&text))
+    }
+
+    fn parse(text: &str) -> Self {
+        let statements = text
+            .lines()
+            .filter_map(|line| line.split(['#', '!']).next());
+        let words = statements
+            .flat_map(|line| line.split(|c: char| c.is_whitespace() || "/{}".contains(c)))
+            .filter(|word| !word.is_empty());
+
+        Config {
+            words: words.map(String::from).collect(),
+        }
+    }
+
+    fn has_word(&self, wanted: &str) -> bool {
+        self.words.iter().any(|word| word == wanted)
+    }
+
+    /// Whether it lists one of the VIPs, or may do so through a parameter or an included file that
+    /// could not be read.
+    fn may_list(&self, vips: &[IpAddr]) -> bool {
+        // The address of a virtual server alone stays on the host when keepalived stops.
+        let has_vips = self
+            .words
+            .iter()
+            .any(|word| word.starts_with("virtual_ipaddress"));
+
+        self.words.iter().any(|word| {
+            let is_vip = has_vips && word.parse().is_ok_and(|ip| vips.contains(&ip));
+            is_vip || word.starts_with("include") || word.starts_with('$')
+        })
+    }
+
+    /// A group, a firewall mark or a parameter stands for any address and port.
+    fn virtual_servers(&self) -> Vec<VirtualServer> {
+        let statements = self
+            .words
+            .windows(3)
+            .filter(|words| words[0] == "virtual_server");
+        let servers = statements.map(|words| match words[1].parse() {
+            Ok(address) => VirtualServer {
+                address: Some(address),
+                port: words[2].parse().ok().filter(|port| *port != 0),
+            },
+            Err(_) => VirtualServer::default(),
+        });
+        servers.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keepalived_for_other_addresses_does_not_count() {
+        let may_list = |config| Config::parse(config).may_list(&[[192, 0, 2, 8].into()]);
+        assert!(may_list("virtual_ipaddress { 192.0.2.8/24 }") && may_list("include conf.d/*"));
+        assert!(!may_list("virtual_server 192.0.2.8 80 { }"));
+        assert!(!may_list("virtual_ipaddress { 192.0.2.80 }"));
+    }
+
+    #[test]
+    fn comments_do_not_count() {
+        let is_enabled = |config| Config::parse(config).has_word("enable_script_security");
+        assert!(is_enabled(
+            "global_defs {\n enable_script_security # CIS\n}"
+        ));
+        assert!(!is_enabled(
+            "# enable_script_security\n! enable_script_security"
+        ));
+    }
+
+    #[test]
+    fn finds_virtual_servers() {
+        let config = Config::parse(
+            "virtual_server 192.0.2.8 80 { }\nvirtual_server 192.0.2.8 0 { }\n\
+             virtual_server fwmark 80 { }\nvirtual_server_group web { 192.0.2.9 80 }",
+        );
+        let address = Some([192, 0, 2, 8].into());
+        assert_eq!(
+            config.virtual_servers(),
+            [
+                VirtualServer {
+                    address,
+                    port: Some(80)
+                },
+                VirtualServer {
+                    address,
+                    port: None
+                },
+                VirtualServer::default(),
+            ]
+        );
+    }
+}
