@@ -292,6 +292,9 @@ coexistence::firewalls::works_behind   ufw firewalld dbus-daemon
 coexistence::mixed_host::              podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
 coexistence::routing::                 wireguard-tools wireguard-go
 director::unhealthy_servers::imported  keepalived ipvsadm
+hardened::advice::                     ufw firewalld dbus-daemon
+hardened::directors::                  keepalived firewalld dbus-daemon
+hardened::keepalived::                 keepalived
 harness::dnsperf::                     dnsperf
 health::dashboard::                    prometheus
 long_lived::real_servers::             haproxy redis-server redis-tools mariadb-server-core mariadb-client-core nfs-ganesha mosquitto

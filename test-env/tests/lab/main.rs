@@ -10,6 +10,8 @@ mod coexistence;
 mod combinations;
 mod director;
 mod faults;
+mod firewalld;
+mod hardened;
 mod harness;
 mod health;
 mod host_setup;

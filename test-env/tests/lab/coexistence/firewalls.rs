@@ -10,10 +10,11 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::inventory::without_transient_chains;
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, PrivateDirs, Process, Server, addr, client_v4, client_v6, fetch_tcp,
-    neighbour_v4, neighbour_v6, poll_until, query_udp, warning_says,
+    Host, Lab, Netns, Plan, PrivateDirs, Server, addr, client_v4, client_v6, fetch_tcp,
+    neighbour_v4, neighbour_v6, query_udp, warning_says,
 };
 
+use crate::firewalld::Firewalld;
 use crate::host_setup::ufw_files;
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -177,63 +178,7 @@ impl Firewall for Ufw {
     }
 }
 
-/// A real firewalld with a private D-Bus instance. Interfaces that are not assigned to a zone fall
-/// into the `drop` zone.
-struct Firewalld {
-    files: PrivateDirs,
-    _daemon: Process,
-    _bus: Process,
-}
-
-/// D-Bus configuration. It allows everything, because the only user of the bus is the lab's root.
-const BUS: &str = "<busconfig><type>system</type><listen>unix:path=/run/dbus/system_bus_socket</listen>
-<auth>EXTERNAL</auth><policy context=\"default\"><allow user=\"*\"/><allow own=\"*\"/><allow send_destination=\"*\"/>
-<allow receive_sender=\"*\"/></policy></busconfig>";
-
-impl Firewalld {
-    fn cmd(&self, arguments: &[&str]) -> Result<String> {
-        self.files.run("firewall-cmd", arguments)
-    }
-
-    fn start(host: &Host) -> Result<Self> {
-        let files = PrivateDirs::new(host, &["/etc/firewalld", "/run", "/var/log"])?;
-        files.copy(&["/etc/firewalld/firewalld.conf"], "/etc/firewalld")?;
-        std::fs::create_dir_all(files.real_path("/run/dbus"))?;
-        let (config, log) = (
-            host.dir().join("bus.conf"),
-            host.dir().join("firewalld.log"),
-        );
-        std::fs::write(&config, BUS)?;
-        let mut bus = files.command("dbus-daemon");
-        bus.args(["--nofork", "--nopidfile", "--config-file"])
-            .arg(&config);
-        let bus = Process::start(bus, "dbus-daemon", &log, false)?;
-        let socket = files.real_path("/run/dbus/system_bus_socket");
-        poll_until(PATIENCE, || Ok(socket.exists())).context("no message bus")?;
-        let mut daemon = files.command("firewalld");
-        daemon.args(["--nofork", "--nopid", "--log-target=console"]);
-        let mut daemon = Process::start(daemon, "firewalld", &log, false)?;
-        let state = || {
-            files
-                .run("firewall-cmd", &["--state"])
-                .map(|said| said.trim() == "running")
-        };
-        let up = poll_until(PATIENCE * 3, || {
-            Ok(state().unwrap_or(false) || !daemon.is_running())
-        });
-        ensure!(
-            up.is_ok() && daemon.is_running(),
-            "firewalld does not run: {}",
-            daemon.log_tail(20)
-        );
-        Ok(Self {
-            files,
-            _daemon: daemon,
-            _bus: bus,
-        })
-    }
-}
-
+/// Interfaces that are not assigned to a zone fall into the `drop` zone.
 impl Firewall for Firewalld {
     fn close(host: &Host) -> Result<Self> {
         let firewalld = Self::start(host)?;
@@ -645,7 +590,7 @@ fn docker_published_port_is_served_on_vip() -> Result<()> {
     ensure!(answer.is_err(), "{answer:?}");
     let said = lab.host(1).onemac(&["doctor"])?.stdout;
     ensure!(
-        said.contains("published port 9000/udp is not reachable through the VIPs"),
+        said.contains("does not apply to port 9000/udp of the VIPs"),
         "{said}"
     );
     let own = SocketAddr::new(lab.host(1).v4().into(), PORT);

@@ -5,6 +5,7 @@ use onemac_test_env::{Host, Lab, addr, client_v4, fetch_tcp, has_warning};
 
 use super::software::{BEHIND_TUNNEL, source_routing, wg_quick};
 use super::support::*;
+use crate::hardened::send_datagrams;
 
 const CHECKED: &str =
     "{ name: app, ports: [9000], protocols: [tcp, udp], check: { type: tcp, interval: 200ms } }";
@@ -146,6 +147,7 @@ fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
 
     host.netns().ip("route del 198.18.0.0/22")?;
     lab.wait_until("the warning", PATIENCE, || {
+        send_datagrams(&lab)?;
         Ok(has_warning(&host.status()?, "reverse-path-filter"))
     })
     .map(drop)

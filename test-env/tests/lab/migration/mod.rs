@@ -28,7 +28,7 @@ enum Program {
 
 /// Writes a host's keepalived.conf. In the template, `[[A|B]]` stands for A on the first host and B
 /// on the second, and `HOST_DIR` for the host's directory.
-fn write_config(host: &Host, index: usize, template: &str) -> Result<()> {
+pub fn write_config(host: &Host, index: usize, template: &str) -> Result<()> {
     let mut parts = template.split("[[");
     let mut text = parts.next().unwrap_or_default().to_owned();
     for (choices, rest) in parts.filter_map(|part| part.split_once("]]")) {
@@ -47,7 +47,7 @@ fn host_options(hosts: &[Host]) -> impl Iterator<Item = String> {
         .map(|host| format!("--host={}={}", host.name(), host.v4()))
 }
 
-fn config_path(host: &Host) -> PathBuf {
+pub fn config_path(host: &Host) -> PathBuf {
     host.dir().join("keepalived.conf")
 }
 
@@ -60,7 +60,7 @@ fn read_template(name: &str) -> Result<String> {
 }
 
 /// Starts only keepalived's VRRP process, because the lab does not require a kernel with IPVS.
-fn start_keepalived(host: &Host) -> Result<Process> {
+pub fn start_keepalived(host: &Host) -> Result<Process> {
     let mut command = host.netns().command("keepalived");
     command.args([
         "--vrrp",

@@ -386,7 +386,10 @@ fn ensure_strict_rp_filter_is_reported(lab: &Lab) -> Result<()> {
     ])?;
     // The agent repeats this check whenever the routes change.
     host.netns().ip("route add 10.66.0.0/16 via 10.88.0.1")?;
-    lab.wait_until("the strict check is told", PATIENCE, warned)?;
+    lab.wait_until("the warning", PATIENCE, || {
+        crate::hardened::send_datagrams(lab)?;
+        warned()
+    })?;
     host.netns().ip("route replace default via 192.0.2.1")?;
     lab.wait_until("it is over", PATIENCE, || Ok(!warned()?))?;
     Ok(())
