@@ -14,7 +14,7 @@ use crate::fault::HostSet;
 
 /// The protocol version of release 0.5.0, which ignores shares and closed ports.
 pub const LAST_PROTOCOL_WITHOUT_SHARES: u8 = 11;
-/// The protocol version before the current one, that of 0.8.0. Release 0.9.0 has the current one.
+/// The protocol version before the current one, that of 0.8.0. Later releases have the current one.
 pub const PREVIOUS_PROTOCOL: u8 = 14;
 const OLDER_PROTOCOLS: [u8; 5] = [9, 10, 11, 12, 13];
 

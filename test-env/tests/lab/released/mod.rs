@@ -3,8 +3,8 @@
 //!
 //! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324,
 //! 0.2.0 by 103584ba, 0.3.0 by 9df27780, 0.4.0 by 1733909d, 0.5.0 by ddc7aaa8, 0.6.0 by f1b84ae3,
-//! 0.7.0 by a9232a31, 0.8.0 by bd74f4fe and 0.9.0 by fc2bd24e. For a new release, add it to
-//! [`RELEASES`], create its directory, update `test-env/release-tests/released.txt`, and run
+//! 0.7.0 by a9232a31, 0.8.0 by bd74f4fe, 0.9.0 by fc2bd24e and 0.10.0 by ec7e0ce8. For a new
+//! release, add it to [`RELEASES`], create its directory, update `test-env/release-tests/released.txt`, and run
 //! `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then delete any keys
 //! that do not appear in every run.
 //!
@@ -21,8 +21,8 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, binary};
 use serde_json::Value;
 
-const RELEASES: [&str; 9] = [
-    "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0",
+const RELEASES: [&str; 10] = [
+    "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0",
 ];
 
 /// One line for each command, flag, key or metric.
