@@ -133,6 +133,36 @@ mod tests {
     use super::*;
 
     #[test]
+    fn link_that_returns_without_its_address_gets_no_grace() {
+        let path = ReturnPath::default();
+        let mut baseline = Baseline::new(clock::now());
+        let mut is_broken_at_once = |network| {
+            let state = Connectivity {
+                default_route: true,
+                network,
+                can_resolve_neighbours: true,
+            };
+            let current = PerVersion {
+                v4: state,
+                v6: state,
+            };
+            let vips = ["192.0.2.53".parse().unwrap()];
+
+            let before = clock::now();
+            path.check(&mut baseline, current, "eth0", &vips, &Warnings::default());
+            let broken_from = path.broken_from.lock()[version_index(IpVersion::V4)];
+            broken_from.is_some_and(|from| from < before + GRACE)
+        };
+        assert!(!is_broken_at_once(true));
+
+        path.record_no_carrier();
+        assert!(is_broken_at_once(false));
+
+        assert!(!is_broken_at_once(true));
+        assert!(!is_broken_at_once(false));
+    }
+
+    #[test]
     fn lost_route_is_reported_only_for_ip_versions_with_a_vip() {
         let (path, warnings) = (ReturnPath::default(), Warnings::default());
         let (mut baseline, vips) = (Baseline::new(clock::now()), ["192.0.2.53".parse().unwrap()]);

@@ -186,18 +186,17 @@ fn lose_inbound_traffic(lab: &Lab) -> Result<()> {
                 end: "nft delete table inet strict".into(),
                 why: DROPPED,
             },
+            // Replies from the VIP use another interface, so the kernel drops the probes too.
             Cause {
                 host: four,
                 on: four.netns(),
                 begin: format!(
-                    "{ADD_UPLINK} ip route replace default dev uplink; {}",
+                    "{ADD_UPLINK} ip route add default dev uplink table 100; \
+                     ip rule add from {} lookup 100; {}",
+                    addr::VIP4,
                     strict(1)
                 ),
-                end: format!(
-                    "{} ip link del uplink; ip route add default via {}",
-                    strict(2),
-                    addr::ROUTER4
-                ),
+                end: format!("{} ip rule del lookup 100; ip link del uplink", strict(2)),
                 why: DROPPED,
             },
         ],

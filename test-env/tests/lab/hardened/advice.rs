@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, PrivateDirs, has_warning};
+use onemac_test_env::{Host, Lab, Plan, PrivateDirs, find_warnings, has_warning};
 
 use super::{Findings, Level, PATIENCE, commands_in, text};
 use crate::firewalld::Firewalld;
@@ -16,7 +16,8 @@ const WARNING: &str = "firewall-drops-traffic";
 
 fn plan() -> Plan {
     let mut plan = Plan::hosts(2);
-    plan.config.more = "services: [{ name: app, ports: [9000-9001], protocols: [udp] }]\n".into();
+    plan.config.more =
+        "services: [{ name: app, ports: [9000-9001], protocols: [udp, tcp] }]\n".into();
     plan
 }
 
@@ -55,7 +56,7 @@ fn firewalld_advice_names_the_zone_of_each_source() -> Result<()> {
 
     for (zone, expected) in [
         ("internal", "7946/udp"),
-        ("public", "9000-9001/udp"),
+        ("public", "9000-9001/tcp 9000-9001/udp"),
         ("block", ""),
     ] {
         let ports = firewalld.cmd(&["--zone", zone, "--list-ports"])?;
@@ -128,8 +129,7 @@ fn only_a_drop_that_lasts_is_reported() -> Result<()> {
     // The peer cannot know how that firewall is managed.
     let advice = |host: &Host| {
         let status = host.status()?;
-        let warnings = status["warnings"].as_array().context("no warnings")?;
-        let warning = warnings.iter().find(|warning| warning["code"] == WARNING);
+        let warning = find_warnings(&status, WARNING).next();
         anyhow::Ok(text(warning.context("no warning")?, "do").to_owned())
     };
     ensure!(advice(host)?.contains("add a rule"), "{}", advice(host)?);

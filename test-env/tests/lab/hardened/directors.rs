@@ -32,7 +32,7 @@ fn virtual_server(port: u16, server: IpAddr) -> String {
 fn configure(lab: &Lab, backend_keys: &str, server: IpAddr) -> Result<()> {
     let mut config = lab.config().clone();
     config.vips.retain(IpAddr::is_ipv4);
-    config.more = format!(
+    config.more += &format!(
         "services:\n  - name: web\n    ports: [80]\n    protocols: [tcp]\n    \
          backends: {{ {backend_keys}, servers: [{{ address: {server} }}] }}\n"
     );

@@ -20,7 +20,7 @@ const SEVERAL_CHECKS: Duration = Duration::from_secs(3);
 /// Builds a pair in which h1 is active. Only clients on the hosts' own network pass the filter.
 fn build(link: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(2).link(link);
-    plan.config.more = "services: [{ name: default, mode: single }]\n".into();
+    plan.config.more += "services: [{ name: default, mode: single }]\n";
     let lab = Lab::build(&plan)?;
 
     for host in lab.hosts() {
