@@ -6,6 +6,7 @@
 
 mod addresses;
 mod harmless;
+mod launched;
 mod named_hosts;
 mod servers;
 
@@ -100,22 +101,29 @@ pub struct Analysis {
     /// Whether it seems to move an address through a hosting provider's API.
     pub(crate) calls_provider: bool,
     pub(crate) servers: Servers,
-    /// The program, and the script if the program is an interpreter.
+    /// The program, and any programs and the script that it wraps.
     pub own_files: Vec<String>,
-    /// The interpreter in the script's `#!` line, and the scripts that it sources or calls.
+    /// The interpreter in the script's `#!` line, and the scripts that it sources or calls without a
+    /// change of user.
     pub called_files: Vec<String>,
     /// The command line and the scripts, without comments.
     pub(crate) code: String,
 }
 
 impl Analysis {
-    /// Whether a word of the command or its scripts begins with this name of a program or a unit,
-    /// not counting directories and printed messages.
+    /// Whether the command or its scripts run a program of this name, or start such a unit or
+    /// container.
     #[must_use]
-    pub fn mentions(&self, name: &str) -> bool {
-        let commands = self.code.lines().flat_map(simple_commands);
-        let mut words = commands.filter(|words| !is_message(words)).flatten();
-        words.any(|word| base_name(word).starts_with(name))
+    pub fn starts(&self, name: &str) -> bool {
+        let mut servers = self.servers.started.iter().chain(&self.servers.restarted);
+        let mut programs = self
+            .code
+            .lines()
+            .flat_map(simple_commands)
+            .flat_map(|words| launched::files(&words));
+
+        servers.any(|server| server.split('@').next() == Some(name))
+            || programs.any(|program| base_name(&program) == name)
     }
 
     /// Searches the analysed `command` and its scripts for hosts.
@@ -157,6 +165,13 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
         .filter(|words| !is_message(words));
     let keepalived_names = names_of_keepalived(commands.clone().flatten());
 
+    called_files.retain(|file| {
+        let mut callers = commands
+            .clone()
+            .filter(|words| words.contains(&file.as_str()));
+        callers.clone().next().is_none() || callers.any(|words| !launched::changes_user(&words))
+    });
+
     // What the sandbox of the systemd unit prevents has to be allowed in a drop-in file.
     let needs_drop_in = commands
         .clone()
@@ -179,7 +194,7 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
         searches_addresses: !is_adapted && addresses::searches(&code),
         calls_provider: addresses::calls_provider(&code),
         servers: Servers::find(commands),
-        own_files: own_files(command),
+        own_files: launched::files(&Vec::from_iter(command.iter().map(String::as_str))),
         called_files,
         needs_drop_in,
         code,
@@ -223,18 +238,6 @@ pub(crate) fn own_file(command: &[String]) -> Option<&str> {
         program
     };
     (path.starts_with('/') && !is_under(path, &SYSTEM)).then_some(path)
-}
-
-fn own_files(command: &[String]) -> Vec<String> {
-    let Some((program, arguments)) = command.split_first() else {
-        return Vec::new();
-    };
-
-    let mut files = vec![program.clone()];
-    if INTERPRETERS.contains(&base_name(program)) {
-        files.extend(script_argument(arguments).map(String::from));
-    }
-    files
 }
 
 /// Whether a command does nothing but look for a process, and cannot find another run of itself.

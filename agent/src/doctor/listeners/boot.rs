@@ -64,7 +64,7 @@ fn needs_vip_at_boot(config: &ClusterConfig, listener: &Listener, owner: &Owner)
     let follows_addresses =
         FOLLOW_ADDRESSES.contains(&owner.program.as_str()) || dnsmasq::binds_dynamically(owner);
 
-    owner.binds_freely == Some(false)
+    owner.binds_freely != Some(true)
         && !follows_addresses
         && !is_started_by_hook(config, listener, owner)
 }
@@ -82,7 +82,7 @@ fn is_started_by_hook(config: &ClusterConfig, listener: &Listener, owner: &Owner
         .flat_map(|service| &service.role_hooks)
         .map(|hook| analyse(&hook.command, Some(find_program)))
         .any(|hook| {
-            hook.mentions(&owner.program) || unit.as_ref().is_some_and(|unit| hook.mentions(unit))
+            hook.starts(&owner.program) || unit.as_ref().is_some_and(|unit| hook.starts(unit))
         })
 }
 
@@ -118,9 +118,9 @@ fn note_unless_set(report: &mut Report, program: &str, vips: &str, setting: &str
         format!("{program} listens on the VIP {vips}, and will fail to bind it at the next boot"),
         format!("servers start before the agent adds the VIPs, and {setting} {state}"),
         format!(
-            "run `echo {setting}=1 | tee -a /etc/sysctl.d/99-nonlocal-bind.conf | sysctl -p -`, or \
+            "run `echo {setting}=1 | tee -a /etc/sysctl.d/zz-nonlocal-bind.conf | sysctl -p -`, or \
              let it listen on the wildcard address; ordering it after the agent's unit does not \
-             work. A server that a role hook starts needs nothing"
+             work. A server that uses IP_FREEBIND, or that a role hook starts, needs nothing"
         ),
     );
 }

@@ -24,18 +24,22 @@ pub fn check(report: &mut Report, site: &Site<'_>, name: &str, analysis: &Analys
 
     let mut why = exposure.to_string();
     if is_refused {
-        why += "; keepalived refuses to run such a script because of `enable_script_security`, but \
-                the agent would run it";
+        why +=
+            "; keepalived has `enable_script_security` to prevent that, but the agent would run it";
     }
+
+    let mut advice = "read the script, and use a copy in a directory that only root can write to, \
+                      such as /etc/onemac"
+        .to_owned();
+    if let Some(command) = exposure.remedy() {
+        advice += &format!("; or run `{command}`");
+    }
+
     report.add(
         is_refused,
         format!("{name} runs as root, but another user can change or replace {file}"),
         why,
-        format!(
-            "read the script, and {}; or move it to a directory that only root can write to, such \
-             as /etc/onemac",
-            exposure.remedy()
-        ),
+        advice,
     );
 }
 

@@ -30,13 +30,15 @@ pub struct Exposure {
 }
 
 impl Exposure {
-    pub fn remedy(&self) -> String {
-        let path = self.path.display();
-        match self.writer {
-            Writer::Group(_) | Writer::Acl => format!("run `chmod g-w {path}`"),
-            Writer::Owner(_) => format!("run `chown -h root: {path}`"),
-            Writer::Everyone => format!("run `chmod go-w {path}`"),
-        }
+    /// Returns the command that corrects a file. A directory, such as a user's home, may need its
+    /// owner and mode.
+    pub fn remedy(&self) -> Option<String> {
+        let command = match self.writer {
+            Writer::Group(_) | Writer::Acl => "chmod g-w",
+            Writer::Owner(_) => "chown -h root:",
+            Writer::Everyone => "chmod go-w",
+        };
+        (!self.path.is_dir()).then(|| format!("{command} '{}'", self.path.display()))
     }
 }
 
@@ -60,13 +62,13 @@ impl fmt::Display for Exposure {
     }
 }
 
-/// Returns the worst exposure of an absolute path. Of equal ones, it is the last on the path.
+/// Returns the worst exposure of an absolute path. Of equal ones, it is the first on the path.
 pub fn find(file: &Path) -> Option<Exposure> {
     let exposures = visited_paths(file).into_iter().filter_map(|path| {
         let writer = writer(&path)?;
         Some(Exposure { path, writer })
     });
-    exposures.max_by_key(|exposure| exposure.writer)
+    exposures.rev().max_by_key(|exposure| exposure.writer)
 }
 
 /// Returns each directory, link and file through which the kernel resolves a path.

@@ -71,11 +71,13 @@ fn server_on_a_vip_is_noted_until_it_can_bind_without_the_agent() -> Result<()> 
 
 #[test]
 #[ignore = "needs root"]
-fn only_a_hook_that_names_the_server_removes_the_note() -> Result<()> {
+fn only_a_hook_that_starts_the_server_removes_the_note() -> Result<()> {
     let program = std::fs::read_to_string("/proc/self/comm")?;
 
-    for (argument, expected) in [("mail", Level::Note), (program.trim(), Level::Absent)] {
-        let hook = format!("{{ when: [active], command: [/bin/true, {argument}] }}");
+    for (verb, expected) in [("reload", Level::Note), ("start", Level::Absent)] {
+        // The doctor reads this as a call of systemctl, but it does nothing.
+        let command = format!("/bin/true, systemctl, {verb}, {}", program.trim());
+        let hook = format!("{{ when: [active], command: [{command}] }}");
         let lab = start_single_host(&format!(
             "{{ name: default, mode: single, role_hooks: [{hook}] }}"
         ))?;
