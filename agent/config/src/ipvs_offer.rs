@@ -8,18 +8,15 @@ impl ClusterConfig {
     /// config would stay valid, and that names its cost. Returns `None` if there is none.
     #[must_use]
     pub fn offer_ipvs(&self, services: &[&Service]) -> Option<String> {
-        let mut switched: Vec<&Service> = Vec::new();
-        for service in services {
-            let mut candidates = switched.clone();
-            candidates.extend(
-                self.with_same_engine(service)
-                    .filter(|other| !switched.contains(other)),
-            );
-
-            if self.is_valid_with_ipvs(&candidates) {
-                switched = candidates;
-            }
-        }
+        let all = self.with_same_engine(services);
+        let switched = if self.is_valid_with_ipvs(&all) {
+            all
+        } else {
+            let is_valid_alone =
+                |service: &&Service| self.is_valid_with_ipvs(&self.with_same_engine(&[service]));
+            let valid: Vec<&Service> = services.iter().copied().filter(is_valid_alone).collect();
+            self.with_same_engine(&valid)
+        };
         if switched.is_empty() {
             return None;
         }
@@ -34,20 +31,32 @@ impl ClusterConfig {
             "a failover then breaks the failed director's connections"
         };
 
+        let pool_count = self
+            .services
+            .iter()
+            .filter(|service| service.backends.is_some())
+            .count();
         let names: Vec<&str> = switched.iter().map(|service| &*service.name).collect();
+        let which = match names[..] {
+            [name] => format!("service {name}"),
+            _ if names.len() == pool_count => "all services with `backends`".to_owned(),
+            _ => format!("the services {}", names.join(", ")),
+        };
+
         Some(format!(
-            "Alternatively, set `engine: ipvs` for {}, which obeys the input rules; {cost}, unless \
-             you use `sync`",
-            list(&names)
+            "Alternatively, set `engine: ipvs` for {which}. IPVS obeys the input rules, but {cost}, \
+             unless you use `sync`"
         ))
     }
 
-    /// Returns a service and those that must have its engine, because they share a gateway.
-    fn with_same_engine<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Service> {
-        let services = self.services.iter();
-        services.filter(|other| {
-            other.name == service.name || (has_gateway(service) && has_gateway(other))
-        })
+    /// Returns these services and those that must have their engine, because they share a gateway.
+    fn with_same_engine(&self, services: &[&Service]) -> Vec<&Service> {
+        let is_linked = |other: &&Service| {
+            services.iter().any(|service| {
+                other.name == service.name || (has_gateway(service) && has_gateway(other))
+            })
+        };
+        self.services.iter().filter(is_linked).collect()
     }
 
     fn is_valid_with_ipvs(&self, services: &[&Service]) -> bool {
@@ -75,13 +84,4 @@ fn has_gateway(service: &Service) -> bool {
 
 fn hashes_clients(backends: &Backends) -> bool {
     matches!(backends.scheduler, Scheduler::Mh | Scheduler::Sh)
-}
-
-fn list(names: &[&str]) -> String {
-    let noun = if names.len() == 1 {
-        "service"
-    } else {
-        "the services"
-    };
-    format!("{noun} {}", names.join(", "))
 }
