@@ -384,17 +384,18 @@ impl Site<'_> {
                     advice,
                 );
             }
-            Ok(Some(what)) if keepalived::manages(&agent.vips) => report.bad(
-                "keepalived is running on this host, and a VIP is in use outside the cluster",
-                what,
-                format!("on every host, {STOP_KEEPALIVED}"),
-            ),
-            Ok(Some(what)) => report.bad(
-                "another interface or machine uses a VIP",
-                what,
-                "look up the MAC address on the switch to find the machine, and remove the VIP \
-                 there; on a real server, run `onemac realserver apply` instead",
-            ),
+            Ok(Some(what)) => {
+                let mut advice = "look up the MAC address on the switch to find the machine, and \
+                                  remove the VIP there; on a real server, run `onemac realserver \
+                                  apply` instead"
+                    .to_owned();
+                if keepalived::manages(&agent.vips) {
+                    advice = format!(
+                        "keepalived is running: on every host, {STOP_KEEPALIVED}. Otherwise, {advice}"
+                    );
+                }
+                report.bad("another interface or machine uses a VIP", what, advice);
+            }
         }
     }
 

@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use onemac_config::Protocol;
+
 use super::input::Input;
 
 const DEFAULT_CONFIG: &str = "/etc/keepalived/keepalived.conf";
@@ -13,6 +15,7 @@ const DEFAULT_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VirtualServer {
     pub address: Option<IpAddr>,
+    pub protocol: Option<Protocol>,
     pub port: Option<u16>,
 }
 
@@ -132,18 +135,29 @@ impl Config {
 
     /// A group, a firewall mark or a parameter stands for any address and port.
     fn virtual_servers(&self) -> Vec<VirtualServer> {
-        let statements = self
-            .words
-            .windows(3)
-            .filter(|words| words[0] == "virtual_server");
-        let servers = statements.map(|words| match words[1].parse() {
-            Ok(address) => VirtualServer {
-                address: Some(address),
-                port: words[2].parse().ok().filter(|port| *port != 0),
-            },
-            Err(_) => VirtualServer::default(),
-        });
-        servers.collect()
+        let blocks = self.words.split(|word| word == "virtual_server").skip(1);
+        blocks.map(parse_virtual_server).collect()
+    }
+}
+
+/// Parses the words that follow `virtual_server`.
+fn parse_virtual_server(words: &[String]) -> VirtualServer {
+    let Some(address) = words.first().and_then(|word| word.parse().ok()) else {
+        return VirtualServer::default();
+    };
+
+    let port = words.get(1).and_then(|word| word.parse().ok());
+    let setting = words.windows(2).find(|pair| pair[0] == "protocol");
+    let protocol = match setting.map(|pair| pair[1].to_uppercase()).as_deref() {
+        Some("TCP") => Some(Protocol::Tcp),
+        Some("UDP") => Some(Protocol::Udp),
+        _ => None,
+    };
+
+    VirtualServer {
+        address: Some(address),
+        protocol,
+        port: port.filter(|port| *port != 0),
     }
 }
 
@@ -173,7 +187,7 @@ mod tests {
     #[test]
     fn finds_virtual_servers() {
         let config = Config::parse(
-            "virtual_server 192.0.2.8 80 { }\nvirtual_server 192.0.2.8 0 { }\n\
+            "virtual_server 192.0.2.8 80 { protocol TCP }\nvirtual_server 192.0.2.8 0 { }\n\
              virtual_server fwmark 80 { }\nvirtual_server_group web { 192.0.2.9 80 }",
         );
         let address = Some([192, 0, 2, 8].into());
@@ -182,10 +196,12 @@ mod tests {
             [
                 VirtualServer {
                     address,
+                    protocol: Some(Protocol::Tcp),
                     port: Some(80)
                 },
                 VirtualServer {
                     address,
+                    protocol: None,
                     port: None
                 },
                 VirtualServer::default(),

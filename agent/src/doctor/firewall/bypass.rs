@@ -7,7 +7,7 @@ use std::path::Path;
 use nix::net::if_::if_nametoindex;
 use onemac_config::{Backends, Engine, Method, Mode, Service};
 use onemac_ipvs::Ipvs;
-use onemac_ipvs::table::Key;
+use onemac_ipvs::table::{self, Key};
 use onemac_rules::firewall::Outcome;
 use onemac_rules::{PortRange, Protocol};
 
@@ -34,6 +34,9 @@ struct Closed {
 impl Closed {
     fn is_served_by(&self, server: &VirtualServer) -> bool {
         server.address.is_none_or(|address| address == self.vip)
+            && server
+                .protocol
+                .is_none_or(|protocol| protocol == config_protocol(self.protocol))
             && server.port.is_none_or(|port| self.ports.contains(port))
     }
 
@@ -79,7 +82,8 @@ fn check_service(report: &mut Report, search: &Search<'_>, service: &Service, ba
     report.add(
         is_bad,
         format!(
-            "the firewall's input rules do not apply to service {}, so it is open to all clients",
+            "the firewall's input rules do not apply to service {}, \
+             so it is open to all clients unless you filter at ingress",
             service.name
         ),
         format!(
@@ -197,8 +201,17 @@ fn ipvs_servers() -> Option<Vec<VirtualServer>> {
 
     let table = Ipvs::open().ok()?.table().ok()?;
     let servers = table.into_iter().map(|state| match state.service.key {
-        Key::Address { address, port, .. } => VirtualServer {
+        Key::Address {
+            address,
+            protocol,
+            port,
+        } => VirtualServer {
             address: Some(address),
+            protocol: match protocol {
+                table::Protocol::Tcp => Some(onemac_config::Protocol::Tcp),
+                table::Protocol::Udp => Some(onemac_config::Protocol::Udp),
+                table::Protocol::Sctp => None,
+            },
             port: (port != 0).then_some(port),
         },
         Key::Mark { .. } => VirtualServer::default(),

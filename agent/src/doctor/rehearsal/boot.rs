@@ -8,6 +8,10 @@ use crate::doctor::Report;
 use crate::doctor::unit::{Unit, systemctl};
 
 const KEEPALIVED: &str = "keepalived.service";
+/// systemd shows only the instances of a template, so each is given this one.
+const INSTANCE: &str = "@onemac-doctor.";
+/// The directories of the links that `systemctl disable` or a reboot removes.
+const LINK_DIRECTORIES: [&str; 2] = ["/etc/systemd/system", "/run/systemd/system"];
 const UNIT_TYPES: &str = "--type=service,socket,target,timer,path";
 
 const STOPS_AND_STARTS: &str = "stopping keepalived at the cutover stops this unit too, and \
@@ -50,7 +54,7 @@ pub fn check_own_unit(report: &mut Report) {
 /// Reports the units that depend on keepalived.
 pub fn check_dependents(report: &mut Report) {
     match show_all_units() {
-        Some(units) => report_dependents(report, &units, Path::new("/etc/systemd/system")),
+        Some(units) => report_dependents(report, &units, &LINK_DIRECTORIES.map(Path::new)),
         None => report.note(
             format!("the units that depend on {KEEPALIVED} were not checked"),
             "systemctl has failed",
@@ -65,12 +69,11 @@ pub fn check_dependents(report: &mut Report) {
 fn show_all_units() -> Option<String> {
     let installed = systemctl(&["list-unit-files", "--no-legend", "--full", UNIT_TYPES])?;
     let loaded = systemctl(&["list-units", "--no-legend", "--full", "--plain", UNIT_TYPES])?;
-    let units: BTreeSet<&str> = installed
+    let units: BTreeSet<String> = installed
         .lines()
         .chain(loaded.lines())
         .filter_map(|line| line.split_whitespace().next())
-        // A template has no properties.
-        .filter(|unit| !unit.contains("@."))
+        .map(|unit| unit.replace("@.", INSTANCE))
         .collect();
 
     let properties = format!(
@@ -78,12 +81,11 @@ fn show_all_units() -> Option<String> {
         DEPENDENCIES.map(|(key, _)| key).join(",")
     );
     let mut arguments = vec!["show", &properties, "--"];
-    arguments.extend(units);
+    arguments.extend(units.iter().map(String::as_str));
     systemctl(&arguments)
 }
 
-/// `links` is the directory in which `systemctl enable` creates its links.
-fn report_dependents(report: &mut Report, units: &str, links: &Path) {
+fn report_dependents(report: &mut Report, units: &str, link_directories: &[&Path]) {
     let failures_before = report.failure_count();
 
     for paragraph in units.split("\n\n") {
@@ -91,20 +93,24 @@ fn report_dependents(report: &mut Report, units: &str, links: &Path) {
             .lines()
             .filter_map(|line| line.split_once('='))
             .collect();
-        let Some(unit) = properties.get("Id") else {
+        let Some(unit) = properties.get("Id").map(|id| id.replace(INSTANCE, "@.")) else {
             continue;
         };
 
         for (key, effect) in DEPENDENCIES {
             let mut dependencies = properties.get(key).unwrap_or(&"").split_whitespace();
-            if dependencies.any(|name| name == KEEPALIVED) && !is_enabling_link(links, unit, key) {
+            if dependencies.any(|name| name == KEEPALIVED)
+                && !is_enabling_link(link_directories, &unit, key)
+            {
                 report.bad(
                     format!("{unit} has `{key}={KEEPALIVED}`"),
                     effect,
                     format!(
-                        "remove {KEEPALIVED} from that line, in the file that `systemctl cat \
-                         {unit}` shows, and run `systemctl daemon-reload`; do not name onemac \
-                         instead, because the agent starts after the servers"
+                        "remove {KEEPALIVED} from that line, in the drop-in that `systemctl cat \
+                         {unit}` shows or else with `systemctl edit --full {unit}`, and run \
+                         `systemctl daemon-reload`; do not name onemac instead, because the agent \
+                         starts after the servers. Ignore this if keepalived stays for other \
+                         addresses"
                     ),
                 );
             }
@@ -120,9 +126,11 @@ fn report_dependents(report: &mut Report, units: &str, links: &Path) {
 }
 
 /// Whether a dependency comes from a link that `systemctl disable keepalived` removes.
-fn is_enabling_link(links: &Path, unit: &str, key: &str) -> bool {
-    let directory = format!("{unit}.{}", key.to_lowercase());
-    links.join(directory).join(KEEPALIVED).is_symlink()
+fn is_enabling_link(link_directories: &[&Path], unit: &str, key: &str) -> bool {
+    let link = format!("{unit}.{}/{KEEPALIVED}", key.to_lowercase());
+    link_directories
+        .iter()
+        .any(|directory| directory.join(&link).is_symlink())
 }
 
 #[cfg(test)]
@@ -136,7 +144,7 @@ mod tests {
         std::os::unix::fs::symlink("/nowhere", wants.join(KEEPALIVED)).unwrap();
 
         let mut report = Report::default();
-        report_dependents(&mut report, units, links.path());
+        report_dependents(&mut report, units, &[links.path()]);
         let failed = report.findings.into_iter().filter(|finding| finding.bad);
         failed.map(|finding| finding.what).collect()
     }
@@ -145,13 +153,13 @@ mod tests {
     fn names_each_unit_with_its_dependency() {
         let units = "Id=nginx.service\nRequires=sysinit.target keepalived.service\nWants=\n\n\
                      Wants=keepalived.service\nId=site.target\n\n\
-                     Id=haproxy.service\nBindsTo=keepalived.service\n";
+                     Id=haproxy@onemac-doctor.service\nBindsTo=keepalived.service\n";
         assert_eq!(
             failures(units),
             [
                 "nginx.service has `Requires=keepalived.service`",
                 "site.target has `Wants=keepalived.service`",
-                "haproxy.service has `BindsTo=keepalived.service`",
+                "haproxy@.service has `BindsTo=keepalived.service`",
             ]
         );
     }

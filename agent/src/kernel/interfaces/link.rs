@@ -297,14 +297,19 @@ impl Links {
                 Some(device) => device.name,
                 None => format!("number {index}"),
             };
+            let prefix = message.header.prefix_len;
             let conflict = if names().belongs_to_other_instance(&interface) {
                 LocalConflict::OtherInstance { vip, interface }
             } else if keepalived::manages(&[vip]) {
-                LocalConflict::Keepalived { vip, interface }
+                LocalConflict::Keepalived {
+                    vip,
+                    prefix,
+                    interface,
+                }
             } else {
                 LocalConflict::OtherInterface {
                     vip,
-                    prefix: message.header.prefix_len,
+                    prefix,
                     interface,
                 }
             };

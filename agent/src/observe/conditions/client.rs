@@ -127,9 +127,10 @@ pub enum LocalConflict {
         prefix: u8,
         interface: String,
     },
-    /// A running keepalived manages the VIP, and would add it again if it were deleted.
+    /// The same, while a keepalived is running that may have added it, and would add it again.
     Keepalived {
         vip: IpAddr,
+        prefix: u8,
         interface: String,
     },
 }
@@ -240,7 +241,7 @@ impl ClientFault {
                 ),
                 format!(
                     "run `echo net/ipv4/conf/{interface}/rp_filter=2 | tee \
-                     /etc/sysctl.d/99-rp-filter-{interface}.conf | sysctl -p -`, or route the \
+                     /etc/sysctl.d/zz-rp-filter-{interface}.conf | sysctl -p -`, or route the \
                      replies to clients through {interface}"
                 ),
             ),
@@ -251,9 +252,11 @@ impl ClientFault {
                  `onemac drain` moves the service to another host",
             ),
             Self::ConnectsFromVip { vip, remote } => super::server::from_vip_text(*vip, *remote),
-            Self::VipConflict(LocalConflict::Keepalived { vip, interface }) => {
-                Text::new(describe_keepalived(*vip, interface), STOP_KEEPALIVED)
-            }
+            Self::VipConflict(LocalConflict::Keepalived {
+                vip,
+                prefix,
+                interface,
+            }) => keepalived_text(*vip, *prefix, interface),
             Self::VipConflict(conflict) => Text::new(
                 conflict.to_string(),
                 "remove the VIP from that interface, because it draws clients away from the \
@@ -294,8 +297,16 @@ impl ClientFault {
     }
 }
 
-fn describe_keepalived(vip: IpAddr, interface: &str) -> String {
-    format!("keepalived is running on this host, and has the VIP {vip} on interface {interface}")
+fn keepalived_text(vip: IpAddr, prefix: u8, interface: &str) -> Text {
+    Text::new(
+        format!(
+            "keepalived is running on this host, and the VIP {vip} is on interface {interface}"
+        ),
+        format!(
+            "{STOP_KEEPALIVED}. If keepalived has not added the VIP, run `ip addr del \
+             {vip}/{prefix} dev {interface}`"
+        ),
+    )
 }
 
 fn ipv6_forwarding_text(is_router: bool) -> Text {
@@ -400,12 +411,13 @@ impl fmt::Display for LocalConflict {
                 "VIP {vip} is already configured on interface {interface} of this host, which \
                  would take all of its traffic; run `ip addr del {vip}/{prefix} dev {interface}`"
             ),
-            Self::Keepalived { vip, interface } => {
-                write!(
-                    f,
-                    "{}; {STOP_KEEPALIVED}",
-                    describe_keepalived(*vip, interface)
-                )
+            Self::Keepalived {
+                vip,
+                prefix,
+                interface,
+            } => {
+                let Text { what, advice } = keepalived_text(*vip, *prefix, interface);
+                write!(f, "{what}; {advice}")
             }
         }
     }

@@ -160,7 +160,8 @@ impl Opening<'_> {
         };
 
         format!(
-            "run `ufw allow {direction} on {interface} {end} any port {ports} proto {protocol}`"
+            "run `ufw allow {direction} on {interface} {end} any port {ports} proto {protocol}`, \
+             and delete any rule in `ufw status` that denies this port"
         )
     }
 

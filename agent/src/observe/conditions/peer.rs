@@ -242,9 +242,10 @@ mod tests {
             (
                 VipConflict(LocalConflict::Keepalived {
                     vip,
+                    prefix: 24,
                     interface: name(),
                 }),
-                b"\x09\x02\0\xc0\0\x02\x01\x01e",
+                b"\x09\x02\0\xc0\0\x02\x01\x18\x01e",
             ),
             (lost(Missing::Address), b"\x0a\x01\x01e\0"),
             (lost(Missing::LinkLocalAddress), b"\x0a\x01\x01e\x01"),

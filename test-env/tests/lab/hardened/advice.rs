@@ -87,7 +87,15 @@ fn ufw_advice_opens_both_directions() -> Result<()> {
         rules.contains("ALLOW OUT") && rules.contains("9000:9001/udp"),
         "{rules}"
     );
-    Ok(())
+
+    // The doctor does not evaluate outgoing gossip, for which the manual has this rule.
+    files.run(
+        "sh",
+        &["-ec", "ufw allow out proto udp to 192.0.2.0/24 port 7946"],
+    )?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    super::ensure_no_warnings(&lab)
 }
 
 /// firewalld drops everything while it reloads, for a time that depends on the machine. This table

@@ -114,6 +114,11 @@ fn rehearsal_fails_for_a_script_that_keepalived_refuses() -> Result<()> {
         (hook(&file), Level::Failure),
         (hook(&link.display().to_string()), Level::Failure),
         (hook(&format!("/bin/sh, {file}")), Level::Failure),
+        (
+            check(&format!("/bin/sh, -c, '! {file}'"), "root"),
+            Level::Failure,
+        ),
+        (hook(&format!("/bin/su, nobody, -c, {file}")), Level::Absent),
         (hook(&format!("/bin/sh, -c, 'true; . {file}'")), Level::Note),
         (
             check(&format!("/usr/bin/test, -n, {file}"), "nobody"),
@@ -123,6 +128,11 @@ fn rehearsal_fails_for_a_script_that_keepalived_refuses() -> Result<()> {
         configure(&lab, &keys)?;
         Findings::of_rehearsal(host)?.ensure(EXPOSED, expected)?;
     }
+
+    // A directory may be a user's home, which must keep its owner.
+    configure(&lab, &hook(&file))?;
+    let findings = Findings::of_rehearsal(host)?;
+    ensure!(!findings.advice(EXPOSED)?.contains("chown"));
     Ok(())
 }
 
@@ -152,7 +162,7 @@ fn vip_conflict_names_a_running_keepalived() -> Result<()> {
     let _keepalived = start_master(&lab, lab.host(1), "")?;
 
     let words = format!(
-        "keepalived is running on this host, and has the VIP {}",
+        "keepalived is running on this host, and the VIP {} is on",
         addr::VIP4
     );
     for host in lab.hosts() {
@@ -161,7 +171,8 @@ fn vip_conflict_names_a_running_keepalived() -> Result<()> {
         })?;
 
         let status = host.onemac(&["status"])?.stdout;
-        ensure!(!status.contains("ip addr del"), "{status}");
+        let first_command = status.split('`').nth(1).unwrap_or_default();
+        ensure!(first_command.contains("keepalived"), "{status}");
     }
     Ok(())
 }
