@@ -391,7 +391,7 @@ impl Site<'_> {
                     .to_owned();
                 if keepalived::manages(&agent.vips) {
                     advice = format!(
-                        "keepalived is running: on every host, {STOP_KEEPALIVED}. Otherwise, {advice}"
+                        "keepalived is running: on every host, {STOP_KEEPALIVED}. If it has not added the VIP, {advice}"
                     );
                 }
                 report.bad("another interface or machine uses a VIP", what, advice);

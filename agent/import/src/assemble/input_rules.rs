@@ -1,6 +1,6 @@
 //! Tells the operator that the nft engine bypasses the directors' input rules, which IPVS obeys.
 
-use onemac_config::{ClusterConfig, Engine, Service};
+use onemac_config::{ClusterConfig, Engine, Protocol, Service};
 
 use super::text::ConfigText;
 use crate::notes::Note;
@@ -46,10 +46,11 @@ fn example_rule(config: &ClusterConfig, service: &Service) -> String {
     let family = if vip.is_ipv4() { "ip" } else { "ip6" };
 
     let probe_port = host.gossip.port();
+    let has_udp = service.protocols.contains(&Protocol::Udp);
     let ports = match service.ports.first() {
         Some(range) if range.first == range.last => range.first.to_string(),
         // The delivery probes must pass. They move to another port only if one is free.
-        Some(range) if range.contains(probe_port) && range.last == u16::MAX => {
+        Some(range) if has_udp && range.contains(probe_port) && range.last == u16::MAX => {
             format!("{}-{} th dport != {probe_port}", range.first, range.last)
         }
         Some(range) => format!("{}-{}", range.first, range.last),

@@ -7,7 +7,7 @@ const OTHER_INTERPRETERS: [&str; 3] = ["python", "python3", "perl"];
 /// Programs that run the rest of their command line, after their options and numeric operands.
 const WRAPPERS: [&str; 6] = ["env", "timeout", "nice", "nohup", "sudo", "flock"];
 /// Words of the shell that can precede a command.
-const SHELL_PREFIXES: [&str; 6] = ["exec", "!", "then", "else", "do", "{"];
+const SHELL_PREFIXES: [&str; 8] = ["exec", "!", "if", "elif", "then", "else", "do", "{"];
 
 /// Returns the wrappers, the program and the script of a command, up to any change of user.
 pub(super) fn files(mut words: &[&str]) -> Vec<String> {
@@ -28,39 +28,62 @@ pub(super) fn files(mut words: &[&str]) -> Vec<String> {
     let name = base_name(program);
     let is_shell = SHELLS.contains(&name);
     let operands = after_options(arguments);
-    if is_shell
-        && arguments
-            .first()
-            .is_some_and(|option| is_command_option(option))
-    {
+    let options = &arguments[..arguments.len() - operands.len()];
+    if is_shell && options.iter().any(|option| is_command_option(option)) {
         found.extend(files_of_shell_code(operands));
     } else if is_shell || OTHER_INTERPRETERS.contains(&name) {
         let script = operands.first().filter(|script| script.starts_with('/'));
         found.extend(script.map(|script| (*script).to_owned()));
     } else if name == "flock" {
         // The first operand is the lock.
-        found.extend(files(after_options(operands.get(1..).unwrap_or_default())));
+        match operands.get(1..).unwrap_or_default() {
+            ["-c", code @ ..] => found.extend(files_of_shell_code(code)),
+            command => found.extend(files(command)),
+        }
     } else if WRAPPERS.contains(&name) {
         found.extend(files(operands));
     }
     found
 }
 
-/// Whether a simple command runs its program as another user.
+/// Whether these words begin with a program that runs the rest as a user other than root.
 pub(super) fn changes_user(words: &[&str]) -> bool {
-    let program = words.iter().find(|word| !SHELL_PREFIXES.contains(word));
-    let names_user =
-        |word: &&str| word.starts_with("-u") || word.starts_with("--user") || *word == "-iu";
+    let Some((program, arguments)) = words.split_first() else {
+        return false;
+    };
 
-    match program.map(|program| base_name(program)) {
-        Some("su" | "runuser" | "setpriv") => !words.contains(&"root"),
-        Some("sudo") => words.iter().any(names_user) && !words.contains(&"root"),
-        _ => false,
-    }
+    let user = match base_name(program) {
+        "sudo" => user_option(arguments),
+        "su" | "runuser" => user_option(arguments).or_else(|| user_operand(arguments)),
+        _ => None,
+    };
+    user.is_some_and(|user| user != "root")
 }
 
+/// Returns the value of `-u` or `--user` among the leading options.
+fn user_option<'a>(arguments: &[&'a str]) -> Option<&'a str> {
+    let options = arguments.iter().take_while(|word| word.starts_with('-'));
+    options.enumerate().find_map(|(index, option)| {
+        let is_short = !option.starts_with("--");
+        if *option == "--user" || (is_short && option.ends_with('u')) {
+            return arguments.get(index + 1).copied();
+        }
+        option.strip_prefix("--user=").or(option.strip_prefix("-u"))
+    })
+}
+
+/// Returns the user of `su [OPTION...] USER -c COMMAND`, or of `su -c COMMAND USER`.
+fn user_operand<'a>(arguments: &[&'a str]) -> Option<&'a str> {
+    let is_name = |word: &&str| !word.starts_with('-') && !word.contains('/');
+    arguments.iter().copied().find(is_name)
+}
+
+/// Skips options, durations and the names of signals.
 fn after_options<'a>(words: &'a [&'a str]) -> &'a [&'a str] {
-    let is_option = |word: &&&str| word.starts_with(|c: char| c == '-' || c.is_ascii_digit());
+    let is_option = |word: &&&str| {
+        word.starts_with(|c: char| c == '-' || c.is_ascii_digit())
+            || word.chars().all(|c| c.is_ascii_uppercase())
+    };
     &words[words.iter().take_while(is_option).count()..]
 }
 
@@ -88,7 +111,7 @@ mod tests {
 
     #[test]
     fn finds_the_script_behind_each_wrapper() {
-        let commands: [&[&str]; 8] = [
+        let commands: [&[&str]; 12] = [
             &["/s", "/argument"],
             &["/bin/sh", "-e", "/s", "/argument"],
             &["/bin/sh", "-c", "exec /s \"$SERVER_ADDRESS\""],
@@ -114,9 +137,53 @@ mod tests {
                 "/s",
             ],
             &["sudo", "-n", "/s"],
+            &["sudo", "/s", "-u", "monitor"],
+            &["timeout", "-s", "KILL", "5", "/s"],
+            &["flock", "-n", "/run/lock/s", "-c", "/s argument"],
+            &["bash", "-e", "-c", "/s argument"],
         ];
         for command in commands {
             assert_eq!(files(command).last().unwrap(), "/s", "{command:?}");
+        }
+    }
+
+    fn analyse_code(code: &str) -> super::super::Analysis {
+        let find = |_: &str| {
+            Some(super::super::File {
+                is_executable: true,
+                text: Some(String::new()),
+            })
+        };
+        super::super::analyse(&["/bin/sh", "-c", code].map(String::from), Some(find))
+    }
+
+    #[test]
+    fn script_behind_a_change_of_user_is_not_among_the_called_files() {
+        let is_called = |code| analyse_code(code).called_files.contains(&"/s".to_owned());
+        assert!(is_called("true; /s -u monitor"));
+        assert!(!is_called("su postgres -c /s"));
+        assert!(!is_called(
+            "true; if timeout 5 sudo -u postgres /s; then true; fi"
+        ));
+    }
+
+    #[test]
+    fn only_a_start_counts_as_starting_a_server() {
+        let starts = |code: &str| analyse_code(&format!("true\n{code}")).starts("nginx");
+        for code in [
+            "systemctl start haproxy nginx.service",
+            "service nginx restart",
+            "MASTER) /usr/sbin/nginx ;;",
+        ] {
+            assert!(starts(code), "{code}");
+        }
+        for code in [
+            "/etc/init.d/nginx stop",
+            "nginx -s reload",
+            "cp a /etc/nginx",
+            "echo start nginx",
+        ] {
+            assert!(!starts(code), "{code}");
         }
     }
 
@@ -125,11 +192,13 @@ mod tests {
         let commands: [&[&str]; 4] = [
             &["su", "postgres", "-c", "/s"],
             &["runuser", "-u", "postgres", "/s"],
-            &["sudo", "-u", "postgres", "/s"],
+            &["sudo", "-Hu", "postgres", "/s"],
             &["sudo", "--user=postgres", "/s"],
         ];
         for command in commands {
+            assert!(changes_user(command), "{command:?}");
             assert_eq!(files(command), [command[0]]);
         }
+        assert!(!changes_user(&["su", "-", "-c", "/s"]));
     }
 }

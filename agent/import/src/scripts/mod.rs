@@ -115,15 +115,24 @@ impl Analysis {
     /// container.
     #[must_use]
     pub fn starts(&self, name: &str) -> bool {
-        let mut servers = self.servers.started.iter().chain(&self.servers.restarted);
-        let mut programs = self
-            .code
-            .lines()
-            .flat_map(simple_commands)
-            .flat_map(|words| launched::files(&words));
+        const OTHER_ACTIONS: [&str; 6] = ["stop", "quit", "reload", "reopen", "status", "-t"];
+        const STARTS: [&str; 4] = ["start", "restart", "reload-or-restart", "--now"];
+        let is_it = |word: &&str| {
+            let unit = base_name(word).trim_end_matches(".service");
+            unit.split('@').next() == Some(name)
+        };
 
-        servers.any(|server| server.split('@').next() == Some(name))
-            || programs.any(|program| base_name(&program) == name)
+        // A parenthesis ends the pattern in an arm of `case`.
+        let lines = self.code.split(['\n', ')']);
+        lines.flat_map(simple_commands).any(|words| {
+            let has_any = |wanted: &[&str]| words.iter().any(|word| wanted.contains(word));
+            let is_program = launched::files(&words)
+                .iter()
+                .any(|file| base_name(file) == name);
+            let is_started_unit = has_any(&STARTS) && words.iter().any(is_it);
+
+            (is_program || is_started_unit) && !has_any(&OTHER_ACTIONS) && !is_message(&words)
+        })
     }
 
     /// Searches the analysed `command` and its scripts for hosts.
@@ -168,8 +177,9 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
     called_files.retain(|file| {
         let mut callers = commands
             .clone()
-            .filter(|words| words.contains(&file.as_str()));
-        callers.clone().next().is_none() || callers.any(|words| !launched::changes_user(&words))
+            .filter_map(|words| is_run_by_same_user(&words, file));
+        // An interpreter has no caller, because its line is a comment.
+        callers.clone().next().is_none() || callers.any(|is_same_user| is_same_user)
     });
 
     // What the sandbox of the systemd unit prevents has to be allowed in a drop-in file.
@@ -238,6 +248,12 @@ pub(crate) fn own_file(command: &[String]) -> Option<&str> {
         program
     };
     (path.starts_with('/') && !is_under(path, &SYSTEM)).then_some(path)
+}
+
+/// Returns `None` if a simple command does not name the file.
+fn is_run_by_same_user(words: &[&str], file: &str) -> Option<bool> {
+    let position = words.iter().position(|word| *word == file)?;
+    Some(!(0..position).any(|start| launched::changes_user(&words[start..])))
 }
 
 /// Whether a command does nothing but look for a process, and cannot find another run of itself.
