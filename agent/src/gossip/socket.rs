@@ -36,8 +36,8 @@ const SEND_BUFFER: usize = 8 << 20;
 const RECEIVE_BUFFER: usize = 8 << 20;
 
 /// Maximum number of datagrams read per batch. If more are pending, the reader sleeps before the
-/// next batch, so a flood uses at most about half a CPU and the event loop can run in between. A
-/// normal round in the largest cluster fits in one batch.
+/// next batch, so that the event loop can run in between even during a flood. A normal round in
+/// the largest cluster fits in one batch.
 const BATCH_SIZE: usize = 512;
 /// Maximum number of bytes read per batch. Verifying one large datagram takes as long as verifying
 /// fifty small ones.
