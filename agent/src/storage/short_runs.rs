@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use onemac_core::time::Time;
+use onemac_core::time::{Time, Timing};
 use serde::{Deserialize, Serialize};
 
 use crate::util::files;
@@ -18,8 +18,8 @@ const FILE: &str = "short-runs.json";
 
 /// An agent that has run its event loop for this long no longer counts.
 pub const SHORT_RUN: Duration = Duration::from_secs(3);
-/// The wait before a start that follows two short runs. It never grows.
-const DELAY: Duration = Duration::from_secs(5);
+/// This outlasts the longest lease, and leaves room within the 90 s that systemd allows for a start.
+const MAX_DELAY: Duration = Duration::from_secs(75);
 /// So long after the last start, the peers have taken over, even if that start was slow.
 const SERIES_GAP: Duration = Duration::from_secs(60);
 
@@ -59,12 +59,21 @@ pub fn clear(run_dir: &Path) {
     let _ = fs::remove_file(run_dir.join(FILE));
 }
 
-/// Returns how long a new agent must wait before it starts, if it has peers.
-pub fn delay(run_dir: &Path, now: Time) -> Duration {
-    match load(run_dir) {
-        Some(series) if series.runs >= 2 && now.since(series.last_started_at) < SERIES_GAP => DELAY,
-        _ => Duration::ZERO,
-    }
+/// Returns whether a new agent must wait before it starts, if it has peers.
+pub fn must_wait(run_dir: &Path, now: Time) -> bool {
+    load(run_dir)
+        .is_some_and(|series| series.runs >= 2 && now.since(series.last_started_at) < SERIES_GAP)
+}
+
+/// Returns the length of that wait, which does not grow with the series.
+///
+/// The peers must have time to declare this host down and to agree on a view without it. If
+/// possible, it is also back well before they reset its connections.
+pub fn delay(timing: Timing, reset_after: Duration) -> Duration {
+    let needed = timing.expiry() + timing.heartbeat * 3;
+    let ample = timing.expiry() * 3;
+
+    (reset_after / 2).min(ample).max(needed).min(MAX_DELAY)
 }
 
 fn load(run_dir: &Path) -> Option<Series> {
@@ -76,22 +85,44 @@ fn load(run_dir: &Path) -> Option<Series> {
 mod tests {
     use super::*;
 
-    /// Starts an agent that is killed at once, and returns the wait for the next one.
-    fn kill_at_start(run_dir: &Path, now: Time) -> Duration {
+    /// Starts an agent that is killed at once, and returns whether the next one must wait.
+    fn kill_at_start(run_dir: &Path, now: Time) -> bool {
         std::mem::forget(Guard::begin(run_dir, now));
-        delay(run_dir, now)
+        must_wait(run_dir, now)
     }
 
     #[test]
-    fn wait_follows_the_second_short_run_and_never_grows() {
+    fn wait_follows_the_second_short_run() {
         let dir = tempfile::tempdir().unwrap();
         let starts = [0, 1, 7, 13].map(|second| Time::from_millis(second * 1000));
 
-        let delays = starts.map(|now| kill_at_start(dir.path(), now));
-        assert_eq!(delays, [Duration::ZERO, DELAY, DELAY, DELAY]);
+        let waits = starts.map(|now| kill_at_start(dir.path(), now));
+        assert_eq!(waits, [false, true, true, true]);
 
         let much_later = starts[3] + SERIES_GAP;
-        assert_eq!(delay(dir.path(), much_later), Duration::ZERO);
+        assert!(!must_wait(dir.path(), much_later));
+    }
+
+    fn delay_ms(lease_ms: u64, reset_after_ms: u64) -> u128 {
+        let timing = Timing {
+            heartbeat: Duration::from_millis(100),
+            lease: Duration::from_millis(lease_ms),
+        };
+        delay(timing, Duration::from_millis(reset_after_ms)).as_millis()
+    }
+
+    #[test]
+    fn wait_ends_before_connections_are_reset() {
+        assert_eq!(delay_ms(800, 5000), 2500);
+        assert_eq!(delay_ms(3000, 5000), 3507);
+        assert_eq!(delay_ms(800, 600_000), 2610);
+    }
+
+    #[test]
+    fn wait_outlasts_the_lease_whatever_reset_after_is() {
+        assert_eq!(delay_ms(800, 0), 1170);
+        assert_eq!(delay_ms(8000, 5000), 8820);
+        assert_eq!(delay_ms(60_000, 600_000), 75_000);
     }
 
     #[test]
@@ -101,6 +132,6 @@ mod tests {
 
         kill_at_start(dir.path(), now);
         drop(Guard::begin(dir.path(), now));
-        assert_eq!(kill_at_start(dir.path(), now), Duration::ZERO);
+        assert!(!kill_at_start(dir.path(), now));
     }
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::{SigHandler, Signal, signal};
+use onemac_decisions::core_config;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -70,26 +71,26 @@ fn wait_after_crashes(run_dir: &Path) {
     std::thread::sleep(delay);
 }
 
-fn wait_after_short_runs(config: &Path, run_dir: &Path) {
-    let delay = short_runs::delay(run_dir, clock::now());
-    if delay.is_zero() || !has_peers(config, run_dir) {
+fn wait_after_short_runs(file: &Path, run_dir: &Path) {
+    if !short_runs::must_wait(run_dir, clock::now()) {
         return;
     }
 
-    tracing::warn!(
-        "the last two agents were killed just after their start, so this one waits {} s to let \
-         the other hosts take over; look for the cause, such as a memory limit, in the system log",
-        delay.as_secs()
-    );
-    std::thread::sleep(delay);
-}
-
-fn has_peers(file: &Path, run_dir: &Path) -> bool {
     // A killed agent's config stands in for an invalid file.
     let config = setup::load_config(file)
         .ok()
         .or_else(|| active_config::load(run_dir));
-    config.is_some_and(|config| config.hosts.len() > 1)
+    let Some(config) = config.filter(|config| config.hosts.len() > 1) else {
+        return;
+    };
+
+    let delay = short_runs::delay(core_config::timing(&config), config.timing.reset_after);
+    tracing::warn!(
+        "the last two agents were killed just after their start, so this one waits {:.1} s to let \
+         the other hosts take over; look for the cause, such as a memory limit, in the system log",
+        delay.as_secs_f64()
+    );
+    std::thread::sleep(delay);
 }
 
 /// Guard that records in the run directory if a panic ends the agent.

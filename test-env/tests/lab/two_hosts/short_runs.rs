@@ -7,7 +7,9 @@ use anyhow::{Result, ensure};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Direction, Host, Lab, Plan, TrafficClass, ensure_on_time, known_phrase};
 
-use super::{LEASE, PATIENCE, SCALED_TIMING, clients, plan, wait_served_by};
+use super::{
+    LEASE, PATIENCE, SCALED_TIMING, clients, open_sessions, plan, wait_for_takeover, wait_served_by,
+};
 
 /// An agent that has run for this long no longer counts as killed at its start.
 const SHORT_RUN: Duration = Duration::from_secs(3);
@@ -19,6 +21,19 @@ fn replace_agent(host: &Host) -> Result<()> {
 
     let start = Instant::now();
     while host.agent_status().is_err() {
+        ensure!(start.elapsed() < PATIENCE, "the agent does not start");
+        sleep(Duration::from_millis(5));
+    }
+    Ok(())
+}
+
+/// Like [`replace_agent`], but also returns if the new agent announces a wait.
+fn replace_agent_without_waiting(host: &Host) -> Result<()> {
+    host.kill_agent();
+    host.start_agent()?;
+
+    let start = Instant::now();
+    while count_waits(host) == 0 && host.agent_status().is_err() {
         ensure!(start.elapsed() < PATIENCE, "the agent does not start");
         sleep(Duration::from_millis(5));
     }
@@ -71,6 +86,40 @@ fn healthy_host_keeps_its_lease() -> Result<()> {
         replace_agent(crashing)?;
         replace_agent(crashing)?;
         assert_eq!(count_waits(crashing), waits);
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_survive_the_wait() -> Result<()> {
+    const RESET_AFTER: Duration = Duration::from_secs(4);
+
+    retry_on_disturbance(|| {
+        let lab = Lab::build(&plan("unicast", "lease: 1s, reset_after: 4s"))?;
+        lab.start_echo_servers()?;
+        lab.start_agents()?;
+        lab.wait_settled()?;
+        let (mut sessions, _on_h2) = open_sessions(&lab)?;
+
+        let crashing = lab.host(1);
+        lab.wait_until("a delayed start", PATIENCE, || {
+            replace_agent_without_waiting(crashing)?;
+            Ok(count_waits(crashing) > 0)
+        })?;
+        let killed_at = Instant::now();
+        wait_for_takeover(&lab)?;
+
+        // Spread the segments, so that some arrive just after `reset_after`.
+        let send_at = |index: usize| RESET_AFTER + Duration::from_millis(20) * index as u32;
+        for (index, session) in sessions.iter_mut().enumerate() {
+            sleep(send_at(index).saturating_sub(killed_at.elapsed()));
+            session.send()?;
+        }
+        for session in &mut sessions {
+            let echo = session.expect_echo();
+            ensure_on_time!(echo.is_ok(), "h1 was not back in time: {echo:?}");
+        }
         Ok(())
     })
 }
