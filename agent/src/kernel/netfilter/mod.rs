@@ -206,6 +206,7 @@ impl Netfilter {
         let (requests, inbox) = mpsc::channel();
         let (outcome_sender, installed) = oneshot::channel();
         let own_requests = requests.clone();
+        let table = wanted.table;
 
         crate::util::runtime::realtime_thread("netfilter", move || {
             let opened = State::open(wanted, take_over, shared, xdp_filter, own_requests.clone());
@@ -217,7 +218,7 @@ impl Netfilter {
                 }
             };
 
-            state.watch = Watch::start(own_requests, check_queued);
+            state.watch = Watch::start(table, own_requests, check_queued);
             let handles = (leftover, state.lease.clone(), ThreadClock::current());
             if outcome_sender.send(Ok(handles)).is_ok() {
                 state.serve(&inbox, &commit_sender);

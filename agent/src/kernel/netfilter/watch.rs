@@ -1,5 +1,5 @@
 //! Watches all nftables changes on this host and queues a check of our rules whenever another
-//! process commits.
+//! process commits. It also notes whether the commit can have touched our tables.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +14,9 @@ use super::Request;
 /// committed change.
 const NFTABLES_GROUP: u32 = 7;
 
+/// The kernel packs its notifications into datagrams of at most 8 KiB.
+const RECEIVE_BYTES: usize = 16 * 1024;
+
 /// A handle to the listener thread.
 #[derive(Clone)]
 pub(super) struct Watch {
@@ -21,29 +24,52 @@ pub(super) struct Watch {
     requests: mpsc::Sender<Request>,
     /// Whether a check is queued.
     queued: Arc<AtomicBool>,
+    /// Whether a notification has named one of our tables, or may have been missed.
+    may_have_changed: Arc<AtomicBool>,
+    is_subscribed: Arc<AtomicBool>,
 }
 
 impl Watch {
     /// Starts the listener thread. Logs a warning and returns `None` on failure.
-    pub(super) fn start(requests: mpsc::Sender<Request>, queued: Arc<AtomicBool>) -> Option<Self> {
+    pub(super) fn start(
+        table: &str,
+        requests: mpsc::Sender<Request>,
+        queued: Arc<AtomicBool>,
+    ) -> Option<Self> {
         let watch = Watch {
             socket: Arc::new(open().map_err(warn).ok()?),
             requests,
             queued,
+            may_have_changed: Arc::new(AtomicBool::new(true)),
+            is_subscribed: Arc::new(AtomicBool::new(true)),
         };
 
         let listener = watch.clone();
-        crate::util::runtime::realtime_thread("netfilter-watch", move || listener.listen())
+        let table = table_attribute(table);
+        crate::util::runtime::realtime_thread("netfilter-watch", move || listener.listen(&table))
             .map_err(warn)
             .ok()?;
         Some(watch)
     }
 
-    fn listen(&self) {
+    /// Returns whether a commit since the last call can have touched our tables.
+    pub(super) fn take_possible_change(&self) -> bool {
+        self.may_have_changed.swap(false, Ordering::AcqRel)
+            || !self.is_subscribed.load(Ordering::Acquire)
+    }
+
+    fn listen(&self, table: &[u8]) {
+        let mut buffer = vec![0; RECEIVE_BYTES];
         loop {
-            // The contents do not matter. An overrun (ENOBUFS) also means that a change was
-            // committed.
-            let _ = self.socket.recv(&mut &mut [0; 16][..], 0);
+            let is_unrelated = match self.socket.recv(&mut &mut buffer[..], 0) {
+                Ok(len) if len < RECEIVE_BYTES => !contains_attribute(&buffer[..len], table),
+                // The datagram was truncated, or others were lost in an overrun (ENOBUFS).
+                _ => false,
+            };
+            if !is_unrelated {
+                self.may_have_changed.store(true, Ordering::Release);
+            }
+
             if !queue_check(&self.requests, &self.queued) {
                 return;
             }
@@ -72,14 +98,35 @@ pub(super) fn unwatched<T, E>(
 
     let _ = watch.socket.drop_membership(NFTABLES_GROUP);
     let outcome = commit();
-    if let Err(error) = watch.socket.add_membership(NFTABLES_GROUP) {
-        warn(error);
-    }
+    let subscribed = watch.socket.add_membership(NFTABLES_GROUP).map_err(warn);
+    watch
+        .is_subscribed
+        .store(subscribed.is_ok(), Ordering::Release);
+    watch.may_have_changed.store(true, Ordering::Release);
 
     if outcome.is_ok() {
         queue_check(&watch.requests, &watch.queued);
     }
     outcome
+}
+
+/// Returns the netlink attribute that names a table. It has type 1 in the notifications of all
+/// kinds of object: `NFTA_TABLE_NAME`, `NFTA_RULE_TABLE`, `NFTA_SET_ELEM_LIST_TABLE` and so on.
+fn table_attribute(table: &str) -> Vec<u8> {
+    const TYPE: u16 = 1;
+    const HEADER_BYTES: usize = 4;
+
+    let name = [table.as_bytes(), b"\0"].concat();
+    let len = (HEADER_BYTES + name.len()) as u16;
+    [&len.to_ne_bytes()[..], &TYPE.to_ne_bytes(), &name].concat()
+}
+
+/// Searches without parsing, because a false match only costs a comparison of the rules.
+fn contains_attribute(datagram: &[u8], attribute: &[u8]) -> bool {
+    const ALIGNMENT: usize = 4;
+
+    let mut candidates = datagram.windows(attribute.len()).step_by(ALIGNMENT);
+    candidates.any(|bytes| bytes == attribute)
 }
 
 fn open() -> io::Result<Socket> {

@@ -5,6 +5,7 @@ mod addresses;
 mod bridge;
 mod bridge_relay;
 mod broadcasts;
+mod busy_firewall;
 mod containers;
 mod firewalls;
 mod flush;

@@ -50,6 +50,10 @@ pub(super) struct State {
     /// Why the kernel rejected the desired rules. If set, the installed rules differ from them.
     refused: Option<String>,
     repairs: u64,
+    /// From when on any commit of another program leads to a comparison of the rules.
+    comparison_due: Time,
+    /// The generation of the ruleset when [`Shared::has_foreign_commit`] was last set.
+    reported_generation: Option<u32>,
     /// Whether the first installation took so long that updates must not have real-time priority.
     is_slow: bool,
     /// Whether the kernel has rejected the last change of the watched ports.
@@ -132,6 +136,8 @@ impl State {
             watch: None,
             refused: None,
             repairs: 0,
+            comparison_due: Time::default(),
+            reported_generation: None,
             is_slow: priority::is_near_cpu_limit(),
             has_watch_failed: false,
             misdirected: MisdirectedTraffic::new(clock::now()),

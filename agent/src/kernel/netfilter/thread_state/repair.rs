@@ -2,42 +2,68 @@
 //! it.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use onemac_core::time::Time;
 use onemac_rules::model::Ruleset;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{DesiredState, ruleset};
 
 use super::{State, random_token};
-use crate::kernel::netfilter::watch::unwatched;
+use crate::kernel::netfilter::watch::{Watch, unwatched};
 use crate::kernel::service_addresses::look_up_interfaces;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::RULES_NOT_INSTALLED;
 use crate::observe::events::{Kind, NewEvent};
+use crate::util::clock;
+
+/// Minimum time between two comparisons while other programs change only their own tables. Each
+/// one reads every slice of every service, usually at real-time priority.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(10);
 
 impl State {
-    /// Compares the kernel's rules with the desired ones, and restores them if they differ.
+    /// Restores the rules if another program has removed or changed them. After a commit that has
+    /// not touched our tables, the comparison is only a safeguard, and may be left to a later call.
     pub(super) fn check(&mut self) {
         if self.refused.is_some() || look_up_interfaces(&mut self.wanted.addresses) {
             self.install();
             return;
         }
+
+        // Take the flag first, so that it never stands for a commit that the next line misses.
+        let may_have_changed = self.watch.as_ref().is_none_or(Watch::take_possible_change);
         if !self.rules.needs_verification().unwrap_or(true) {
             return;
         }
+        if may_have_changed {
+            self.comparison_due = Time::default();
+        }
 
-        self.shared
-            .has_foreign_commit
-            .store(true, Ordering::Release);
+        self.report_foreign_commit();
         if self.rules.rules_missing().unwrap_or(false) {
             self.restore_missing_rules();
-        } else {
+        } else if clock::now() >= self.comparison_due {
             self.restore_changed_rules();
         }
     }
 
-    /// Like [`Self::check`], but also notices chains that the kernel has deleted together with their
-    /// interface.
+    /// Reports a commit only once, however long its comparison is put off.
+    fn report_foreign_commit(&mut self) {
+        let generation = self.rules.generation().ok();
+        if generation.is_some() && generation == self.reported_generation {
+            return;
+        }
+
+        self.reported_generation = generation;
+        self.shared
+            .has_foreign_commit
+            .store(true, Ordering::Release);
+    }
+
+    /// Like [`Self::check`], but puts off no comparison, and also notices chains that the kernel has
+    /// deleted together with their interface.
     pub(super) fn check_with_interfaces(&mut self) {
+        self.comparison_due = Time::default();
         self.check();
 
         if self.refused.is_some() {
@@ -93,6 +119,7 @@ impl State {
     fn restore_changed_rules(&mut self) {
         match self.rules.verify(&ruleset(&self.wanted)) {
             Ok(differences) => {
+                self.comparison_due = clock::now() + COMPARISON_INTERVAL;
                 if let Some(difference) = differences.first() {
                     self.report_repair(format!(
                         "another program changed onemac's nftables rules ({difference}); the \
