@@ -41,7 +41,9 @@ use std::{
 pub use self::comparison::{ComparedPort, SIGHTING_RETENTION};
 pub(crate) use self::comparison::{SERVED, SIGHTING_CAPACITY, TRIED, port_and_slice};
 pub use self::director::direct::ForwardedConnection;
-pub(crate) use self::director::direct::{CLOSING, connection, connection_key, timeout_of};
+pub(crate) use self::director::direct::{
+    CLOSING, CONNECTIONS, connection, connection_key, timeout_of,
+};
 pub use self::director::forward::{
     FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLocation, ServerTraffic,
 };

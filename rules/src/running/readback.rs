@@ -8,8 +8,9 @@ use std::{
 use super::renewal;
 use crate::{
     desired::{
-        EGRESS, HOLDERS, HOSTS, LEASE, Lease, RELAYING_HOSTS, RELAYS, REMOTE_CONNECTIONS4,
-        REMOTE_CONNECTIONS6, Route, SLICES, STATES, Service, SliceState, Token, kind_and_service,
+        CHAINS, CONNECTIONS, EGRESS, HOLDERS, HOSTS, LEASE, Lease, MORE_CONNECTIONS4,
+        MORE_CONNECTIONS6, RELAYING_HOSTS, RELAYS, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, Route,
+        SLICES, STATES, Service, SliceState, Token, kind_and_service,
     },
     model::{Family, MacAddr},
     netlink::{Error, Netfilter, Socket, TableId, keys, read},
@@ -29,6 +30,9 @@ pub struct ReadBack {
     pub hosts: BTreeSet<MacAddr>,
     /// The hosts that relay misdirected packets.
     pub relaying: BTreeSet<MacAddr>,
+    /// The capacity of the connection maps, as in
+    /// [`DesiredState::connections`](crate::DesiredState::connections), if there are any.
+    pub connections: Option<u32>,
     /// The lease, with its remaining time according to the kernel and its wall-clock deadline.
     pub lease: Option<Lease>,
     /// The token that the rules use to recognise renewal frames.
@@ -53,17 +57,21 @@ fn read_back(socket: &mut Socket, table: TableId<'_>) -> Result<Option<ReadBack>
         return Ok(None);
     }
 
+    let sets = read::sets(socket, table)?;
     let mut found = ReadBack {
         services: BTreeMap::new(),
         routes: BTreeMap::new(),
         elsewhere: BTreeSet::new(),
         hosts: BTreeSet::new(),
         relaying: BTreeSet::new(),
+        connections: connection_capacity(&sets),
         lease: None,
         token: None,
-        has_state_maps: false,
+        // An interrupted upgrade can leave `states` half filled. `chains` arrives with the rules.
+        has_state_maps: sets
+            .iter()
+            .any(|set| kind_and_service(&set.name).0 == CHAINS),
     };
-    let sets = read::sets(socket, table)?;
     for set in &sets {
         found.read_set(socket, table, &set.name)?;
     }
@@ -107,13 +115,20 @@ impl ReadBack {
             }
         }
 
-        self.has_state_maps |= kind == STATES;
-        if kind == SLICES {
-            let states = slices(socket, table, &Service::catch_all(service, false))?;
+        let source = if self.has_state_maps { STATES } else { SLICES };
+        if kind == source {
+            let states = slices(socket, table, set, &Service::catch_all(service, false))?;
             self.services.insert(service.to_owned(), states);
         }
         Ok(())
     }
+}
+
+fn connection_capacity(sets: &[read::FoundSet]) -> Option<u32> {
+    let overflow = sets
+        .iter()
+        .find(|set| [MORE_CONNECTIONS4, MORE_CONNECTIONS6].contains(&set.name.as_str()))?;
+    overflow.size?.checked_add(CONNECTIONS)
 }
 
 /// Reads a set of MAC addresses.
@@ -145,24 +160,27 @@ fn macs(
     Ok(entries.collect())
 }
 
-/// Reads all slices of a service that are not foreign.
+/// Reads all slices of a service that are not foreign, from its map `states` or `slices`.
 fn slices(
     socket: &mut Socket,
     table: TableId<'_>,
+    map: &str,
     service: &Service,
 ) -> Result<BTreeMap<u32, SliceState>, Error> {
     let relays = macs(socket, table, &service.relays_map())?;
 
     let mut slices = BTreeMap::new();
-    for (key, element) in read::elements(socket, table, &service.slices_map())? {
+    for (key, element) in read::elements(socket, table, map)? {
         let Some(slice) = number(&key) else {
             continue;
         };
-        let Some((_, chain)) = element.verdict else {
-            continue;
-        };
 
-        let state = Service::state_of(&chain, relays.get(&slice).copied());
+        let relay = relays.get(&slice).copied();
+        let state = match (element.data.as_deref().and_then(mac), element.verdict) {
+            (Some(code), _) => Service::state_of_code(code, relay),
+            (None, Some((_, chain))) => Service::state_of(&chain, relay),
+            (None, None) => SliceState::Foreign,
+        };
         if state != SliceState::Foreign {
             slices.insert(slice, state);
         }

@@ -41,7 +41,7 @@ pub struct ForwardedConnection {
 /// Capacity of the first connection map. The size is fixed so that an agent of another release can
 /// reuse the map. A second map provides the rest of
 /// [`DesiredState::connections`](crate::desired::DesiredState::connections).
-const CONNECTIONS: u32 = 131_072;
+pub(crate) const CONNECTIONS: u32 = 131_072;
 /// Time after which an idle connection is forgotten. Its packets are then forwarded according to
 /// the slots.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);

@@ -19,14 +19,14 @@ pub(crate) const SETTLED: &str = "settled";
 pub(crate) const STATES: &str = "states";
 /// Name prefix of the map from those codes to the chains of the states.
 pub(crate) const CHAINS: &str = "chains";
-/// Name prefix of the map from every slice to its verdict, to which no rule refers. A starting
-/// agent reads the states from it. After a rollback, 0.9.0 serves whatever it finds there, so it
-/// changes in the same transaction as the others.
+/// Name prefix of the map from every slice to its verdict, to which no rule refers. After a
+/// rollback, the starting agent of 0.10.0 reads the states from it, so it changes in the same
+/// transaction as the others.
 pub(crate) const SLICES: &str = "slices";
 
 /// What the rules do with the packets of a slice. The numbers are the codes in the map `states`.
-/// They must stay the same across releases, because a packet can meet an upgrade between two
-/// lookups.
+/// They must stay the same across releases, because a starting agent reads them, and a packet can
+/// meet an upgrade between two lookups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Handling {
     Drop = 1,
@@ -89,6 +89,23 @@ impl Service {
     /// Returns a slice's element in `slices`.
     pub(crate) fn slice_element(&self, slice: u32) -> Element {
         Element::with_verdict(Key::Slice(slice), self.verdict(self.handling(slice)))
+    }
+
+    /// Returns the slice state that a code in `states` represents.
+    pub(crate) fn state_of_code(code: MacAddr, relay: Option<MacAddr>) -> SliceState {
+        let relaying = relay.map_or(SliceState::Foreign, SliceState::Relaying);
+        let states = [
+            (Handling::Own, SliceState::Own),
+            (Handling::Shared, SliceState::Shared),
+            (Handling::Successor, SliceState::Successor),
+            (Handling::Taking, SliceState::Taking),
+            (Handling::Moving, SliceState::Moving),
+            (Handling::Incoming, SliceState::Incoming),
+            (Handling::Relaying, relaying),
+        ];
+
+        let found = states.iter().find(|(handling, _)| handling.code() == code);
+        found.map_or(SliceState::Foreign, |&(_, state)| state)
     }
 
     /// Returns the slice state that a verdict in `slices` represents. `chain` is empty if the
@@ -192,7 +209,7 @@ impl Plan<'_> {
                 service.slices_map(),
                 DataType::Verdict,
                 "state of each slice: goto leased if this host owns it",
-                "The same states as verdicts, for the next agent. No rule refers to this map.",
+                "The same states as verdicts, for a rollback. No rule refers to this map.",
                 |slice| Some(service.slice_element(slice)),
             ),
             self.slice_map(
