@@ -88,6 +88,8 @@ pub struct AgentOptions {
     pub errors: Option<Stdio>,
     /// A file that the agent reads in place of the machine's boot ID, which all lab hosts share.
     pub boot_id: Option<PathBuf>,
+    /// A file that the agent reads in place of `/proc/meminfo`.
+    pub meminfo: Option<PathBuf>,
     /// Additional environment variables.
     pub environment: Vec<(String, OsString)>,
     /// Additional command-line arguments.
@@ -270,10 +272,14 @@ impl Host {
         // The agent gets systemd's limit of open files, and not the one that the lab has raised.
         let mut command = self.netns.command("prlimit");
         command.args(["--nofile=1024:", "--"]);
-        if let Some(file) = surroundings.boot_id {
-            let script = "mount --bind $0 /proc/sys/kernel/random/boot_id && exec \"$@\"";
+        for (file, target) in [
+            (surroundings.boot_id, "/proc/sys/kernel/random/boot_id"),
+            (surroundings.meminfo, "/proc/meminfo"),
+        ] {
+            let Some(file) = file else { continue };
+            let script = format!("mount --bind $0 {target} && exec \"$@\"");
             command
-                .args(["unshare", "--mount", "sh", "-c", script])
+                .args(["unshare", "--mount", "sh", "-c", &script])
                 .arg(file);
         }
         match surroundings.by_machine_name {

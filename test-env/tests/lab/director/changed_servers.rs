@@ -12,7 +12,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::network::frames::{Injector, mac};
 use onemac_test_env::{
-    Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from, has_warning,
+    AgentOptions, Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from,
+    has_warning,
 };
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
 use socket2::SockRef;
@@ -563,4 +564,49 @@ fn linked_nat_services_send_a_client_to_the_same_machine() -> Result<()> {
         Ok(true)
     })
     .map(drop)
+}
+
+/// A connection map of another size would replace the table, and so lose the connections.
+#[test]
+#[ignore = "needs root"]
+fn connections_survive_changes_of_the_directors_memory() -> Result<()> {
+    let direct = |servers: &[&str]| service(PORT, "method: direct", servers);
+    let (lab, _machines, _servers) = start(Plan::hosts(1).lease("3s"), &[direct(&ON_LAN)], 3)?;
+    let host = lab.host(1);
+    let mut readers = connect(&lab, &client_v4(30), PORT, 2)?;
+    fetch_all(&mut readers, 10)?;
+
+    let meminfo = host.dir().join("meminfo");
+    let set_memory = |gib: u64| fs::write(&meminfo, format!("MemTotal: {} kB\n", gib << 20));
+    let table_handle = || -> Result<Option<String>> {
+        let list = ["--handle", "--terse", "list table netdev onemac"];
+        let listing = host.netns().run("nft", &list)?;
+        Ok(listing.lines().next().map(str::to_owned))
+    };
+    let table = table_handle()?;
+
+    // At least one of these sizes differs from the test machine's.
+    for gib in [16, 8] {
+        set_memory(gib)?;
+        host.kill_agent();
+        host.forget_short_runs();
+        host.start_agent_with(AgentOptions {
+            meminfo: Some(meminfo.clone()),
+            ..AgentOptions::default()
+        })?;
+        lab.wait_settled()?;
+        ensure!(table_handle()? == table, "a restart replaced the table");
+    }
+
+    set_memory(32)?;
+    let mut config = lab.config().clone();
+    let servers = [ON_LAN[0], ON_LAN[1], "192.0.2.153"];
+    config.more = format!("services:\n{}", direct(&servers));
+    host.write_config(&config)?;
+    let reload = host.onemac(&["reload"])?;
+    ensure!(reload.code == 0, "{reload:?}");
+
+    connect(&lab, &client_v4(30), PORT, 3)?;
+    ensure!(table_handle()? == table, "the reload replaced the table");
+    fetch_all(&mut readers, 10)
 }

@@ -13,8 +13,8 @@ use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{
-    ComparedPort, DesiredState, Lease, MAX_REMOTE_CONNECTIONS, MacAddr, ReadBack, Service,
-    SliceState, Token, ruleset,
+    ComparedPort, DesiredState, Forwarding, Lease, MAX_REMOTE_CONNECTIONS, MacAddr, ReadBack,
+    Service, SliceState, Token, ruleset,
 };
 use tokio::sync::{mpsc as async_mpsc, oneshot};
 
@@ -375,6 +375,13 @@ impl State {
         wanted.is_network_routed = self.wanted.is_network_routed;
         wanted.counts_reverse_path_failures = self.wanted.counts_reverse_path_failures;
 
+        // The capacity follows the machine's memory, which may have changed. Another size would
+        // replace the table, and so lose the connections.
+        let mut forwards = self.wanted.forwards.iter();
+        if forwards.any(|forward| forward.method == Forwarding::Direct) {
+            wanted.connections = self.wanted.connections;
+        }
+
         // The current forwards have more up-to-date real server state than the configuration.
         wanted.forwards =
             merge_forwards(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
@@ -612,7 +619,8 @@ fn reusable_token(previous: &ReadBack) -> Option<Token> {
     if is_active { previous.token } else { None }
 }
 
-/// Copies the slice states, routes and hosts that a previous run left in the kernel into `wanted`.
+/// Copies the slice states, routes and hosts that a previous run left in the kernel into `wanted`,
+/// and the capacity of its connection maps.
 fn adopt_previous_state(wanted: &mut DesiredState, mut previous: ReadBack) -> Leftover {
     previous
         .services
@@ -623,6 +631,7 @@ fn adopt_previous_state(wanted: &mut DesiredState, mut previous: ReadBack) -> Le
     };
 
     wanted.remote_connections = previous.elsewhere;
+    wanted.connections = previous.connections.unwrap_or(wanted.connections);
     if let Some(probes) = &mut wanted.probes {
         probes.hosts = previous.hosts;
         probes.relaying = previous.relaying;
