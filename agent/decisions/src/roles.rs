@@ -1,7 +1,8 @@
 //! Determines this host's role in each active/standby service, and which role hooks a change
 //! triggers.
 //!
-//! Roles follow from what the kernel accepts. They never influence which host serves.
+//! Roles follow from what the kernel accepts, except while a host is
+//! [reclaiming](Node::is_reclaiming) a service. They never influence which host serves.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -155,8 +156,11 @@ impl Roles {
         let serves = |service: &str| holds(&claims, service) && agent.state() != HostState::Joining;
         let has_all_slices = |service: &str| holds_all(&claims, config, service);
 
-        let is_chosen =
-            |service: &str| has_all_slices(service) && is_only_active_host(agent, service);
+        let is_chosen = |service: &str| {
+            has_all_slices(service)
+                && !agent.is_unchecked(service)
+                && is_only_active_host(agent, service)
+        };
         self.undecided
             .retain(|service| serves(service) && !is_chosen(service));
 
@@ -165,7 +169,12 @@ impl Roles {
             // released the last of them.
             let may_be_active = || before == Some(Role::Active) || has_all_slices(&service.name);
 
-            if serves(&service.name) && may_be_active() {
+            // New hooks wait too, because the service's addresses are gone with its slices.
+            if agent.is_reclaiming(&service.name) {
+                return None;
+            }
+
+            let role = if serves(&service.name) && may_be_active() {
                 Role::Active
             } else if matches!(agent.state(), HostState::Leaving | HostState::Left) {
                 Role::Stopped
@@ -176,7 +185,8 @@ impl Roles {
                 Role::Fault
             } else {
                 Role::Standby
-            }
+            };
+            Some(role)
         });
 
         transitions.extend(self.finish_split_brains(agent));
@@ -193,7 +203,7 @@ impl Roles {
             }
 
             if let Some((Role::Active, hooks)) = self.current.get(service) {
-                if !is_only_active_host(agent, service) {
+                if agent.is_reclaiming(service) || !is_only_active_host(agent, service) {
                     continue;
                 }
                 transitions.push(Transition {
@@ -212,18 +222,18 @@ impl Roles {
     /// Gives up all roles, because the agent is about to exit.
     pub fn stop(&mut self, config: &ClusterConfig) -> Vec<Transition> {
         self.undecided.clear();
-        self.assign(config, |_, _| Role::Stopped)
+        self.assign(config, |_, _| Some(Role::Stopped))
     }
 
     /// Assigns each active/standby service the role that `decide` returns for its previous one,
-    /// unless it is undecided.
+    /// unless it is undecided or `decide` returns `None`.
     ///
     /// Returns a transition for each service that is new, has another role or other hooks, or has
     /// to stop because it was removed from the config.
     fn assign(
         &mut self,
         config: &ClusterConfig,
-        mut decide: impl FnMut(&Service, Option<Role>) -> Role,
+        mut decide: impl FnMut(&Service, Option<Role>) -> Option<Role>,
     ) -> Vec<Transition> {
         let mut transitions = self.remove_former_services(config);
 
@@ -237,9 +247,12 @@ impl Roles {
             let known = self.current.get(name);
             let before = match known {
                 Some((role, _)) => Some(*role),
-                None => self.inherited.remove(name),
+                None => self.inherited.get(name).copied(),
             };
-            let role = decide(service, before);
+            let Some(role) = decide(service, before) else {
+                continue;
+            };
+            self.inherited.remove(name);
             if known.is_some_and(|(old, old_hooks)| *old == role && old_hooks == hooks) {
                 continue;
             }
@@ -391,7 +404,7 @@ mod tests {
     /// Returns the events and the commands that result from taking on a role.
     fn assign(roles: &mut Roles, config: &ClusterConfig, role: Role) -> String {
         let words = roles
-            .assign(config, |_, _| role)
+            .assign(config, |_, _| Some(role))
             .into_iter()
             .flat_map(|it| {
                 let event = it.is_event.then(|| it.role.to_string());

@@ -200,6 +200,14 @@ pub enum Input {
         /// Its new state.
         load: ServiceLoad,
     },
+    /// The services that are to wait for [`Input::Checked`] after the next switch of configs. Give
+    /// this before [`Input::Stage`].
+    ExpectChecks(super::ExpectedChecks),
+    /// A new service's checks have their first results, and its health has been passed in.
+    Checked {
+        /// The service.
+        service: String,
+    },
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

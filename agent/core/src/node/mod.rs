@@ -48,6 +48,7 @@ mod peer_events;
 mod policy;
 mod probe_results;
 mod promise;
+mod reloads;
 #[cfg(feature = "mutations")]
 mod renumber;
 mod secrets;
@@ -88,6 +89,8 @@ use self::orphans::Orphans;
 use self::outbox::Outbox;
 pub use self::policy::Partition;
 use self::promise::Promise;
+pub use self::reloads::ExpectedChecks;
+use self::reloads::Reloads;
 #[cfg(feature = "mutations")]
 pub use self::renumber::Rename;
 use self::secrets::OtherSecrets;
@@ -187,6 +190,8 @@ pub struct Node {
     /// Whether this agent has been stalled and sends no report before its next heartbeat.
     is_catching_up: bool,
     staged: Option<Box<Staged>>,
+    #[serde(skip)]
+    reloads: Reloads,
     /// Number of configs that have taken effect but that the kernel has not been set up for yet.
     uninstalled_configs: u32,
     /// The config that we previously served with, and when we switched away from it. This is kept
@@ -325,6 +330,7 @@ impl Node {
             Input::IncompleteReport { host } => self.record_peer_contact(now, &host),
             Input::Details { host, details } => self.set_details(host, *details),
             Input::Generation(generation) => self.generation = generation,
+            Input::ExpectChecks(expected) => self.reloads.expected_checks = expected,
             input => self.handle_with_step(now, gap, input),
         }
     }
@@ -342,7 +348,8 @@ impl Node {
             | Input::Sent { .. }
             | Input::IncompleteReport { .. }
             | Input::Details { .. }
-            | Input::Generation(_) => {}
+            | Input::Generation(_)
+            | Input::ExpectChecks(_) => {}
             Input::RetiredV8Fields(..)
             | Input::RetiredV9Fields(..)
             | Input::RetiredGrade(..)
@@ -383,6 +390,7 @@ impl Node {
             Input::Load { service, load } => self.set_load(service, load),
             Input::Stage(staged) => self.stage(*staged),
             Input::ConfigInstalled => self.handle_config_installed(now),
+            Input::Checked { service } => self.handle_checked(&service),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed {
                 host,
@@ -397,6 +405,7 @@ impl Node {
         }
 
         self.step(now, has_new_reports);
+        self.update_reloads(now);
         self.flush_outbox();
     }
 
@@ -511,6 +520,7 @@ impl Node {
         self.agreement.reset();
         self.handover.deadline = None;
         self.holds.clear();
+        self.reloads.reclaiming.clear();
         self.quorum = Quorum {
             majority_heard: now,
             ..Quorum::default()

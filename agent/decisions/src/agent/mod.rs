@@ -30,7 +30,7 @@ use crate::configs::Configs;
 use crate::core_config;
 use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
-use crate::health::HealthTracker;
+use crate::health::{HealthTracker, expected_checks};
 use crate::message::{Message, VERSION};
 use crate::overload::Overloads;
 use crate::reachability::Reachability;
@@ -210,6 +210,7 @@ impl Agent {
                     *why = Unhealthy::Failed(link);
                 }
             }
+            Input::Stage(_) => self.expect_checks(now),
             Input::Mac(mac) => self.frames.set_mac(*mac),
             Input::Link { up } => self.is_link_up = *up,
             Input::ConfigInstalled => {
@@ -222,6 +223,14 @@ impl Agent {
             record.push((now, input.clone()));
         }
         self.node.handle(now, input);
+    }
+
+    /// Tells the core which services of the loaded config will have to wait for their checks.
+    fn expect_checks(&mut self, now: Time) {
+        let expected = expected_checks(self.configs.active(), self.configs.loaded());
+        if expected != *self.node.expected_checks() {
+            self.handle(now, Input::ExpectChecks(expected));
+        }
     }
 
     fn handle_all(&mut self, now: Time, inputs: Vec<Input>) {
@@ -404,20 +413,27 @@ impl Agent {
 
     /// Switches to the staged config, after the core has done so.
     fn activate_staged_config(&mut self, now: Time, sources: &Sources) {
-        let single_before = single_services(self.configs.active());
+        let before = self.configs.active().clone();
         self.configs.activate_staged(&self.node);
         self.uninstalled_configs += 1;
         self.roles
-            .handle_reload(&single_before, self.configs.active());
+            .handle_reload(&single_services(&before), self.configs.active());
 
         let drained = self.node.as_member().drained;
         self.requests.persistent_drain.follow(drained, sources);
         self.publish_generation(now);
         self.sync_peers();
 
+        if self.state() == HostState::Joining {
+            self.sync_health(now, None, None);
+            return;
+        }
+
+        let config = self.configs.active();
+        let inputs = self.healths.add_new_services(now, &before, config);
         // Services that are already being served count as healthy until their checks fail.
-        let known_unhealthy = (self.state() != HostState::Joining).then(BTreeSet::new);
-        self.sync_health(now, None, known_unhealthy.as_ref());
+        self.sync_health(now, None, Some(&BTreeSet::new()));
+        self.handle_all(now, inputs);
     }
 
     /// Runs the follow-up work at the end of a step.
@@ -477,9 +493,11 @@ impl Agent {
         let mut claims = None;
         let inputs = self.healths.follow_roles(now, |service| {
             let claims = claims.get_or_insert_with(|| self.node.own_claims());
-            holds(claims, service)
+            holds(claims, service) || self.node.is_reclaiming(service)
         });
         self.handle_all(now, inputs);
+
+        self.report_first_results(now);
 
         let inputs = self.healths.end_damping(now, &self.node, &self.overloads);
         self.handle_all(now, inputs);
@@ -487,6 +505,17 @@ impl Agent {
         let config = self.configs.active();
         let inputs = self.healths.update_preempt_delays(now, &self.node, config);
         self.handle_all(now, inputs);
+    }
+
+    /// Lets the core acquire the slices of the new services whose checks have results.
+    fn report_first_results(&mut self, now: Time) {
+        let config = self.configs.active();
+        let checked = self
+            .node
+            .unchecked_services()
+            .filter(|service| self.healths.has_first_results(config, service));
+        let inputs = checked.cloned().map(|service| Input::Checked { service });
+        self.handle_all(now, inputs.collect());
     }
 
     fn publish_generation(&mut self, now: Time) {

@@ -33,6 +33,7 @@ enum Phase {
     Running,
 }
 
+#[derive(Clone)]
 pub(super) struct CheckState {
     pub(super) check: Check,
     pub(super) health: Health,
@@ -47,6 +48,8 @@ pub(super) struct CheckState {
     held_down: bool,
     /// Whether the core may still have an error from a previous check or a previous agent.
     outdated: bool,
+    /// Whether the check belongs to a [new service](super::new_services), and has no result yet.
+    is_awaited: bool,
 }
 
 impl CheckState {
@@ -78,8 +81,22 @@ impl CheckState {
             error: Unhealthy::Pending,
             held_down: false,
             outdated: !health.is_healthy(),
+            is_awaited: false,
             health,
         }
+    }
+
+    /// Starts tracking a check of a new service. One with `active_only` cannot have a result before
+    /// the host is active, so it is not awaited.
+    pub(super) fn awaited(check: &Check, now: Time) -> Self {
+        CheckState {
+            is_awaited: !check.active_only,
+            ..CheckState::new(check, Some(true), now)
+        }
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        self.is_awaited
     }
 
     /// Continues with the settings from a new configuration, which must not change `active_only`.
@@ -135,7 +152,14 @@ impl CheckState {
         }
 
         self.has_passed |= result.is_ok();
+        let fails_at_first = std::mem::take(&mut self.is_awaited) && result.is_err();
+        if fails_at_first {
+            // As after a start, the service is unhealthy until the first success.
+            self.health = Health::new(rules(&self.check), at);
+        }
+
         let change = self.health.record_check(at, result.is_ok());
+        let change = change.or(fails_at_first.then_some(Change::BecameUnhealthy));
         if let Err(error) = result {
             self.error = if self.check.role {
                 Unhealthy::Standby(error)
@@ -247,6 +271,7 @@ impl CheckState {
 
     fn record_change(&mut self, change: Option<Change>) -> Option<Update> {
         let change = change?;
+        self.is_awaited = false;
         self.held_down = false;
         self.outdated = false;
         Some(Update::State(change))

@@ -140,7 +140,7 @@ fn restart_delay(delays: &mut PreemptDelays, service: &str, is_usable: bool, now
     is_usable && delays.record_healthy(service, now)
 }
 
-fn leader_of<'a>(config: &'a ClusterConfig, service: &'a str) -> &'a str {
+pub(super) fn leader_of<'a>(config: &'a ClusterConfig, service: &'a str) -> &'a str {
     config
         .service(service)
         .and_then(|service| service.follows.as_deref())

@@ -2,12 +2,14 @@
 //! core.
 //!
 //! A service with a health check is considered unhealthy until its first results arrive, so that a
-//! host never serves an untested service. After a reload the service is already being served, so it
-//! is considered healthy until its check fails. A director must also be able to forward traffic in
-//! order to be healthy, and every host needs the links that a service tracks.
+//! host never serves an untested service. A service that gains a check in a reload is already being
+//! served, so it is considered healthy until that check fails. `new_services` covers the services
+//! that a reload adds. A director must also be able to forward traffic in order to be healthy, and
+//! every host needs the links that a service tracks.
 
 mod check;
 mod links;
+mod new_services;
 mod preempt_delay;
 #[cfg(test)]
 mod role_tests;
@@ -25,6 +27,7 @@ use onemac_core::unhealthy::Unhealthy;
 
 use self::check::{CheckState, Update};
 use self::links::TrackedLinks;
+pub(crate) use self::new_services::expected_checks;
 use self::preempt_delay::PreemptDelays;
 use crate::overload::Overloads;
 
@@ -50,6 +53,9 @@ pub struct HealthTracker {
     /// Services with real servers, each mapped to the reason why this host cannot forward it, if
     /// any.
     forwarded: BTreeMap<String, Option<Unhealthy>>,
+    /// Those of them that a reload has added and whose real servers have no result yet, each with
+    /// the end of the wait.
+    awaited_servers: BTreeMap<String, Time>,
     /// Services that are subject to a delay before this host takes them back.
     preempt_delays: PreemptDelays,
     links: TrackedLinks,
@@ -83,6 +89,8 @@ impl HealthTracker {
         }
 
         // The remaining services are no longer forwarded.
+        self.awaited_servers
+            .retain(|name, _| !before.contains_key(name));
         inputs.extend(before.into_keys().map(healthy_input));
         inputs
     }
@@ -94,6 +102,11 @@ impl HealthTracker {
         service: String,
         error: Option<Unhealthy>,
     ) -> Option<Input> {
+        if error == Some(Unhealthy::Pending) && self.awaited_servers.contains_key(&service) {
+            return None;
+        }
+        self.awaited_servers.remove(&service);
+
         // The result may refer to a previous configuration.
         let before = std::mem::replace(self.forwarded.get_mut(&service)?, error.clone());
         (before != error).then_some(Input::Health {
@@ -239,13 +252,18 @@ impl HealthTracker {
             .values()
             .flatten()
             .filter_map(CheckState::next_deadline);
-        checks.chain(self.preempt_delays.next_deadline()).min()
+        checks
+            .chain(self.preempt_delays.next_deadline())
+            .chain(self.awaited_servers.values().copied())
+            .min()
     }
 
     /// Handles overdue check results and hold-downs that have ended, and returns the resulting
     /// inputs for the core.
     pub(crate) fn tick(&mut self, now: Time) -> Vec<Input> {
-        self.update_checks(now, |_, check| check.tick(now))
+        let mut inputs = self.update_checks(now, |_, check| check.tick(now));
+        inputs.extend(self.give_up_awaited_servers(now));
+        inputs
     }
 
     /// Starts and stops the checks with `active_only` as this host's roles change. Returns inputs

@@ -249,6 +249,10 @@ fn describe(input: &Input) -> String {
         Input::Weight(weight) => format!("operator command: set the weight to {weight}"),
         Input::ConfigInstalled => "the kernel has the new configuration".into(),
         Input::Stage(_) => "new configuration loaded".into(),
+        Input::ExpectChecks(services) => {
+            format!("{} services will wait for health checks", services.len())
+        }
+        Input::Checked { service } => format!("{service} has its first health check results"),
         Input::Scanned(scan) => {
             format!(
                 "{} connections remain on slices that were handed over",

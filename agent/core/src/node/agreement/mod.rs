@@ -213,7 +213,7 @@ impl Node {
     }
 
     /// Returns whether another live host claims any slice of a service.
-    fn is_claimed_by_others(&self, service: &str) -> bool {
+    pub(super) fn is_claimed_by_others(&self, service: &str) -> bool {
         self.live_reports()
             .any(|report| !service_slices(&report.claims, service).is_empty())
     }

@@ -322,6 +322,7 @@ impl Node {
         let none = ServiceSlices::default();
         let held = self.handover.held.get(service).unwrap_or(&none);
         let others = self.peer_slices(service);
+        let may_acquire = may_acquire && !self.is_unchecked(service);
 
         // Immediately release any slice that another host also serves, even if it is assigned to
         // us. Two owners are worse than none, and the next agreement resolves the conflict.
@@ -449,6 +450,7 @@ impl Node {
             return;
         };
 
+        let may_wait = self.handover.deadline.is_some() || self.awaits_checks_of_peers(service);
         for slice in outgoing.iter() {
             let Some(owner) = table
                 .owner(slice)
@@ -465,7 +467,7 @@ impl Node {
                     .entry(owner.report.host.clone())
                     .or_default()
                     .insert(slice);
-            } else if self.handover.deadline.is_some() && leaving.contains(slice) {
+            } else if may_wait && leaving.contains(slice) {
                 next.accepted.insert(slice);
             }
         }

@@ -1,0 +1,124 @@
+//! Covers the time between a switch of configs and the first handover under the new one.
+//!
+//! A service that gains ports loses its slices until the hosts agree
+//! ([`crate::slice_states::inherit`]). If it is active/standby, its host is *reclaiming* it for as
+//! long as no peer can acquire a slice, and so has no reason to give up its role.
+//!
+//! A new service is *unchecked* until this host's checks have a result. The view counts the host as
+//! healthy meanwhile, so the order in which the hosts get their results moves nothing. But the host
+//! acquires no slice, and the hosts that have inherited its slices keep serving them.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use core::time::Duration;
+
+use super::{Node, Phase};
+use crate::service::Mode;
+use crate::time::Time;
+use crate::view::Cluster;
+
+/// The services that will be unchecked after a switch of configs, each with the time within which
+/// every host should have a result.
+pub type ExpectedChecks = BTreeMap<String, Duration>;
+
+/// What is left to do after the last switches of configs.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reloads {
+    /// Applies to the staged config.
+    pub expected_checks: ExpectedChecks,
+    unchecked: BTreeSet<String>,
+    /// For each new service, the time until which a peer may still be waiting for its checks.
+    results_due: BTreeMap<String, Time>,
+    pub reclaiming: BTreeSet<String>,
+}
+
+impl Node {
+    /// Returns whether a reload has taken this host's slices of an active/standby service, and it
+    /// is the only host that can acquire them.
+    pub fn is_reclaiming(&self, service: &str) -> bool {
+        self.reloads.reclaiming.contains(service)
+    }
+
+    /// Returns whether this host acquires no slice of a service before [`Input::Checked`].
+    ///
+    /// [`Input::Checked`]: super::Input::Checked
+    pub fn is_unchecked(&self, service: &str) -> bool {
+        self.reloads.unchecked.contains(service)
+    }
+
+    /// Returns the services for which [`Input::Checked`](super::Input::Checked) is due once they
+    /// have results. There are none until the kernel has the config that they come from.
+    pub fn unchecked_services(&self) -> impl Iterator<Item = &String> {
+        let is_installed = self.uninstalled_configs == 0;
+        self.reloads.unchecked.iter().filter(move |_| is_installed)
+    }
+
+    /// Returns the value of the last [`Input::ExpectChecks`](super::Input::ExpectChecks), unless a
+    /// switch of configs has used it up.
+    pub fn expected_checks(&self) -> &ExpectedChecks {
+        &self.reloads.expected_checks
+    }
+
+    /// Prepares for a switch to `next`. Call this while the slices are still those of the old
+    /// config.
+    pub(super) fn begin_reload(&mut self, next: &Cluster) {
+        let reloads = &mut self.reloads;
+        for (service, limit) in core::mem::take(&mut reloads.expected_checks) {
+            reloads.unchecked.insert(service.clone());
+            reloads.results_due.insert(service, self.last_step + limit);
+        }
+        reloads
+            .unchecked
+            .retain(|service| next.service(service).is_some());
+
+        // Those that keep their slices are dropped again at the end of this step.
+        for service in self.cluster.service_names() {
+            let held = self.handover.held.get(service);
+            if held.is_some_and(|held| !held.accepted.is_empty()) {
+                reloads.reclaiming.insert(service.clone());
+            }
+        }
+        reloads.reclaiming.retain(|name| is_single(next, name));
+    }
+
+    pub(super) fn handle_checked(&mut self, service: &str) {
+        self.handover.stale |= self.reloads.unchecked.remove(service);
+    }
+
+    /// Returns whether this host keeps a slice whose new owner is not ready, because that host may
+    /// be waiting for its checks.
+    pub(super) fn awaits_checks_of_peers(&self, service: &str) -> bool {
+        self.reloads.results_due.contains_key(service)
+            && !self.health_failures.contains_key(service)
+    }
+
+    /// Ends the waits that are over. Call this before every report, because a report that lets a
+    /// peer acquire a service must end its reclaiming for good.
+    pub(super) fn update_reloads(&mut self, now: Time) {
+        let waits = self.reloads.results_due.len();
+        self.reloads.results_due.retain(|_, due| now < *due);
+        self.handover.stale |= self.reloads.results_due.len() < waits;
+
+        let mut reclaiming = core::mem::take(&mut self.reloads.reclaiming);
+        reclaiming.retain(|service| self.may_still_reclaim(service));
+        self.reloads.reclaiming = reclaiming;
+    }
+
+    /// While this host is serving, a peer that hears it acquires slices only under a view for which
+    /// this host has voted. A lease that ends also ends the phase.
+    fn may_still_reclaim(&self, service: &str) -> bool {
+        let held = self.handover.held.get(service);
+        let has_slices = held.is_some_and(|held| !held.accepted.is_empty());
+
+        !has_slices
+            && self.phase == Phase::Serving
+            && self.eligible_hosts(service) == [self.me.as_str()]
+            && !self.is_claimed_by_others(service)
+    }
+}
+
+fn is_single(cluster: &Cluster, service: &str) -> bool {
+    cluster
+        .service(service)
+        .is_some_and(|service| matches!(service.leader(cluster).mode, Mode::Single { .. }))
+}
