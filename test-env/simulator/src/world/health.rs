@@ -71,7 +71,7 @@ impl World {
         let are_all_due = self.now.is_multiple_of(UNCHANGED_RESULT_INTERVAL);
         for host in 0..self.hosts.len() {
             for service in 0..self.config.services.len() {
-                if are_all_due || self.is_considered_unhealthy(host, service) {
+                if are_all_due || self.needs_result(host, service) {
                     self.run_health_check(host, service);
                 }
             }
@@ -90,10 +90,13 @@ impl World {
         services.any(|service| agent.healths.held_down_until(&service.name) > Some(now))
     }
 
-    fn is_considered_unhealthy(&self, host: usize, service: usize) -> bool {
+    /// Returns whether a successful check could change what an agent does.
+    fn needs_result(&self, host: usize, service: usize) -> bool {
         let name = &self.config.services[service].name;
         let agent = self.hosts[host].node.as_ref();
-        agent.is_some_and(|agent| agent.healths.unhealthy_reason(name).is_some())
+        agent.is_some_and(|agent| {
+            agent.healths.unhealthy_reason(name).is_some() || agent.healths.is_awaited(name)
+        })
     }
 
     fn run_health_check(&mut self, host: usize, service: usize) {

@@ -55,6 +55,8 @@ pub struct Host {
     pub knows_kernel_state: bool,
     /// The role that the hooks have last announced for each service. A crash does not change it.
     pub roles: BTreeMap<String, Role>,
+    /// Every change of those roles, in order.
+    pub role_changes: Vec<(String, Role)>,
     /// The active/standby services that an agreed table has given to this host, at any time since
     /// they became active/standby.
     pub chosen_for: BTreeSet<String>,
@@ -274,7 +276,8 @@ impl Host {
         self.agent == agent && self.node.is_some()
     }
 
-    pub(super) fn is_paused(&self, now: SimTime) -> bool {
+    /// Returns whether the agent is paused.
+    pub fn is_paused(&self, now: SimTime) -> bool {
         self.paused_until > now
     }
 

@@ -13,6 +13,9 @@ impl World {
         self.log(|| format!("{} is {role} for {service}", name(host)));
 
         let before = self.hosts[host].roles.insert(service.clone(), role);
+        if before != Some(role) {
+            self.hosts[host].role_changes.push((service.clone(), role));
+        }
         if role == Role::Active && before != Some(Role::Active) {
             self.counts.activations += 1;
             self.with_observer(|observer, world| observer.on_activation(world, host, &service));

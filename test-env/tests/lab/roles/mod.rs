@@ -7,6 +7,7 @@ mod hook_failures;
 mod hooks;
 mod links;
 mod published_ports;
+mod reloads;
 mod switchover;
 
 use std::net::SocketAddr;
