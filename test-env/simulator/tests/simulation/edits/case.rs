@@ -74,9 +74,10 @@ impl Case {
         let hosts = rng.pick(&[1, 2, 2, 2, 3, 4]);
         let has_real_servers = matches!(edit, Edit::AddDirector | Edit::AddRealServers);
         let is_new_shared = matches!(edit, Edit::Add | Edit::Split) && rng.chance(400);
-        let failure_permille = match has_real_servers {
-            true => 0,
-            false => rng.pick(&[0, 500, 500, 1000]),
+        let failure_permille = if has_real_servers {
+            0
+        } else {
+            rng.pick(&[0, 500, 500, 1000])
         };
 
         Case {
@@ -139,13 +140,12 @@ impl Case {
         self
     }
 
-    /// Returns a pair that cannot agree after the reload, because the kernel of ns1 is busy. The
-    /// active ns0 loses its link meanwhile.
-    pub fn active_host_loses_its_lease() -> Self {
-        let unplug = Fault::Unplug {
-            host: 0,
-            ms: 3000,
-            gossip_too: true,
+    /// Returns a pair that cannot agree after the reload, because one host's kernel is busy. The
+    /// fault comes meanwhile.
+    pub fn fault_before_agreement(busy_host: usize, at_ms: u64, fault: Fault) -> Self {
+        let slow_install = Fault::KernelStuck {
+            host: busy_host,
+            ms: 300,
         };
         Case {
             hosts: 2,
@@ -154,7 +154,7 @@ impl Case {
             commit_ms: vec![1; 2],
             reload_at_ms: vec![0; 2],
             result_delay_ms: vec![0; 2],
-            faults: vec![(0, Fault::KernelStuck { host: 1, ms: 300 }), (150, unplug)],
+            faults: vec![(0, slow_install), (at_ms, fault)],
             ..Case::draw(Edit::AddPort, 0)
         }
     }
@@ -262,7 +262,8 @@ impl Case {
             "{{ cluster: c, secret_file: s, vips: [192.0.2.53], hosts: [{hosts}],
                 services: [{services} {{ name: default, mode: single, hosts: [{default_host}] }}] }}"
         );
-        onemac_config::parse("", &text).unwrap().services
+        let config = onemac_config::parse("", &text).expect("the config is valid");
+        config.services
     }
 }
 

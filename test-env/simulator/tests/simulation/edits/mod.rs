@@ -5,6 +5,7 @@ mod case;
 mod run;
 
 use onemac_config::Role::{Active, Stopped};
+use onemac_sim::fault::{AdminCommand, Fault};
 
 use self::case::{Case, Edit, NEW};
 use self::run::Run;
@@ -67,12 +68,29 @@ fn fault_during_a_reload_promotes_no_second_host_and_no_replica() {
 
 /// The active host has no slices that could keep a peer out, so it must step down by itself.
 #[test]
-fn host_that_waits_for_its_slices_steps_down_when_its_lease_ends() {
-    let case = Case::active_host_loses_its_lease();
-    let run = Run::complete(&case);
+fn host_that_waits_for_its_slices_steps_down_before_its_successor_is_active() {
+    let (host, ms) = (0, 3000);
+    for fault in [
+        Fault::Command {
+            host,
+            command: AdminCommand::Drain,
+        },
+        Fault::Leave { host },
+        Fault::Unplug {
+            host,
+            ms,
+            gossip_too: true,
+        },
+        Fault::NoRenewals { host, ms },
+    ] {
+        for (busy_host, at_ms) in [(0, 0), (1, 0), (1, 150)] {
+            let case = Case::fault_before_agreement(busy_host, at_ms, fault.clone());
+            let run = Run::complete(&case);
 
-    let successors = Vec::from_iter(run.activations("db").map(|(host, _)| host));
-    assert_eq!(successors.first(), Some(&1));
+            let successor = run.activations("db").find(|(host, _)| *host == 1);
+            assert!(successor.is_some(), "ns1 did not take over: {case:?}");
+        }
+    }
 }
 
 fn check_edit(edit: Edit) {
