@@ -219,6 +219,7 @@ impl Node {
             .serves()
             .then_some((self.cluster.config, self.last_step));
 
+        self.begin_reload(&staged.cluster);
         self.carry_over_slices(&staged);
         self.drained = self.drained_after_switch(&staged);
         self.health_failures

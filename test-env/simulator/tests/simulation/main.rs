@@ -4,6 +4,7 @@ mod boots;
 mod config_splits;
 mod delivery_failure;
 mod disturbances;
+mod edits;
 mod fault_isolation;
 mod hosts;
 mod invariants;
