@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::keywords::{AllFailed, Mode, Partition, Role};
+use crate::keywords::{AllFailed, Mode, Partition, Protocol, Role};
 use crate::model::{CheckKind, ClusterConfig, PortRange, Service};
 
 /// A warning and its suggested fix.
@@ -49,6 +49,15 @@ fn has_check(service: &Service) -> bool {
             .backends
             .as_ref()
             .is_some_and(|backends| backends.check.is_some())
+}
+
+/// Returns a type of check that a healthy server of this service passes.
+fn simplest_check_type(service: &Service) -> &'static str {
+    if service.protocols.contains(&Protocol::Tcp) {
+        "tcp"
+    } else {
+        "udp"
+    }
 }
 
 /// Returns the program with which a command sends signal 0, if it does so.
@@ -332,9 +341,11 @@ impl ClusterConfig {
                  failover",
                 service.name
             ),
-            advice: "add a check that runs only on the active host, such as `check: { type: tcp, \
-                     active_only: true }`, and leave `preempt` off"
-                .into(),
+            advice: format!(
+                "add a check that runs only on the active host, such as `check: {{ type: {}, \
+                 active_only: true }}`, and leave `preempt` off",
+                simplest_check_type(service)
+            ),
         })
     }
 

@@ -193,3 +193,20 @@ fn warns_about_fragmented_radius_requests() {
     assert!(note("slow_start: 10s,").contains("name: default, follows: radius"));
     assert_eq!(note("follows: default,"), "");
 }
+
+#[test]
+fn advised_check_uses_a_protocol_of_the_service() {
+    for (protocols, check_type) in [("udp", "udp"), ("tcp", "tcp"), ("udp, tcp", "tcp")] {
+        let notes = |check: &str| {
+            let config = accept(&format!(
+                "{TWO_HOSTS}services: [{{ name: logs, ports: [514], protocols: [{protocols}], \
+                 mode: single, role_hooks: [{{ when: [active], command: [/bin/x] }}], {check} }}]\n"
+            ));
+            String::from_iter(config.notes().iter().map(ToString::to_string))
+        };
+
+        let check = format!("check: {{ type: {check_type}, active_only: true }}");
+        assert!(notes("").contains(&check), "{}", notes(""));
+        assert!(!notes(&check).contains("no health check"));
+    }
+}
