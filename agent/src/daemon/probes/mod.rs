@@ -179,7 +179,7 @@ impl Probes {
     ) {
         let config = &context.config;
         if self.monitor.reconfigure(now, probe_config(config)) {
-            self.sockets = Sockets::default();
+            self.sockets.retry_now();
         }
         self.monitor.relay.shares_gossip_interface =
             self.own_addresses.contains(context.host.gossip.ip());

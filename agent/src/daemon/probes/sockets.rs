@@ -1,6 +1,7 @@
 //! Sockets for receiving probes, and source addresses for sending them.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -40,35 +41,46 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Opens any sockets that are not open yet.
+    /// Opens the sockets that are missing, and closes those that are no longer needed.
+    ///
+    /// The others stay open. A command that is just being started has a copy of each socket, so its
+    /// address could not be bound again at once.
     pub(super) fn open(&mut self, now: Time, vips: &[IpAddr], port: u16, warnings: &Warnings) {
         if now < self.next_try {
             return;
         }
 
-        for version in super::versions(vips) {
-            let Some(vip) = vips.iter().find(|vip| version_of(vip) == version) else {
+        let wanted = IpVersion::BOTH.map(|version| {
+            let vip = vips.iter().find(|vip| version_of(vip) == version)?;
+            Some(SocketAddr::new(*vip, port))
+        });
+        self.open.retain(|at, _| wanted.contains(&Some(*at)));
+
+        let mut fault = None;
+        for at in wanted.into_iter().flatten() {
+            let Entry::Vacant(entry) = self.open.entry(at) else {
                 continue;
             };
-            let at = SocketAddr::new(*vip, port);
-            if self.open.contains_key(&at) {
-                continue;
-            }
 
             match listen(at) {
                 Ok(socket) => {
-                    self.open.insert(at, socket);
-                    warnings.clear(&PROBE_PORT_IN_USE);
+                    entry.insert(socket);
                 }
                 Err(error) => {
                     self.next_try = now + RETRY_INTERVAL;
-                    warnings.raise(LocalFault::ProbeSocketFailed {
+                    fault = Some(LocalFault::ProbeSocketFailed {
                         address: at,
                         error: error.to_string(),
                     });
                 }
             }
         }
+        warnings.set(&PROBE_PORT_IN_USE, fault);
+    }
+
+    /// Ends the delay after a failure, because the addresses may have changed.
+    pub(super) fn retry_now(&mut self) {
+        self.next_try = Time::default();
     }
 
     /// Reads and returns the queued probes.
@@ -207,5 +219,42 @@ impl LocalAddresses {
             .iter()
             .find(|address| !vips.contains(address))
             .copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 1));
+    const SECOND: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
+
+    #[test]
+    fn added_vip_raises_no_warning_while_a_child_has_the_socket() {
+        let in_child = UdpSocket::bind((FIRST, 0)).unwrap();
+        let at = in_child.local_addr().unwrap();
+        let mut sockets = Sockets::default();
+        sockets.open.insert(at, in_child.try_clone().unwrap());
+
+        let warnings = Warnings::default();
+        sockets.retry_now();
+        sockets.open(Time::default(), &[FIRST, SECOND], at.port(), &warnings);
+        assert!(warnings.get(&PROBE_PORT_IN_USE).is_none());
+        assert!(sockets.open.keys().eq([&at]));
+    }
+
+    #[test]
+    fn warning_ends_when_the_vip_is_replaced() {
+        let other_program = UdpSocket::bind((FIRST, 0)).unwrap();
+        let port = other_program.local_addr().unwrap().port();
+        let mut sockets = Sockets::default();
+        let warnings = Warnings::default();
+
+        sockets.open(Time::default(), &[FIRST], port, &warnings);
+        assert!(warnings.get(&PROBE_PORT_IN_USE).is_some());
+
+        sockets.retry_now();
+        sockets.open(Time::default(), &[SECOND], port, &warnings);
+        assert!(warnings.get(&PROBE_PORT_IN_USE).is_none());
     }
 }
