@@ -1,6 +1,7 @@
 //! Notes about changes of a service that disturb its open flows. `onemac apply` prints them.
 
-use onemac_config::{ClusterConfig, Method, Service};
+use onemac_config::{ClusterConfig, Method, Protocol, Service};
+use onemac_decisions::core_config::{DEFAULT_SERVICE, connection_tracking, sources};
 use onemac_director::pool::lists_hosts;
 
 /// Returns a note for each service whose flows the change disturbs.
@@ -13,7 +14,40 @@ pub(super) fn notes(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String
             notes.push(format!("service {}: {note}", new.name));
         }
     }
+
+    for name in services_that_start_sessions(before, after) {
+        notes.push(format!(
+            "service {name}: UDP ports come under `track: sessions`, so their open flows can lose \
+             a datagram. A flow that has changed hosts in the last two minutes can be answered by \
+             both until `drain_timeout`, so wait for two minutes after a drain or another reload"
+        ));
+    }
     notes
+}
+
+/// Returns the services with `track: sessions` that get UDP flows which were not tracked so far.
+fn services_that_start_sessions(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
+    if after.hosts.len() < 2 {
+        return Vec::new();
+    }
+
+    let tracked_before = connection_tracking(before).sessions;
+    let sources = sources(before, after);
+    let gets_untracked_flows = |name: &String| {
+        let existing = before.service(name).map(|service| &service.name);
+        let mut origins = sources.get(name).into_iter().flatten().chain(existing);
+        let was_implicit = name == DEFAULT_SERVICE && existing.is_none();
+        was_implicit || origins.any(|origin| !tracked_before.contains(origin))
+    };
+    // `default` lists no protocols, and has all of them.
+    let has_udp = |service: &Service| {
+        service.protocols.is_empty() || service.protocols.contains(&Protocol::Udp)
+    };
+
+    let tracked = connection_tracking(after).sessions.into_iter();
+    tracked
+        .filter(|name| after.service(name).is_some_and(has_udp) && gets_untracked_flows(name))
+        .collect()
 }
 
 fn disruption(config: &ClusterConfig, old: &Service, new: &Service) -> Option<&'static str> {
@@ -53,6 +87,40 @@ mod tests {
              backends: {{ method: {method}, servers: [{{ address: {server} }}] }} }}]\n"
         );
         onemac_config::parse("a.yaml", &text).unwrap()
+    }
+
+    #[test]
+    fn ports_that_come_under_sessions_are_noted() {
+        let pair = |services: &str| {
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nservices: [{services}]\nhosts:\n\
+                 - {{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}\n\
+                 - {{ name: b, gossip: '192.0.2.12:7946', interface: eth0 }}\n"
+            );
+            onemac_config::parse("a.yaml", &text).unwrap()
+        };
+        let plain = "{ name: vpn, ports: [1194], protocols: [udp] }";
+        let tracked = "{ name: vpn, ports: [1194], protocols: [udp], track: sessions }";
+        let wider = tracked.replace("1194", "1194, 1195");
+        let renamed = tracked.replace("vpn", "tunnel");
+
+        for (before, after, is_noted) in [
+            (plain, tracked, true),
+            ("", tracked, true),
+            (tracked, &wider, true),
+            ("", "{ name: default, track: sessions }", true),
+            (tracked, tracked, false),
+            (tracked, &renamed, false),
+            (&wider, tracked, false),
+            (tracked, plain, false),
+        ] {
+            let text = notes(&pair(before), &pair(after)).concat();
+            assert_eq!(
+                text.contains("track: sessions"),
+                is_noted,
+                "{before} to {after}"
+            );
+        }
     }
 
     #[test]
