@@ -40,6 +40,7 @@ pub mod report;
 pub mod service;
 pub mod slice_states;
 pub mod slices;
+pub mod switch;
 pub mod time;
 pub mod unhealthy;
 pub mod view;

@@ -117,6 +117,11 @@ impl Member {
         self.drained.insert(LAST_RESORT.into());
     }
 
+    /// Undoes [`Self::set_last_resort`].
+    pub(crate) fn clear_last_resort(&mut self) {
+        self.drained.remove(LAST_RESORT);
+    }
+
     /// Ranks the host by its grade.
     pub fn set_grade(&mut self, grade: &Grade) {
         if grade.is_held_down {

@@ -156,7 +156,7 @@ pub fn table(config: &ClusterConfig, service: &str, alive: &[String]) -> Table {
     core_service(config, service).table(&cluster, &members)
 }
 
-fn healthy_member(host: &Host) -> Member {
+pub(crate) fn healthy_member(host: &Host) -> Member {
     Member {
         incarnation: 0,
         weight: host.weight,

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use onemac_core::time::Time;
+use onemac_decisions::configs::forecast::Running;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
@@ -35,6 +36,8 @@ pub enum ControlRequest {
     History(oneshot::Sender<History>),
     /// Returns the active configuration in its printed form.
     Config(oneshot::Sender<String>),
+    /// Returns the state from which `onemac apply` predicts the effects of a configuration.
+    Running(oneshot::Sender<Option<Running>>),
     /// Looks up the host that owns a client. The client receives an error if the service does not
     /// exist.
     Owner(
@@ -108,6 +111,7 @@ fn router(requests: Queue, events: Events) -> Router {
         .route("/slices", get(slices))
         .route("/history", get(history))
         .route("/config", get(config))
+        .route("/running", get(running))
         .route("/owner", get(owner))
         .route("/order", post(admin_command))
         .route("/backend", post(backend_command))
@@ -179,6 +183,10 @@ async fn history(State(queue): State<Queue>) -> Response {
 
 async fn config(State(queue): State<Queue>) -> Response {
     handle_query(queue, ControlRequest::Config).await
+}
+
+async fn running(State(queue): State<Queue>) -> Response {
+    handle_query(queue, ControlRequest::Running).await
 }
 
 async fn admin_command(State(queue): State<Queue>, Json(body): Json<CommandRequest>) -> Response {

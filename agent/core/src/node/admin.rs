@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Action, Cause, ConnectionTracking, Event, Node, Phase};
 use crate::report::{MAX_REASON_LEN, OTHER_FAILURES, Report};
 use crate::slice_states;
+use crate::switch::Switch;
 use crate::time::Time;
 use crate::unhealthy::Unhealthy;
 use crate::view::{Cluster, ConfigId};
@@ -204,14 +205,13 @@ impl Node {
     /// Makes the staged config the active one, and asks the caller to install it. This host starts
     /// to leave if the config no longer lists it.
     fn switch_config(&mut self, staged: Box<Staged>) {
-        // A weight that was set at runtime stays, unless the configured weight changes.
-        let old_weight = self.cluster.hosts.get(&self.me).copied();
-        let new_weight = staged.cluster.hosts.get(&self.me).copied();
-        if new_weight != old_weight
-            && let Some(weight) = new_weight
-        {
-            self.weight = weight;
-        }
+        let switch = Switch {
+            before: &self.cluster,
+            after: &staged.cluster,
+            sources: &staged.sources,
+        };
+        let drained = switch.drains(&self.drained);
+        self.weight = switch.weight(&self.me, self.weight);
 
         // Peers do not follow a joining host, because it may have switched before hearing from any
         // of them.
@@ -221,7 +221,7 @@ impl Node {
 
         self.begin_reload(&staged.cluster);
         self.carry_over_slices(&staged);
-        self.drained = self.drained_after_switch(&staged);
+        self.drained = drained;
         self.health_failures
             .retain(|service, _| staged.cluster.service(service).is_some());
         self.loads
@@ -261,22 +261,6 @@ impl Node {
         }
         self.handover.ready.clear();
         self.connections.suspend_draining(staged.sources.keys());
-    }
-
-    /// Returns the services of the staged config that will be drained. A new service starts out
-    /// drained if all services are drained, or if all services whose traffic it takes over are.
-    fn drained_after_switch(&self, staged: &Staged) -> BTreeSet<String> {
-        let all_drained = self.is_drained();
-        let existing: BTreeSet<&String> = self.cluster.service_names().collect();
-
-        let drained = staged.cluster.service_names().filter(|&service| {
-            if existing.contains(service) {
-                self.drained.contains(service)
-            } else {
-                all_drained || inherits_drain(&staged.sources, service, &self.drained)
-            }
-        });
-        drained.cloned().collect()
     }
 }
 

@@ -4,12 +4,10 @@ use onemac_config::ClusterConfig;
 use onemac_core::node::{ConnectionTracking, Sources};
 
 use super::keys;
-use crate::core_config::{
-    DEFAULT_SERVICE, affinity, connection_tracking, services, sources, table,
-};
+use crate::core_config::{DEFAULT_SERVICE, affinity, connection_tracking, services, sources};
 
-/// Returns one line for each kind of change: hosts, VIPs, services, other keys, and the share of
-/// clients that move to another host when all hosts are healthy.
+/// Returns one line for each kind of change: hosts, VIPs, services and other keys. What moves
+/// depends on the state of the cluster, and is left to the [forecast](super::forecast).
 pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     let old_hosts = host_names(before);
     let new_hosts = host_names(after);
@@ -19,14 +17,9 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
 
     let old_services = services(before);
     let new_services = services(after);
-    let mut kept_services = new_services.clone();
-    kept_services.retain(|name| old_services.contains(name));
-    let mut changed_services = kept_services.clone();
-    changed_services.retain(|name| before.service(name) != after.service(name));
-    let moved_clients = kept_services
-        .iter()
-        .filter_map(|service| describe_moved_share(before, after, service))
-        .collect();
+    let mut changed_services = new_services.clone();
+    changed_services
+        .retain(|name| old_services.contains(name) && before.service(name) != after.service(name));
 
     let mut described_keys = vec!["hosts", "services"];
     // A change of `vips` may also concern only their order or prefix lengths.
@@ -45,7 +38,6 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
         ("removed services", difference(&old_services, &new_services)),
         ("changed services", changed_services),
         ("other changed keys", other_keys),
-        ("clients that move to another host", moved_clients),
         (
             "connections that may break because their `affinity` changes",
             rehashed_ports(before, after),
@@ -90,25 +82,6 @@ fn describe_weights(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String
         }
     }
     changes
-}
-
-/// Describes the share of a service's slices that get a new owner, if any do.
-fn describe_moved_share(
-    before: &ClusterConfig,
-    after: &ClusterConfig,
-    service: &str,
-) -> Option<String> {
-    let old_table = table(before, service, &host_names(before));
-    let new_table = table(after, service, &host_names(after));
-    let moved = (0..after.slices)
-        .filter(|slice| old_table.owner(*slice) != new_table.owner(*slice))
-        .count();
-    if moved == 0 {
-        return None;
-    }
-
-    let percent = (moved * 100).div_ceil(after.slices as usize);
-    Some(format!("{percent} % of {service}"))
 }
 
 /// Describes the connections that a change will break. An implicit `default` service does not track
@@ -174,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn describes_changed_hosts_services_keys_and_moved_clients() {
+    fn describes_changed_hosts_services_and_keys() {
         let parse = |weights: &[u8], more: &str| {
             let host = |(n, weight)| {
                 format!(
@@ -201,7 +174,6 @@ mod tests {
             "added services: web",
             "removed services: mail",
             "other changed keys: on_event",
-            "clients that move to another host: 25 % of default",
         ];
         assert_eq!(describe(&before, &after), lines);
         let moved = ClusterConfig {

@@ -5,6 +5,7 @@ mod admission;
 mod applied;
 mod apply_lock;
 mod changes;
+pub mod forecast;
 mod history;
 mod id_scheme;
 mod keys;
@@ -194,18 +195,22 @@ impl Configs {
     /// Rejects a config that a running agent cannot load. Unless `force` is set, it also rejects
     /// one that would leave clients without a host.
     pub fn admit(&self, node: &Node, new: &ClusterConfig, force: bool) -> Result<(), Refusal> {
-        let active = self.active();
-        admission::ensure_reloadable(active, new, (&self.me.name, &self.interface), |host| {
-            node.live_report(host)
-                .is_some_and(|report| report.config == node.config())
-        })
-        .map_err(|why| Refusal::Usage(format!("{}: {why}", self.file)))?;
+        self.ensure_reloadable(node, new)
+            .map_err(|why| Refusal::Usage(format!("{}: {why}", self.file)))?;
 
         if force {
             return Ok(());
         }
         self.ensure_safe(node, new)
             .map_err(|why| Refusal::Failed(format!("{}: {why}", self.file)))
+    }
+
+    fn ensure_reloadable(&self, node: &Node, new: &ClusterConfig) -> Result<(), String> {
+        let identity = (self.me.name.as_str(), self.interface.as_str());
+        admission::ensure_reloadable(self.active(), new, identity, |host| {
+            node.live_report(host)
+                .is_some_and(|report| report.config == node.config())
+        })
     }
 
     /// Rejects a config that would cause an outage or risk a split brain.
@@ -234,13 +239,16 @@ impl Configs {
             self.ensure_accepts_apply()?;
         }
 
+        // This host's file still has the active config, so no refusal may name it.
         let new =
-            onemac_config::parse(&self.file, text).map_err(|problems| problems.to_string())?;
+            onemac_config::parse("the new file", text).map_err(|problems| problems.to_string())?;
         if !is_own {
             self.admit_from_peer(&new)?;
         }
-        self.admit(node, &new, force)
-            .map_err(|why| why.to_string())?;
+        self.ensure_reloadable(node, &new)?;
+        if !force {
+            self.ensure_safe(node, &new)?;
+        }
 
         let new = HashedConfig::new(new, &self.hash_key);
         let staged = self.staged.as_ref().map(|staged| staged.full_id);

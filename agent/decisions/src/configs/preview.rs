@@ -47,6 +47,13 @@ impl Preview<'_> {
         verdicts.into_iter().filter_map(Result::err).collect()
     }
 
+    /// Returns whether the change needs no restart.
+    pub fn is_reloadable(&self) -> bool {
+        let identity = (self.me, self.interface);
+        let runs = |host: &str| host != self.me && self.running.contains(&host);
+        admission::ensure_reloadable(self.active, self.new, identity, runs).is_ok()
+    }
+
     fn refusals_by(&self, host: &Host) -> Vec<String> {
         let is_local = host.name == self.me;
         let interface = if is_local {

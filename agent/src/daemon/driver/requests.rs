@@ -8,6 +8,7 @@ use std::time::Duration;
 use onemac_core::compat::Capability;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Requester;
+use onemac_decisions::configs::forecast::Running;
 use onemac_decisions::refusal::CommandResult;
 
 use super::Driver;
@@ -61,6 +62,9 @@ impl Driver {
             }
             ControlRequest::Config(reply_to) => {
                 let _ = reply_to.send(self.agent.configs.active().to_yaml());
+            }
+            ControlRequest::Running(reply_to) => {
+                let _ = reply_to.send(Running::of(&self.agent, clock::now()));
             }
             ControlRequest::History(reply_to) => {
                 let _ = reply_to.send(self.housekeeping.traffic.history.clone());

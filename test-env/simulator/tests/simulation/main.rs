@@ -6,6 +6,7 @@ mod delivery_failure;
 mod disturbances;
 mod edits;
 mod fault_isolation;
+mod forecast;
 mod hosts;
 mod invariants;
 mod local_state;

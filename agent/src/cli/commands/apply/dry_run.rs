@@ -2,9 +2,7 @@
 
 use std::path::Path;
 
-use onemac_decisions::configs::Preview;
-
-use super::{concurrent, load, print_changes, recipients, require_apply_support};
+use super::{concurrent, load, preview, print_changes, recipients, require_apply_support};
 use crate::cli::commands::{admin, inspect};
 use crate::util::error::Result;
 use crate::util::names::join_with_and;
@@ -18,17 +16,11 @@ pub fn dry_run(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     if active.to_yaml() == config.to_yaml() {
         println!("the file has the same settings as the active configuration");
     }
-    print_changes(&active, &config);
+    let hosts = recipients(&status);
+    let preview = preview(&status, &hosts, &active, &config);
+    print_changes(run_dir, &preview);
     require_apply_support(&status)?;
 
-    let hosts = recipients(&status);
-    let preview = Preview {
-        active: &active,
-        new: &config,
-        me: &status.host,
-        interface: &status.interface,
-        running: &hosts,
-    };
     let mut refusals = preview.firm_refusals();
     if !force {
         refusals.extend(preview.safety_refusals());

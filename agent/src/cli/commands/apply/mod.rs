@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use onemac_config::ClusterConfig;
 use onemac_core::compat::Capability;
-use onemac_decisions::configs::{RUN_RELOAD, describe};
+use onemac_decisions::configs::forecast::{Forecast, Running};
+use onemac_decisions::configs::{Preview, RUN_RELOAD, describe};
 
 use self::concurrent::Transition;
 pub use self::dry_run::dry_run;
@@ -18,7 +19,7 @@ use self::error::{ApplyError, ApplyResult};
 use super::admin;
 use super::inspect::query;
 use crate::config::setup;
-use crate::control::messages::{AdminCommand, CommandRequest, Status};
+use crate::control::messages::{AdminCommand, CommandRequest, State, Status};
 use crate::util::error::{Failure, Result};
 
 /// Maximum size of a configuration in bytes. It must fit in one datagram together with the headers.
@@ -43,12 +44,12 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     require_apply_support(&status)?;
 
     let active = active?;
-    print_changes(&active, &config);
+    let hosts = recipients(&status);
+    print_changes(run_dir, &preview(&status, &hosts, &active, &config));
     if !force {
         admin::ensure_added_vips_unused(&status, &config)?;
     }
 
-    let hosts = recipients(&status);
     let transition = Transition::new(run_dir, &active, &config);
     activate(run_dir, &transition, &hosts, &text, force)
         .map_err(|error| with_advice(error, &status))?;
@@ -85,13 +86,47 @@ fn load(file: &Path) -> Result<(String, ClusterConfig)> {
     Ok((text, config))
 }
 
-fn print_changes(active: &ClusterConfig, new: &ClusterConfig) {
+fn preview<'a>(
+    status: &'a Status,
+    recipients: &'a [&'a str],
+    active: &'a ClusterConfig,
+    new: &'a ClusterConfig,
+) -> Preview<'a> {
+    Preview {
+        active,
+        new,
+        me: &status.host,
+        interface: &status.interface,
+        running: recipients,
+    }
+}
+
+fn print_changes(run_dir: &Path, preview: &Preview<'_>) {
+    let Preview { active, new, .. } = preview;
     for change in describe(active, new) {
         println!("{change}");
+    }
+    if active.to_yaml() != new.to_yaml() && preview.is_reloadable() {
+        for effect in describe_effects(run_dir, active, new) {
+            println!("{effect}");
+        }
     }
     for note in crate::config::combinations::added_notes(active, new) {
         println!("note: {note}");
     }
+}
+
+/// Describes what the change does to the running cluster, or why that is unknown.
+fn describe_effects(run_dir: &Path, active: &ClusterConfig, new: &ClusterConfig) -> Vec<String> {
+    let why = match query::<Option<Running>>(run_dir, "/running") {
+        Ok(Some(running)) => return Forecast::new(&running, active, new).describe(),
+        Ok(None) => "this host has not joined the cluster".into(),
+        Err(Failure::Usage(_)) => "the agent is of an older release; run `onemac restart`".into(),
+        Err(error) => error.to_string(),
+    };
+    vec![format!(
+        "note: cannot tell which clients will move and which role hooks will run: {why}"
+    )]
 }
 
 /// Distributes the configuration, and rolls it back if another change keeps it from taking effect.
@@ -163,8 +198,8 @@ fn send_and_print(run_dir: &Path, host: &str, command: AdminCommand) -> ApplyRes
     Ok(())
 }
 
-/// Adds advice to a failure if another change has caused it, or if this host serves no clients and
-/// so may be new to the cluster.
+/// Adds advice to a failure if another change has caused it, or if this host has not joined the
+/// cluster and so may be new to it.
 fn with_advice(error: ApplyError, status: &Status) -> Failure {
     if let Failure::Failed(why) = &error.failure
         && let Some(conflict) = error.conflict
@@ -172,13 +207,8 @@ fn with_advice(error: ApplyError, status: &Status) -> Failure {
         return failed!("{why}. {}", conflict.advice());
     }
 
-    let is_serving = status
-        .hosts
-        .iter()
-        .any(|host| host.name == status.host && host.slices.values().any(|count| *count > 0));
-
     match error.failure {
-        Failure::Failed(why) if !is_serving => {
+        Failure::Failed(why) if status.state == State::Joining => {
             failed!(
                 "{why}. If this host is new to the cluster, run `onemac apply` on a host that is \
                  already serving"

@@ -1,6 +1,7 @@
 //! Tests that `onemac apply` activates a configuration on either all hosts or none.
 
 mod concurrent;
+mod preview;
 mod storage;
 
 use std::fs;

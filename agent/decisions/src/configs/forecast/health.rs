@@ -1,0 +1,176 @@
+//! Predicts a host's health under a new config from the results that it already has.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use onemac_config::{Check, CheckKind, ClusterConfig, Method, Protocol, ServerAddress, Service};
+use onemac_core::unhealthy::Unhealthy;
+
+use super::Failures;
+use crate::health::check_applies_to_host;
+
+/// Something that must work for a service to be healthy on a host.
+#[derive(PartialEq, Eq, Hash)]
+enum Requirement<'a> {
+    Check {
+        kind: &'a CheckKind,
+        target: SocketAddr,
+        timeout: Duration,
+        /// Empty unless the check tests each of the service's protocols.
+        protocols: &'a [Protocol],
+        is_role: bool,
+        /// The service, if the result depends on its role and so says nothing about another one.
+        active_for: Option<&'a str>,
+    },
+    Interface(String),
+    /// A director tests the real servers of each service separately.
+    RealServer {
+        service: &'a str,
+        method: Method,
+        address: ServerAddress,
+    },
+}
+
+type Requirements<'a> = HashSet<Requirement<'a>>;
+
+pub(super) struct HealthForecast<'a> {
+    /// The requirements of each service of the active config.
+    before: BTreeMap<&'a str, Requirements<'a>>,
+    after: Vec<(&'a Service, Requirements<'a>)>,
+}
+
+/// The health of one host under the new config.
+#[derive(Default)]
+pub(super) struct Expected {
+    pub failures: Failures,
+    /// The services whose health is only assumed.
+    pub unchecked: BTreeSet<String>,
+}
+
+enum Outcome<'a> {
+    Healthy,
+    Unhealthy(&'a Unhealthy),
+    Unknown,
+}
+
+impl<'a> HealthForecast<'a> {
+    pub fn new(active: &'a ClusterConfig, new: &'a ClusterConfig) -> Self {
+        let before = active.services.iter();
+        let after = new.services.iter();
+        HealthForecast {
+            before: before
+                .map(|service| (service.name.as_str(), requirements(active, service)))
+                .collect(),
+            after: after
+                .map(|service| (service, requirements(new, service)))
+                .collect(),
+        }
+    }
+
+    /// Returns the health of a host that has these failures now.
+    pub fn on_host(&self, failures: &Failures) -> Expected {
+        let mut expected = Expected::default();
+        for (service, needs) in &self.after {
+            let name = &service.name;
+            let failure = match self.outcome(service, needs, failures) {
+                Outcome::Healthy => None,
+                Outcome::Unhealthy(why) => Some(why),
+                Outcome::Unknown => {
+                    expected.unchecked.insert(name.clone());
+                    failures.get(name)
+                }
+            };
+            if let Some(why) = failure {
+                expected.failures.insert(name.clone(), why.clone());
+            }
+        }
+        expected
+    }
+
+    fn outcome<'f>(
+        &self,
+        service: &Service,
+        needs: &Requirements<'a>,
+        failures: &'f Failures,
+    ) -> Outcome<'f> {
+        let is_unchanged = self.before.get(service.name.as_str()) == Some(needs);
+        match failures.get(&service.name) {
+            Some(Unhealthy::PreemptDelay) if service.preempt_delay.is_none() => {}
+            Some(why @ Unhealthy::PreemptDelay) => return Outcome::Unhealthy(why),
+            Some(_) if needs.is_empty() => return Outcome::Healthy,
+            Some(why) if is_unchanged && *why != Unhealthy::Pending => {
+                return Outcome::Unhealthy(why);
+            }
+            Some(_) => return Outcome::Unknown,
+            None if is_unchanged => return Outcome::Healthy,
+            None => {}
+        }
+        self.infer(needs, failures)
+    }
+
+    /// Infers the health of a new or changed service from the services with the same requirements.
+    fn infer<'f>(&self, needs: &Requirements<'a>, failures: &'f Failures) -> Outcome<'f> {
+        let mut met = HashSet::new();
+        for (name, old_needs) in &self.before {
+            match failures.get(*name) {
+                None | Some(Unhealthy::PreemptDelay) => met.extend(old_needs),
+                Some(Unhealthy::Pending) => {}
+                // A report does not say which of the requirements fails.
+                Some(why) if old_needs.is_subset(needs) => return Outcome::Unhealthy(why),
+                Some(_) => {}
+            }
+        }
+
+        if needs.iter().all(|need| met.contains(need)) {
+            Outcome::Healthy
+        } else {
+            Outcome::Unknown
+        }
+    }
+}
+
+fn requirements<'a>(config: &ClusterConfig, service: &'a Service) -> Requirements<'a> {
+    let interfaces = service.required_interfaces().into_iter();
+    let mut needs: Requirements<'a> = interfaces.map(Requirement::Interface).collect();
+
+    if let Some(backends) = &service.backends {
+        needs.extend(
+            backends
+                .servers
+                .iter()
+                .map(|server| Requirement::RealServer {
+                    service: &service.name,
+                    method: backends.method,
+                    address: server.address,
+                }),
+        );
+    }
+
+    if check_applies_to_host(service) {
+        let vips = match &service.vips[..] {
+            [] => &config.vips,
+            own => own,
+        };
+        for check in &service.check {
+            needs.extend(vips.iter().map(|vip| check_at(service, check, *vip)));
+        }
+    }
+    needs
+}
+
+fn check_at<'a>(service: &'a Service, check: &'a Check, vip: IpAddr) -> Requirement<'a> {
+    let port = check.port.or(service.probe_port(None)).unwrap_or(0);
+
+    Requirement::Check {
+        kind: &check.kind,
+        target: SocketAddr::new(vip, port),
+        timeout: check.timeout,
+        protocols: match check.kind {
+            CheckKind::Dns { .. } => &service.protocols,
+            _ => &[],
+        },
+        is_role: check.role,
+        active_for: check.active_only.then_some(&service.name),
+    }
+}
