@@ -208,6 +208,9 @@ pub enum Input {
         /// The service.
         service: String,
     },
+    /// A switch of configs has left this host with [holds](super::Node::has_obsolete_holds) that
+    /// no longer apply. Recordings of earlier releases lack this input, and keep those holds.
+    DropObsoleteHolds,
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

@@ -391,6 +391,7 @@ impl Node {
             Input::Stage(staged) => self.stage(*staged),
             Input::ConfigInstalled => self.handle_config_installed(now),
             Input::Checked { service } => self.handle_checked(&service),
+            Input::DropObsoleteHolds => self.drop_obsolete_holds(),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed {
                 host,

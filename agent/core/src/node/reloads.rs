@@ -81,6 +81,20 @@ impl Node {
         reloads.reclaiming.retain(|name| is_single(next, name));
     }
 
+    /// Returns whether this host holds a service that now has `preempt`, `follows` or another mode.
+    /// If a later reload undid that change, the hold would take the service from its active host.
+    pub fn has_obsolete_holds(&self) -> bool {
+        self.holds
+            .iter()
+            .any(|name| !can_be_held(&self.cluster, name))
+    }
+
+    pub(super) fn drop_obsolete_holds(&mut self) {
+        self.holds.retain(|name| can_be_held(&self.cluster, name));
+        self.agreement.stale = true;
+        self.outbox.queue_broadcast();
+    }
+
     pub(super) fn handle_checked(&mut self, service: &str) {
         self.handover.stale |= self.reloads.unchecked.remove(service);
     }
@@ -115,6 +129,12 @@ impl Node {
             && self.eligible_hosts(service) == [self.me.as_str()]
             && !self.is_claimed_by_others(service)
     }
+}
+
+fn can_be_held(cluster: &Cluster, service: &str) -> bool {
+    cluster
+        .service(service)
+        .is_some_and(|service| service.mode == Mode::Single { preempt: false })
 }
 
 fn is_single(cluster: &Cluster, service: &str) -> bool {

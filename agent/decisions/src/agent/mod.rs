@@ -442,6 +442,10 @@ impl Agent {
             self.last_agreed = now;
         }
 
+        if self.has_obsolete_holds() {
+            self.handle(now, Input::DropObsoleteHolds);
+        }
+
         self.report_other_secret_hosts(now);
         self.reconcile_configs(now);
         self.update_health(now);

@@ -253,6 +253,7 @@ fn describe(input: &Input) -> String {
             format!("{} services will wait for health checks", services.len())
         }
         Input::Checked { service } => format!("{service} has its first health check results"),
+        Input::DropObsoleteHolds => "a held service has changed its mode".into(),
         Input::Scanned(scan) => {
             format!(
                 "{} connections remain on slices that were handed over",

@@ -37,6 +37,20 @@ fn preview_agrees_with_what_happens() {
     assert!(moves > SEEDS as usize, "only {moves} roles have moved");
 }
 
+/// The second host has held the service before `preempt` took it back.
+#[test]
+fn removing_preempt_does_not_return_a_service_to_a_former_holder() {
+    let mut site = Site::start(1);
+    site.set_database_mode("mode: single");
+    site.fail_over_from(0);
+    assert_eq!(active_host(&site.roles()["db"]), Some(name(1)));
+
+    for mode in ["mode: single, preempt: true", "mode: single"] {
+        site.set_database_mode(mode);
+        assert_eq!(active_host(&site.roles()["db"]), Some(name(0)), "{mode}");
+    }
+}
+
 /// A service in the config file.
 #[derive(Clone)]
 struct Entry {
@@ -210,13 +224,35 @@ impl Site {
             2 if host > 0 => self.world.kill(host),
             3 | 4 => self.command(host, AdminCommand::Drain { service }),
             5 => self.command(host, AdminCommand::Weight { weight }),
-            // A failover, after which the host is a standby.
-            _ => {
-                self.command(host, AdminCommand::Drain { service: None });
-                self.settle();
-                self.command(host, AdminCommand::Resume { service: None });
-            }
+            _ => self.fail_over_from(host),
         }
+        self.settle();
+    }
+
+    /// Moves a host's services away, and leaves it as a standby.
+    fn fail_over_from(&mut self, host: usize) {
+        self.command(host, AdminCommand::Drain { service: None });
+        self.settle();
+        self.command(host, AdminCommand::Resume { service: None });
+        self.settle();
+    }
+
+    fn set_database_mode(&mut self, mode: &'static str) {
+        let entry = Entry {
+            ports: vec![5432],
+            mode,
+            hosts: Vec::new(),
+            checked_port: None,
+        };
+        self.settings.services.insert("db", entry);
+
+        let new = self.settings.apply_to(self.first().configs.active());
+        self.reload_all(&new.expect("a valid config"));
+    }
+
+    fn reload_all(&mut self, config: &ClusterConfig) {
+        let force = true;
+        (0..HOSTS).for_each(|host| self.world.reload(host, config, force));
         self.settle();
     }
 
@@ -273,9 +309,7 @@ impl Site {
         let forecast = Forecast::new(&running, &active, &new);
         let (owners, roles) = (self.owners(), self.roles());
 
-        let force = true;
-        (0..HOSTS).for_each(|host| self.world.reload(host, &new, force));
-        self.settle();
+        self.reload_all(&new);
 
         let case = format!(
             "seed {}\n{}\n{}\n{running:?}\n{:#?}",
