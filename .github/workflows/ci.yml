@@ -38,6 +38,9 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v7
+        with:
+          # The upgrade test builds the last release.
+          fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: test-env/test --all
       - uses: actions/upload-artifact@v7

@@ -38,6 +38,9 @@ pub struct Options {
     /// A lease other than the default, for a kernel on which the older release would lose that.
     #[arg(long, value_name = "DURATION")]
     lease: Option<String>,
+    /// Only upgrades and rolls back two hosts, and has no target that depends on the machine's speed.
+    #[arg(long)]
+    short: bool,
 }
 
 /// Returns a script in which each host is upgraded and rolled back. `Upgrade` does both, in turns.
@@ -61,6 +64,19 @@ fn script() -> Script {
         Restart(2),
     ]);
     moves.extend([Upgrade(3), Upgrade(2)]);
+    Script { seed: 1, moves }
+}
+
+/// Returns the script of `--short`, in which each release takes over the other's state twice.
+fn short_script() -> Script {
+    use Operation::{Drain, Reload, Resume, Upgrade};
+
+    // Slices move in both directions between the releases, and both reload a changed config.
+    let mut moves = vec![Upgrade(1), Drain(1), Resume(1)];
+    moves.extend([Reload(Change::Weight(2, 2)), Upgrade(2)]);
+
+    // The old release finds other slices than it left: all on h1, and none on h2.
+    moves.extend([Drain(2), Upgrade(1), Upgrade(2), Resume(2)]);
     Script { seed: 1, moves }
 }
 
@@ -93,7 +109,8 @@ pub fn run(options: Options) -> Result<ExitCode> {
 
     let mut missed = Vec::new();
     for link in &options.link {
-        let mut plan = Plan::hosts(4).default_timing().link(link);
+        let hosts = if options.short { 2 } else { 4 };
+        let mut plan = Plan::hosts(hosts).default_timing().link(link);
         plan.config.lease.clone_from(&options.lease);
 
         say!("\nlink: {link}");
@@ -113,7 +130,11 @@ pub fn run(options: Options) -> Result<ExitCode> {
 }
 
 fn missed_targets(plan: &Plan, options: &Options) -> Result<Vec<String>> {
-    let script = script();
+    let script = if options.short {
+        short_script()
+    } else {
+        script()
+    };
     let load = Connections {
         interval: Duration::from_millis(100),
         ..Connections::with_connections(options.connections)
@@ -128,14 +149,18 @@ fn missed_targets(plan: &Plan, options: &Options) -> Result<Vec<String>> {
     say!("{} connections\n{COLUMN_HEADERS}", options.connections);
     let report = trial::run_operations(plan, &script, traffic, |row| {
         say!("{row}");
-        missed.extend(
+        let outcome = if options.short {
+            row.ensure_no_failures()
+        } else {
             row.ensure_no_disruption()
-                .err()
-                .map(|error| error.to_string()),
-        );
+        };
+        missed.extend(outcome.err().map(|error| error.to_string()));
         Ok(())
     })?;
     say!("Final state: {report}");
+    if options.short {
+        return Ok(missed);
+    }
 
     let death = trial::run_host_failure(
         plan,

@@ -63,6 +63,19 @@ impl Row {
     /// # Errors
     /// Returns an error that describes the affected connections.
     pub fn ensure_no_disruption(&self) -> Result<()> {
+        self.ensure_no_failures()?;
+        if self.done.operation.kind().is_planned() {
+            let when = self.done.operation.to_string();
+            self.newcomers.ensure_no_retransmissions(&when)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that no connection broke, and that no new one failed. They may have been delayed.
+    ///
+    /// # Errors
+    /// Returns an error with the counts.
+    pub fn ensure_no_failures(&self) -> Result<()> {
         let when = self.done.operation.to_string();
         ensure!(
             self.broken == 0,
@@ -70,11 +83,7 @@ impl Row {
             self.broken,
             self.report
         );
-        if self.done.operation.kind().is_planned() {
-            self.newcomers.ensure_no_retransmissions(&when)
-        } else {
-            self.newcomers.ensure_served(&when)
-        }
+        self.newcomers.ensure_served(&when)
     }
 }
 
