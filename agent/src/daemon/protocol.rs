@@ -6,15 +6,17 @@ use onemac_core::report::PROTOCOL_VERSION;
 use crate::control::messages::{Problem, Protocol, Warning};
 use crate::observe::conditions::Condition;
 
-/// Returns the protocol versions supported by this host and the other live hosts.
+/// Returns the protocol versions supported by this host and the other live hosts. A host that has
+/// not been heard yet has no version, and is left out.
 pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
     let mut cluster = PROTOCOL_VERSION;
     let mut waits_for = Vec::new();
 
     let peers = status.hosts.iter().filter(|host| host.name != me);
     for peer in peers.filter(|peer| peer.alive) {
-        let version = node.details_of(&peer.name).protocol;
-        if version < PROTOCOL_VERSION {
+        if let Some(version) = node.protocol_of(&peer.name)
+            && version < PROTOCOL_VERSION
+        {
             cluster = cluster.min(version);
             waits_for.push(peer.name.clone());
         }

@@ -21,16 +21,30 @@ impl Node {
         }
     }
 
-    /// Returns the details in a peer's latest report.
+    /// Returns the details in a peer's latest report, or empty ones if it has not been heard yet.
+    /// Only [`Self::protocol_of`] tells that from release 0.1.0.
     pub fn details_of(&self, peer: &str) -> &Details {
         static UNKNOWN: Details = Details::UNKNOWN;
         self.membership.details.get(peer).unwrap_or(&UNKNOWN)
     }
 
+    /// Returns whether a peer counts as alive only because the previous agent's checkpoint says so.
+    /// This agent has not heard it yet, and knows neither its release nor its claims.
+    pub fn awaits_first_report(&self, peer: &str) -> bool {
+        let peer = self.membership.peers.get(peer);
+        peer.is_some_and(|peer| peer.alive && peer.is_placeholder)
+    }
+
+    /// Returns a peer's protocol version, or `None` if it has not been heard yet.
+    pub fn protocol_of(&self, peer: &str) -> Option<u8> {
+        Some(self.membership.details.get(peer)?.protocol)
+    }
+
     /// Returns whether a peer is known to have a capability. This is false until its first report,
     /// as just after this agent has restarted.
     pub fn supports(&self, peer: &str, capability: Capability) -> bool {
-        capability.is_in(self.details_of(peer).protocol)
+        self.protocol_of(peer)
+            .is_some_and(|protocol| capability.is_in(protocol))
     }
 
     pub(super) fn set_details(&mut self, peer: String, details: Details) {

@@ -6,7 +6,6 @@ pub(crate) mod pending;
 use std::fmt;
 
 use onemac_config::{Protocol, Service, Track};
-use onemac_core::compat::Capability;
 use onemac_core::node::{HostStatus, Input, Node};
 use onemac_core::service::Ineligible;
 use onemac_core::time::Time;
@@ -124,14 +123,6 @@ pub(crate) fn target(
         return Err(Refusal::Failed(format!(
             "cannot send the command to {host} because it is down or unreachable; other hosts are \
              serving its clients"
-        )));
-    }
-
-    let is_persistent = matches!(command, AdminCommand::PersistentDrain { .. });
-    if is_persistent && host != me && !node.supports(host, Capability::PersistentDrain) {
-        return Err(Refusal::Failed(format!(
-            "{host} runs an older release, which cannot keep a drain across a reboot, so it was \
-             not drained; upgrade it first, or drain it without --persist"
         )));
     }
     Ok(host.into())

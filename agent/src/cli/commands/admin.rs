@@ -7,7 +7,6 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use onemac_config::ClusterConfig;
-use onemac_core::compat::Capability;
 
 use super::inspect;
 use super::progress::Progress;
@@ -49,7 +48,6 @@ pub fn drain(
     persist: bool,
 ) -> Result<()> {
     let command = if persist {
-        require_persistent_drain(run_dir)?;
         AdminCommand::PersistentDrain {
             service: service.clone(),
         }
@@ -75,16 +73,6 @@ pub fn drain(
             "the host may still have open connections; add `--wait` to return only when they have \
              closed"
         );
-    }
-    Ok(())
-}
-
-fn require_persistent_drain(run_dir: &Path) -> Result<()> {
-    let protocol = inspect::status(run_dir)?.protocol.supported;
-    if !Capability::PersistentDrain.is_in(protocol) {
-        return Err(failed!(
-            "the running agent is too old for --persist; run `onemac restart` to upgrade it"
-        ));
     }
     Ok(())
 }
@@ -285,6 +273,10 @@ fn describe_remaining(
     name: &str,
     service: Option<&str>,
 ) -> Option<String> {
+    if host.unheard {
+        return Some(format!("waiting for a heartbeat from {name}"));
+    }
+
     let owns_slices = host
         .slices
         .iter()

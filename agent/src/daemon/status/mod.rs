@@ -313,6 +313,7 @@ impl Snapshot<'_> {
             name: host.name.clone(),
             state,
             alive: host.alive,
+            unheard: self.agent.awaits_first_report(&host.name),
             weight: host.report.weight,
             heard_ms: host.heard_ms,
             last_frame_ms: last_frame.map(|at| self.now.since(at).as_millis() as u64),

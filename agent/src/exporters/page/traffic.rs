@@ -85,7 +85,7 @@ fn role_style(role: Role) -> (&'static str, &'static str) {
         Role::Active => ("", "●"),
         Role::Standby | Role::WeightZero | Role::Unused => ("", "○"),
         Role::Drained | Role::Leaving | Role::Stopped => ("warn", "▼"),
-        Role::Joining | Role::HeldDown => ("warn", "▲"),
+        Role::Joining | Role::NotHeardYet | Role::HeldDown => ("warn", "▲"),
         Role::OutOfService
         | Role::NoCarrier
         | Role::Isolated

@@ -29,6 +29,8 @@ pub enum Role {
     /// The local host's interface has no carrier.
     NoCarrier,
     Joining,
+    /// The host was alive when the local agent was restarted, and has not been heard since.
+    NotHeardYet,
     Drained,
     WeightZero,
     Leaving,
@@ -52,6 +54,7 @@ impl fmt::Display for Role {
             Self::HeldDown => "held down",
             Self::NoCarrier => "no carrier",
             Self::Joining => "joining",
+            Self::NotHeardYet => "not heard yet",
             Self::Drained => "drained",
             Self::WeightZero => "weight 0",
             Self::Leaving => "leaving",
@@ -71,7 +74,7 @@ pub struct Standing {
     pub role: Role,
     /// The host's share of the service's clients.
     pub percent: u32,
-    /// The result of the health check, or `None` if the host is not running.
+    /// The result of the health check, or `None` if the host is not running or not heard yet.
     pub check: Option<CheckState>,
     pub overload: Option<Overload>,
     /// An explanation that neither the role nor a warning gives.
@@ -109,13 +112,14 @@ impl Standing {
             role_without_slices(service.mode, excluded, check)
         };
 
+        let is_heard = host.alive && !host.unheard;
         // The status has the hold-down time only for the local host.
         let remark = if host.name == status.host
             && slices == 0
             && let Some(seconds) = service.held_down_s
         {
             Some(hold_down_remark(check, seconds))
-        } else if host.alive && needs_reason(role, excluded, check) {
+        } else if is_heard && needs_reason(role, excluded, check) {
             state.and_then(|state| state.why.clone())
         } else {
             state
@@ -126,7 +130,7 @@ impl Standing {
         Some(Standing {
             role,
             percent: percent(slices, status.slices),
-            check: host.alive.then_some(check),
+            check: is_heard.then_some(check),
             overload: state.and_then(|state| state.overload),
             remark,
         })
@@ -213,6 +217,7 @@ fn non_member_role(status: &Status, host: &Host) -> Option<Role> {
     let is_local = host.name == status.host;
 
     match host.state {
+        _ if host.unheard => Some(Role::NotHeardYet),
         State::Down if host.heard_ms.is_some_and(|ms| ms < status.expiry_ms) => {
             Some(Role::Isolated)
         }

@@ -28,6 +28,7 @@ const INACTIVE_ROLES: &[Role] = &[
     Role::Stopped,
     Role::Leaving,
     Role::Joining,
+    Role::NotHeardYet,
     Role::Drained,
 ];
 
@@ -75,6 +76,7 @@ impl Verdict {
             .or_else(|| unserved_clients(status))
             .or_else(|| unhealthy_everywhere(status))
             .or_else(|| urgent_warning(status))
+            .or_else(|| unheard_owners(status))
             .or_else(|| possibly_harmful_warning(status))
             .unwrap_or_else(|| in_service(status))
     }
@@ -117,7 +119,7 @@ fn all_services_off(status: &Status) -> Option<Verdict> {
 
 /// Returns a verdict if some or all clients of a service have no host.
 fn unserved_clients(status: &Status) -> Option<Verdict> {
-    let unserved = services_where(status, |service| {
+    let unserved = known_services_where(status, |service| {
         active_hosts(status, service).is_empty() && !is_in_handover(status, service)
     });
     if let Some(names) = unserved {
@@ -125,7 +127,7 @@ fn unserved_clients(status: &Status) -> Option<Verdict> {
         return Some(Verdict::new(Level::Critical, text));
     }
 
-    let partly_served = services_where(status, |service| {
+    let partly_served = known_services_where(status, |service| {
         has_unserved_slices(status, service) && !is_in_handover(status, service)
     });
     if let Some(names) = partly_served {
@@ -133,9 +135,30 @@ fn unserved_clients(status: &Status) -> Option<Verdict> {
         return Some(Verdict::new(Level::Critical, text));
     }
 
-    let names = services_where(status, |service| has_unserved_slices(status, service))?;
+    let names = known_services_where(status, |service| has_unserved_slices(status, service))?;
     let text = format!("clients of {names} are moving between hosts");
     Some(Verdict::new(Level::Warning, text))
+}
+
+/// Returns a verdict if it depends on hosts that have not been heard yet whether clients are served.
+fn unheard_owners(status: &Status) -> Option<Verdict> {
+    let names = services_where(status, |service| may_have_unheard_owner(status, service))?;
+    let unheard = status.hosts.iter().filter(|host| host.unheard);
+    let unheard = join_with_and(&Vec::from_iter(unheard.map(|host| &host.name)));
+
+    let me = &status.host;
+    let text = format!(
+        "{me} has not heard from {unheard} since its agent restarted, so it cannot tell yet whether \
+         all clients of {names} are served"
+    );
+    Some(Verdict::new(Level::Warning, text))
+}
+
+/// Returns whether the slices that no host is known to accept may be on one that is not heard yet.
+fn may_have_unheard_owner(status: &Status, service: &Service) -> bool {
+    let mut unheard = status.hosts.iter().filter(|host| host.unheard);
+    has_unserved_slices(status, service)
+        && unheard.any(|host| Standing::of(status, service, host).is_some())
 }
 
 /// During a handover, the hosts' reports can be a moment apart.
@@ -159,7 +182,7 @@ fn unhealthy_everywhere(status: &Status) -> Option<Verdict> {
         return Some(Verdict::new(Level::Critical, text));
     }
 
-    let failing = services_where(status, |service| {
+    let failing = known_services_where(status, |service| {
         all_active_hosts_report(status, service, CheckState::Failing)
     });
     if let Some(names) = failing {
@@ -167,7 +190,7 @@ fn unhealthy_everywhere(status: &Status) -> Option<Verdict> {
         return Some(Verdict::new(Level::Critical, text));
     }
 
-    let names = services_where(status, |service| {
+    let names = known_services_where(status, |service| {
         all_active_hosts_report(status, service, CheckState::Pending)
     })?;
     let text = format!("the first health check of {names} has not finished");
@@ -338,6 +361,13 @@ fn all_active_hosts_report(status: &Status, service: &Service, check: CheckState
     standings
         .filter(|standing| standing.percent > 0)
         .all(|standing| standing.check == Some(check))
+}
+
+/// Like [`services_where`], but leaves out the services whose active hosts are not all known.
+fn known_services_where(status: &Status, is_affected: impl Fn(&Service) -> bool) -> Option<String> {
+    services_where(status, |service| {
+        !may_have_unheard_owner(status, service) && is_affected(service)
+    })
 }
 
 /// Names the affected services, or returns `None` if there are none.

@@ -275,6 +275,10 @@ pub struct Host {
     pub state: State,
     /// Whether a message from the host has arrived within the expiry time.
     pub alive: bool,
+    /// Whether the host was alive when the local agent was restarted, and has not been heard since.
+    /// Its slices are then unknown, and the rest is what the previous agent knew.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unheard: bool,
     pub weight: u8,
     /// Time since the last message from the host, or `None` if none has arrived.
     pub heard_ms: Option<u64>,

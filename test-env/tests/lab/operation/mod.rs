@@ -12,3 +12,4 @@ mod refusals;
 mod reload;
 mod screenshots;
 mod secret;
+mod unheard_peer;

@@ -39,6 +39,10 @@ pub(super) struct Peer {
     /// Contents of the peer's latest report, which is identified by `stamp`.
     pub report: Arc<Report>,
     pub stamp: Stamp,
+    /// Whether `report` was made up from the checkpoint, because none has arrived since. No
+    /// decision of the core depends on this.
+    #[serde(skip)]
+    pub is_placeholder: bool,
     /// When the latest new report arrived. This is advanced by any time for which we have been
     /// stalled since.
     pub heard: Time,
@@ -96,6 +100,7 @@ impl Peer {
         Peer {
             stamp: report.stamp,
             report,
+            is_placeholder: true,
             heard: now - silent,
             served_at: now - silent,
             alive,

@@ -206,6 +206,43 @@ fn verdict_claims_service_only_with_evidence() {
     }
 }
 
+/// Makes b a host that has not been heard since a restart, and gives a this many slices of `dns`.
+fn restart_without_hearing_b(status: &mut Status, own_slices: u32) {
+    status.hosts[0].slices.insert("dns".into(), own_slices);
+    status.hosts[1].slices.clear();
+    status.hosts[1].unheard = true;
+}
+
+#[test]
+fn slices_of_an_unheard_host_are_not_an_outage() {
+    for own_slices in [0, 512] {
+        assert_eq!(
+            verdict(|status| restart_without_hearing_b(status, own_slices)),
+            "WARNING: a has not heard from b since its agent restarted, so it cannot tell yet \
+             whether all clients of dns are served"
+        );
+    }
+    assert_eq!(
+        verdict(|status| restart_without_hearing_b(status, 1024)),
+        "OK: clients are served by a; b is not heard yet"
+    );
+}
+
+#[test]
+fn unheard_host_hides_no_known_outage() {
+    let not_listed = verdict(|status| {
+        exclude(status, 1, Exclusion::NotListed, CheckState::Passing);
+        restart_without_hearing_b(status, 0);
+    });
+    assert_eq!(not_listed, "CRITICAL: no host is serving dns");
+
+    let without_lease = verdict(|status| {
+        restart_without_hearing_b(status, 512);
+        status.warnings.push(Condition::LeaseExpired.into());
+    });
+    assert!(without_lease.starts_with("CRITICAL"), "{without_lease}");
+}
+
 #[test]
 fn isolated_host_does_not_claim_an_outage() {
     let isolate = |status: &mut Status| {

@@ -49,12 +49,13 @@ impl Plan {
         for host in &status.hosts {
             let could_serve = host.alive && host.name != *target && !host.drained.contains(name);
             let would_win = preferred_would_win && preferred.contains(&host.name);
-            if could_serve && (is_active(host, name) || would_win) {
+            let may_be_active = is_active(host, name) || (host.unheard && !is_target_active);
+            if could_serve && (may_be_active || would_win) {
                 in_the_way.push(host);
             }
         }
         // The active host is drained last, so that the role moves only once.
-        in_the_way.sort_by_key(|host| is_active(host, name));
+        in_the_way.sort_by_key(|host| (is_active(host, name), host.unheard));
 
         let preempting = in_the_way
             .iter()
@@ -198,6 +199,17 @@ mod tests {
             target,
             None,
         )
+    }
+
+    #[test]
+    fn drains_an_unheard_host_because_it_may_be_active() {
+        let drain = |target| {
+            plan("mode: single", target, |c| c.unheard = true)
+                .unwrap()
+                .drain
+        };
+        assert_eq!(drain("a"), ["c", "b"]);
+        assert!(drain("b").is_empty(), "the target is already active");
     }
 
     #[test]
