@@ -81,8 +81,8 @@ struct Host {
     state: HostState,
     has_network_fault: bool,
     probes: Delivery,
-    /// Whether it runs a release that has lists.
-    has_lists: bool,
+    /// Whether its peers have had a report from it.
+    is_heard: bool,
     /// Whether its pages still arrive after it has failed, as over a separate gossip link.
     is_still_heard: bool,
     connections: BTreeSet<Connection>,
@@ -110,7 +110,7 @@ impl Cluster {
             state: HostState::Serving,
             has_network_fault: false,
             probes: Delivery::default(),
-            has_lists: true,
+            is_heard: true,
             is_still_heard: false,
             connections: BTreeSet::new(),
         };
@@ -210,7 +210,7 @@ impl Cluster {
             Other {
                 name: NAMES[number],
                 is_alive: other.presence == Presence::Running,
-                has_lists: other.has_lists,
+                is_heard: other.is_heard,
                 last_state: Some(if has_left {
                     HostState::Leaving
                 } else {
@@ -503,13 +503,13 @@ fn full_list_keeps_the_oldest_connections() {
 }
 
 #[test]
-fn list_of_a_host_that_was_rolled_back_is_forgotten() {
+fn list_of_a_host_that_has_not_been_heard_yet_is_kept() {
     let (mut cluster, _) = busy_cluster(0, CUT_PORT);
-    cluster.hosts[0].has_lists = false;
+    cluster.hosts[0].is_heard = false;
     cluster.run(STEP);
 
     cluster.pause(0, TIMING.wait * 2);
-    assert_eq!(cluster.tickled(), BTreeSet::new());
+    assert_ne!(cluster.tickled(), BTreeSet::new());
 }
 
 /// Returns the state of a host that gets no IPv4 probes.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::view::ConfigId;
 use serde::{Deserialize, Serialize};
@@ -99,9 +98,7 @@ impl Applied {
 
         self.offline
             .iter()
-            .filter(|host| {
-                node.live_report(host).is_some() && node.supports(host, Capability::SealedMessages)
-            })
+            .filter(|host| node.is_peer_alive(host))
             .cloned()
             .collect()
     }

@@ -15,7 +15,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
-use onemac_core::compat::Capability;
 use onemac_core::delivery::{Arrival, Delivery, IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
@@ -383,7 +382,6 @@ impl DeliveryMonitor {
     fn affected_versions(&self, now: Time, node: &Node) -> PerVersion<bool> {
         let mut affected = PerVersion::<bool>::default();
         if let Some(peer) = self.history.live_hosts().next()
-            && node.supports(peer, Capability::DeliveryPerIpVersion)
             && let Some(report) = node.probing_peer(now, peer)
         {
             for version in versions(&self.config.vips) {

@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::{Mode, Service};
-use onemac_core::compat::Capability;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::probe_results::DefaultRouter;
 use onemac_core::time::Time;
@@ -18,7 +17,6 @@ use super::prober::Prober;
 use crate::agent::Agent;
 use crate::core_config::services;
 use crate::delivery::return_path::STARTUP_PERIOD;
-use crate::delivery::version_of;
 
 /// How long a fault must last. This leaves time to probe each of several new routers twice.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(10);
@@ -138,25 +136,7 @@ impl Agent {
     }
 
     fn peer_has_default_router(&self, peer: &str, version: IpVersion) -> bool {
-        let details = self.details_of(peer);
-        if self.supports(peer, Capability::DefaultRouters) {
-            return *details.default_routers.get(version) == DefaultRouter::Answers;
-        }
-
-        // Earlier releases do not say which routes their routers are for, so any router that has
-        // answered this host is as good as theirs.
-        let prober = self.reachability.probers.get(version);
-        if prober.router_states().next().is_some() {
-            return false;
-        }
-
-        let mut routers = details.probe_results.routers.iter();
-        routers.any(|(router, replies)| {
-            *replies
-                && router
-                    .parse()
-                    .is_ok_and(|router| version_of(&router) == version)
-        })
+        *self.details_of(peer).default_routers.get(version) == DefaultRouter::Answers
     }
 
     /// Returns whether this host has clients, or would get them in an ordinary failover.

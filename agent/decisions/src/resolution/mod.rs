@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use onemac_core::compat::Capability;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Input, LARGE_CLUSTER};
 use onemac_core::probe_results::{Fault, ForeignHost, ProbeResults};
@@ -465,7 +464,7 @@ impl ResolutionMonitor {
         } else {
             Vec::new()
         };
-        senders.retain(|host| *host != local.name() && agent.supports(host, Capability::Proofs));
+        senders.retain(|host| *host != local.name() && !agent.awaits_first_report(host));
         self.proofs.expect(now, &senders);
 
         let mut missing: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();

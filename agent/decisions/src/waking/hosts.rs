@@ -1,7 +1,6 @@
 //! Derives each host's part in the waking from what this host knows about the cluster.
 
 use onemac_config::ClusterConfig;
-use onemac_core::compat::Capability;
 use onemac_core::delivery::{Arrival, Delivery, IpVersion};
 use onemac_core::node::Node;
 use onemac_core::report::HostState;
@@ -28,8 +27,8 @@ pub struct Other<'a> {
     pub name: &'a str,
     /// Whether it is a member of the cluster.
     pub is_alive: bool,
-    /// Whether its release sends and keeps lists.
-    pub has_lists: bool,
+    /// Whether this agent has had a report from it. Until then, what is sent to it may be lost.
+    pub is_heard: bool,
     /// The phase in its last report, however old that is.
     pub last_state: Option<HostState>,
 }
@@ -41,7 +40,7 @@ pub(super) enum Presence {
     Live,
     /// It has dropped out without leaving.
     Failed,
-    /// It has left in good order, is no longer in the config, or runs a release without lists.
+    /// It has left in good order, or is no longer in the config.
     Gone,
 }
 
@@ -69,7 +68,7 @@ impl<'a> Hosts<'a> {
             .map(|host| Other {
                 name: &host.name,
                 is_alive: node.is_peer_alive(&host.name),
-                has_lists: node.supports(&host.name, Capability::LastingConnections),
+                is_heard: !node.awaits_first_report(&host.name),
                 last_state: node.last_state_of(&host.name),
             });
 
@@ -85,7 +84,7 @@ impl<'a> Hosts<'a> {
     pub fn peers(&self) -> Vec<Peer<'a>> {
         let others = self.others.iter();
         others
-            .filter(|other| other.is_alive && other.has_lists)
+            .filter(|other| other.is_alive && other.is_heard)
             .map(|other| Peer {
                 name: other.name,
                 is_serving: other.last_state.is_some_and(HostState::is_serving),
@@ -99,11 +98,7 @@ impl<'a> Hosts<'a> {
         };
 
         if other.is_alive {
-            return if other.has_lists {
-                Presence::Live
-            } else {
-                Presence::Gone
-            };
+            return Presence::Live;
         }
 
         // A host that closes its last connections at `stop_timeout` sends no final report.

@@ -63,8 +63,8 @@ pub struct Peer {
     pub incarnation: u64,
     /// Its state.
     pub state: HostState,
-    /// Whether its release is known to take part. After a restart of this agent, that is unknown
-    /// until the peer's first report.
+    /// Whether it is known to take part. After a restart of this agent, that is unknown until the
+    /// peer's first report.
     pub replicates: bool,
 }
 

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use onemac_config::ClusterConfig;
-use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::report::Report;
 use onemac_core::time::Time;
@@ -127,7 +126,6 @@ fn send_to_peers(
     transports: &Transports,
 ) {
     let hosts = config.hosts.iter().map(|host| host.name.as_str());
-    let peers =
-        hosts.filter(|host| node.is_peer_alive(host) && node.supports(host, Capability::Tallies));
+    let peers = hosts.filter(|host| node.is_peer_alive(host));
     transports.send_to_each(peers, message);
 }

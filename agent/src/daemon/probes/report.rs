@@ -135,7 +135,7 @@ impl Probes {
 
 /// Returns whether a peer reports that full-size probes do not reach it.
 pub fn misses_large_probes(node: &Node, peer: &str) -> bool {
-    let faults = ReportedFault::list(&node.details_of(peer).faults, &[]);
+    let faults = ReportedFault::list(&node.details_of(peer).faults);
     faults.iter().any(|fault| {
         matches!(
             fault,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use onemac_config::{ClusterConfig, Method, Service};
-use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::report::{Claims, HostState};
 use onemac_core::unhealthy::Unhealthy;
@@ -134,7 +133,7 @@ fn live_peers(config: &ClusterConfig, node: &Node) -> BTreeMap<String, Peer> {
             let peer = Peer {
                 incarnation: report.stamp.incarnation,
                 state: report.state,
-                replicates: node.supports(&host.name, Capability::Replication),
+                replicates: !node.awaits_first_report(&host.name),
             };
             peers.insert(host.name.clone(), peer);
         }

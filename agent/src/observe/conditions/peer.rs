@@ -15,8 +15,6 @@ pub enum ReportedFault {
     Known(ClientFault),
     /// A fault that was added in a later release.
     Unknown,
-    /// Text from a host with protocol version 8.
-    Text(Fault),
 }
 
 impl ClientFault {
@@ -25,7 +23,7 @@ impl ClientFault {
     }
 }
 
-/// Formats a fault for hosts with protocol version 8, and for recordings.
+/// Formats a fault for recordings.
 impl From<ClientFault> for Fault {
     fn from(fault: ClientFault) -> Self {
         let Text { what, advice } = fault.text();
@@ -34,13 +32,8 @@ impl From<ClientFault> for Fault {
 }
 
 impl ReportedFault {
-    /// Returns a host's faults. Its text is used only if it sends no encoded faults, because both
-    /// describe the same ones.
-    pub fn list(encoded: &[EncodedFault], text: &[Fault]) -> Vec<Self> {
-        if encoded.is_empty() {
-            return text.iter().cloned().map(Self::Text).collect();
-        }
-
+    /// Decodes a host's faults.
+    pub fn list(encoded: &[EncodedFault]) -> Vec<Self> {
         encoded
             .iter()
             .map(|bytes| postcard::from_bytes(bytes).map_or(Self::Unknown, Self::Known))
@@ -48,7 +41,7 @@ impl ReportedFault {
     }
 
     /// Returns one condition for each fault that peers report and this host does not have. Faults
-    /// are compared by their text, because that is all that older hosts send.
+    /// are compared by their text.
     pub fn group<'a>(
         peers: impl Iterator<Item = (&'a str, Vec<Self>)>,
         own: &[Self],
@@ -83,14 +76,14 @@ impl ReportedFault {
     pub fn code(&self) -> Option<&'static Code> {
         match self {
             Self::Known(fault) => Some(fault.code()),
-            Self::Unknown | Self::Text(_) => None,
+            Self::Unknown => None,
         }
     }
 
     /// Returns the severity that the fault has on the host that reports it, as far as is known.
     pub(super) fn severity(&self) -> Severity {
         match self {
-            Self::Unknown | Self::Text(_) => Severity::Warning,
+            Self::Unknown => Severity::Warning,
             Self::Known(fault) => Condition::Client(fault.clone()).severity(),
         }
     }
@@ -103,7 +96,6 @@ impl ReportedFault {
                  describe",
                 "run `onemac status`",
             ),
-            Self::Text(Fault { what, advice }) => Text::new(what, advice),
         }
     }
 
@@ -291,7 +283,7 @@ mod tests {
         for (fault, bytes) in cases {
             assert_eq!(fault.encode(), bytes, "{fault:?}");
             assert_eq!(
-                ReportedFault::list(&[bytes.into()], &[]),
+                ReportedFault::list(&[bytes.into()]),
                 [ReportedFault::Known(fault)]
             );
         }
@@ -299,8 +291,7 @@ mod tests {
 
     #[test]
     fn unknown_fault_does_not_hide_the_others() {
-        let faults =
-            ReportedFault::list(&[vec![100, 1, 2], ClientFault::InboundLoss.encode()], &[]);
+        let faults = ReportedFault::list(&[vec![100, 1, 2], ClientFault::InboundLoss.encode()]);
         assert_eq!(
             faults,
             [
@@ -342,17 +333,5 @@ mod tests {
             outbound.contains("on sender") && !outbound.contains("reporter"),
             "{outbound}"
         );
-    }
-
-    #[test]
-    fn text_is_used_only_without_encoded_faults() {
-        let (fault, hosts) = (ClientFault::InboundLoss, ["b".to_owned()]);
-        let text = [Fault::from(fault.clone())];
-        let (old, new) = (
-            ReportedFault::list(&[], &text),
-            ReportedFault::list(&[fault.encode()], &text),
-        );
-        assert_eq!(old[0].text(&hosts), new[0].text(&hosts));
-        assert_eq!(new, [ReportedFault::Known(fault)]);
     }
 }

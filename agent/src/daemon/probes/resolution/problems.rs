@@ -146,12 +146,10 @@ impl HostResults<'_> {
     /// warnings. Hosts that report the same fault are grouped.
     fn peer_faults(&self, me: &str, agent: &Agent) -> Vec<Condition> {
         let peers = self.hosts.iter().filter(|(host, _)| **host != me);
-        let reported = peers.map(|(host, results)| {
-            let faults = ReportedFault::list(&agent.details_of(host).faults, &results.faults);
-            (*host, faults)
-        });
+        let reported =
+            peers.map(|(host, _)| (*host, ReportedFault::list(&agent.details_of(host).faults)));
 
-        let own = ReportedFault::list(&agent.faults, &[]);
+        let own = ReportedFault::list(&agent.faults);
         ReportedFault::group(reported, &own)
     }
 
