@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nix::libc;
-use onemac_core::compat::Capability;
 use onemac_core::node::Input;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
@@ -82,12 +81,6 @@ impl Transports {
             self.socket
                 .send_to_hosts(Some(host), Kind::PeerMessage, &bytes);
         }
-    }
-
-    /// Tells the socket which hosts can reassemble a message that exceeds one frame.
-    pub fn follow_releases(&self, agent: &Agent) {
-        self.socket
-            .set_accepts_parts(|host| agent.supports(host, Capability::MessageParts));
     }
 
     /// Returns the earlier of the agent's next deadline and the time at which queued frames should

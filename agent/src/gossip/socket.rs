@@ -115,8 +115,6 @@ impl Counts {
 #[derive(Default)]
 struct Peer {
     name: String,
-    /// Whether its release can reassemble [`parts`]. Otherwise it depends on IP fragmentation.
-    accepts_parts: bool,
     reassembly: Reassembly,
     /// When it was last reported as unauthenticated. The source address may be spoofed.
     reported_at: Option<Time>,
@@ -162,21 +160,7 @@ impl GossipSocket {
     /// Sends `body` to `to`, or a greeting instead if the handshake is not complete. Returns
     /// whether a datagram was sent.
     pub fn send(&self, to: SocketAddr, kind: Kind, body: &[u8]) -> bool {
-        match self.peers.lock().get(&to) {
-            Some(peer) => self.send_to_peer(to, peer, kind, body),
-            None => self.send_datagram(to, kind, body),
-        }
-    }
-
-    /// Records which hosts can reassemble parts.
-    pub fn set_accepts_parts(&self, accepts: impl Fn(&str) -> bool) {
-        for peer in self.peers.lock().values_mut() {
-            peer.accepts_parts = accepts(&peer.name);
-        }
-    }
-
-    fn send_to_peer(&self, to: SocketAddr, peer: &Peer, kind: Kind, body: &[u8]) -> bool {
-        let uses_parts = peer.accepts_parts && !parts::fits_in_frame(body);
+        let uses_parts = !parts::fits_in_frame(body);
         match kind {
             Kind::Chitchat if uses_parts => self.send_parts(to, Content::Chitchat, body),
             Kind::PeerMessage if uses_parts => self.send_parts(to, Content::PeerMessage, body),
@@ -232,7 +216,7 @@ impl GossipSocket {
         let mut any_sent = false;
         for (&address, peer) in &*self.peers.lock() {
             if only.is_none_or(|wanted| wanted == peer.name) {
-                any_sent |= self.send_to_peer(address, peer, kind, body);
+                any_sent |= self.send(address, kind, body);
             }
         }
         any_sent

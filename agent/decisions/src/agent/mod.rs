@@ -558,23 +558,9 @@ impl Agent {
             retry_times: self.retry_times(),
             ..self.node.own_details()
         };
-        if !self.faults.is_empty() && self.peers_decode_faults() {
-            details.probe_results.faults.clear();
-        }
+        // The text of the faults is only for recordings.
+        details.probe_results.faults.clear();
         self.limit_to_emulated_release(details)
-    }
-
-    /// Returns whether no live peer needs this host's faults as text.
-    fn peers_decode_faults(&self) -> bool {
-        let peers = self
-            .configs
-            .peers()
-            .into_values()
-            .filter(|host| self.is_peer_alive(host));
-        let unlisted = self.unlisted_hosts().map(|(host, _)| host.clone());
-        peers
-            .chain(unlisted)
-            .all(|host| self.supports(&host, Capability::EncodedFaults))
     }
 
     /// Removes what the emulated release would not send or understand.

@@ -1,25 +1,20 @@
 //! Chooses the ID by which a config is known to other hosts. Hosts serve together only if their
 //! config IDs are equal.
 //!
-//! A host with protocol version 7 derives the ID from the full text. Newer hosts exclude host-local
-//! keys as soon as their configs differ in them, and go back to the full text if a version 7 host
-//! remains in the cluster.
+//! A host derives the ID from the full text, and excludes host-local keys as soon as the hosts'
+//! configs differ in them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Host};
-use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 
 use super::keys;
 
-/// Time after which a host that has not announced a later protocol version is assumed to use
-/// version 7. A host's version is only learned after its first report.
-const LEGACY_PEER_GRACE: Duration = Duration::from_secs(5);
 /// Interval between evaluations in [`IdScheme::update`].
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -28,10 +23,6 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 pub struct IdScheme {
     /// Whether host-local keys are excluded from the ID.
     common: bool,
-    /// Whether a host with protocol version 7 is alive.
-    has_legacy_peer: bool,
-    /// The time since which such a host has had a different active or staged config.
-    legacy_differs_since: Option<Time>,
     due: Time,
 }
 
@@ -43,7 +34,7 @@ pub struct HashedConfig {
     pub config: Arc<ClusterConfig>,
     /// Names of the hosts in the config.
     pub hosts: BTreeSet<String>,
-    /// The ID of the full text, as computed by hosts with protocol version 7.
+    /// The ID of the full text.
     pub full_id: ConfigId,
     /// The ID computed without host-local keys.
     pub common: ConfigId,
@@ -94,12 +85,10 @@ impl IdScheme {
         }
     }
 
-    /// Starts excluding host-local keys, unless a host with protocol version 7 is alive. Returns
-    /// whether they are excluded.
-    pub fn exclude_local_keys(&mut self) -> bool {
-        self.common |= !self.has_legacy_peer;
+    /// Starts excluding host-local keys.
+    pub fn exclude_local_keys(&mut self) {
+        self.common = true;
         self.due = Time::default();
-        self.common
     }
 
     /// Updates the ID scheme to match the other hosts in the active config. Returns whether it is
@@ -115,52 +104,32 @@ impl IdScheme {
             .filter_map(|host| PeerConfig::of(node, host))
             .collect();
         let short = Some(active.common).filter(|name| *name != active.full_id);
-        self.decide(now, node.config(), short, &active.keys, &others);
+        self.common |= needs_common_id(node.config(), short, &active.keys, &others);
         true
     }
+}
 
-    /// Decides whether to exclude host-local keys. `short` is the ID without them, if that differs
-    /// from the full ID.
-    fn decide(
-        &mut self,
-        now: Time,
-        active: ConfigId,
-        short: Option<ConfigId>,
-        keys: &[u32],
-        others: &[PeerConfig<'_>],
-    ) {
-        self.has_legacy_peer = others.iter().any(PeerConfig::is_legacy);
-        let legacy_peer_differs = others
-            .iter()
-            .any(|other| other.is_legacy() && !other.has_only(active));
-        if legacy_peer_differs {
-            self.legacy_differs_since.get_or_insert(now);
-        } else {
-            self.legacy_differs_since = None;
-        }
-
-        if self.common {
-            self.common = self
-                .legacy_differs_since
-                .is_none_or(|since| now.since(since) < LEGACY_PEER_GRACE);
-        } else if !self.has_legacy_peer {
-            let local_keys_differ = others
-                .iter()
-                .any(|other| keys::differ_only_in_local_keys(keys, other.keys));
-            let has_short = short
-                .is_some_and(|name| others.iter().any(|other| other.names.contains(&Some(name))));
-            let all_agree = others.iter().all(|other| other.has_only(active));
-            self.common = local_keys_differ || (has_short && !all_agree);
-        }
-    }
+/// Returns whether host-local keys must be excluded. `short` is the ID without them, if that differs
+/// from the full ID.
+fn needs_common_id(
+    active: ConfigId,
+    short: Option<ConfigId>,
+    keys: &[u32],
+    others: &[PeerConfig<'_>],
+) -> bool {
+    let local_keys_differ = others
+        .iter()
+        .any(|other| keys::differ_only_in_local_keys(keys, other.keys));
+    let has_short =
+        short.is_some_and(|name| others.iter().any(|other| other.names.contains(&Some(name))));
+    let all_agree = others.iter().all(|other| other.has_only(active));
+    local_keys_differ || (has_short && !all_agree)
 }
 
 /// A live peer.
 #[derive(Clone, Copy)]
 struct PeerConfig<'a> {
-    /// The latest protocol version that it supports.
-    protocol_version: u8,
-    /// The per-key digests of its config.
+    /// The per-key digests of its config, which are empty until it has been heard.
     keys: &'a [u32],
     /// The IDs of its active and staged configs.
     names: [Option<ConfigId>; 2],
@@ -169,17 +138,10 @@ struct PeerConfig<'a> {
 impl<'a> PeerConfig<'a> {
     fn of(node: &'a Node, host: &Host) -> Option<Self> {
         let report = node.live_report(&host.name)?;
-        let details = node.details_of(&host.name);
         Some(PeerConfig {
-            protocol_version: details.protocol,
-            keys: &details.config_keys,
+            keys: &node.details_of(&host.name).config_keys,
             names: [Some(report.config), report.staged],
         })
-    }
-
-    /// Returns whether the peer can only derive IDs from the full text.
-    fn is_legacy(&self) -> bool {
-        !Capability::ConfigKeys.is_in(self.protocol_version)
     }
 
     /// Returns whether this config is active on the peer, and none is staged.
@@ -193,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn excludes_differing_local_keys_unless_v7_host_needs_them() {
+    fn excludes_local_keys_once_they_differ() {
         let [whole, short, strange] = [1, 2, 3].map(|n| ConfigId([n; 16]));
         // Digests are in protocol order, in which `hosts` is the tenth and `metrics` the eleventh.
         let ours = [7; 16];
@@ -203,51 +165,26 @@ mod tests {
             keys
         };
         let (metrics, hosts) = (with(10), with(9));
+        let peer = |keys, name| PeerConfig {
+            keys,
+            names: [Some(name), None],
+        };
         let is_common =
-            |common: bool, seconds: u64, protocol_version: u8, keys: &[u32], name: ConfigId| {
-                let mut naming = IdScheme {
-                    common,
-                    ..IdScheme::default()
-                };
-                let other = PeerConfig {
-                    protocol_version,
-                    keys,
-                    names: [Some(name), None],
-                };
-                let in_force = if common { short } else { whole };
-                for second in 0..=seconds {
-                    naming.decide(
-                        Time::from_millis(second * 1000),
-                        in_force,
-                        Some(short),
-                        &ours,
-                        &[other],
-                    );
-                }
-                naming.common
-            };
-        assert!(!is_common(false, 9, 8, &ours, whole), "nothing differs");
+            |others: &[PeerConfig<'_>]| needs_common_id(whole, Some(short), &ours, others);
+
+        assert!(!is_common(&[peer(&ours, whole)]), "nothing differs");
+        assert!(is_common(&[peer(&metrics, strange)]), "another `metrics`");
+        assert!(!is_common(&[peer(&hosts, strange)]), "other `hosts`");
         assert!(
-            is_common(false, 0, 8, &metrics, strange),
-            "another `metrics`"
-        );
-        assert!(!is_common(false, 9, 8, &hosts, strange), "other `hosts`");
-        assert!(
-            is_common(false, 0, 8, &ours, short),
+            is_common(&[peer(&ours, short)]),
             "the others have left them out"
         );
+
+        let unheard = peer(&[], whole);
+        assert!(!is_common(&[unheard]), "an unheard peer is no reason");
         assert!(
-            !is_common(false, 9, 7, &[], strange),
-            "a host of protocol 7"
+            is_common(&[unheard, peer(&metrics, strange)]),
+            "an unheard peer is no obstacle"
         );
-        assert!(
-            is_common(true, 9, 7, &[], short),
-            "one whose file has none of these keys"
-        );
-        assert!(
-            is_common(true, 4, 7, &[], whole),
-            "it may turn out to speak a later one"
-        );
-        assert!(!is_common(true, 5, 7, &[], whole), "it has come to stay");
     }
 }

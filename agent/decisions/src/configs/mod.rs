@@ -312,7 +312,8 @@ impl Configs {
 
         let only_local_keys_differ =
             new.full_id != self.active.full_id && new.common == self.active.common;
-        if only_local_keys_differ && self.id_scheme.exclude_local_keys() {
+        if only_local_keys_differ {
+            self.id_scheme.exclude_local_keys();
             let keys = differing_keys(&self.active.keys, &new.keys).join(", ");
             self.active = new;
             self.staged = None;

@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use onemac_core::compat::Capability;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Requester;
 use onemac_decisions::configs::forecast::Running;
@@ -84,23 +83,9 @@ impl Driver {
         }
     }
 
-    /// Sends those of the messages that the host's release can read.
     fn send_to_director(&self, host: &str, messages: &[PeerMessage]) {
         for message in messages {
-            let is_readable = match message {
-                PeerMessage::RealServers(_) => true,
-                PeerMessage::Drains(_) | PeerMessage::RemainingClients(_) => {
-                    self.agent.supports(host, Capability::RealServerDeploys)
-                }
-                PeerMessage::OpenConnections(_) => {
-                    self.agent.supports(host, Capability::RealServerConnections)
-                }
-                PeerMessage::Replication(_) => self.agent.supports(host, Capability::Replication),
-                _ => self.agent.supports(host, Capability::RealServerMessages),
-            };
-            if is_readable {
-                self.transports.send(host, message);
-            }
+            self.transports.send(host, message);
         }
     }
 
@@ -188,27 +173,19 @@ impl Driver {
         ControlFlow::Continue(())
     }
 
-    /// Offers the real server changes to the next host in the rotation. It gets their hash if its
-    /// release can request them, and otherwise all of them.
+    /// Sends the hash of the real server changes to the next host in the rotation.
     pub(super) fn sync_next_host(&mut self) {
         let peers = self.agent.configs.peers().into_values().collect();
         let Some(host) = self.real_servers.next_peer(peers) else {
             return;
         };
 
-        if self.agent.supports(&host, Capability::ChangeHashes) {
-            let hash = self.real_servers.changes_hash();
-            self.transports.send(&host, &PeerMessage::ChangesHash(hash));
-        } else {
-            self.send_to_director(&host, &self.real_servers.change_messages());
-        }
+        let hash = self.real_servers.changes_hash();
+        self.transports.send(&host, &PeerMessage::ChangesHash(hash));
     }
 
     /// Decides whether this director waits for a briefing, and sends the messages of replication.
     pub(super) fn run_briefing(&mut self) {
-        // A peer that has just appeared is sent all records, which may need parts.
-        self.transports.follow_releases(&self.agent);
-
         if self
             .real_servers
             .follow_cluster(&self.context.config, &self.agent)

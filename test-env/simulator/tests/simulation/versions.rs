@@ -291,30 +291,19 @@ fn last_host_of_a_version_hands_over_when_stopped() {
 }
 
 #[test]
-fn faults_are_sent_as_text_only_to_peers_that_need_it_and_end_with_the_fault() {
-    for (protocol, needs_text) in [(8, true), (9, false), (PROTOCOL_VERSION, false)] {
-        let mut world = converged_cluster(&config(2, Partition::Serve));
-        world.hosts[1]
-            .node
-            .as_mut()
-            .expect("ns1 is running")
-            .emulate_protocol(protocol);
+fn faults_are_sent_without_their_text_and_end_with_the_fault() {
+    let mut world = converged_cluster(&config(2, Partition::Serve));
+    for count in [1, 0] {
+        let agent = world.hosts[0].node.as_mut().expect("ns0 is running");
+        agent.faults = vec![vec![5]; count];
+        let mut results = agent.own_details().probe_results;
+        results.faults = vec![Default::default(); count];
+        world.feed(0, Input::ProbeResults(Box::new(results)));
         advance(&mut world, 2000);
-        for count in [1, 0] {
-            let agent = world.hosts[0].node.as_mut().expect("ns0 is running");
-            agent.faults = vec![vec![5]; count];
-            let mut results = agent.own_details().probe_results;
-            results.faults = vec![Default::default(); count];
-            world.feed(0, Input::ProbeResults(Box::new(results)));
-            advance(&mut world, 2000);
-            let received = node(&world, 1).details_of(&name(0));
-            let expected = (count, if needs_text { count } else { 0 });
-            assert_eq!(
-                (received.faults.len(), received.probe_results.faults.len()),
-                expected,
-                "protocol {protocol}"
-            );
-        }
+
+        let received = node(&world, 1).details_of(&name(0));
+        assert_eq!(received.faults.len(), count);
+        assert_eq!(received.probe_results.faults, []);
     }
 }
 

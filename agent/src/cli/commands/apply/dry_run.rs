@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{concurrent, load, preview, print_changes, recipients, require_apply_support};
+use super::{concurrent, load, preview, print_changes, recipients};
 use crate::cli::commands::{admin, inspect};
 use crate::util::error::Result;
 use crate::util::names::join_with_and;
@@ -19,7 +19,6 @@ pub fn dry_run(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let hosts = recipients(&status);
     let preview = preview(&status, &hosts, &active, &config);
     print_changes(run_dir, &preview);
-    require_apply_support(&status)?;
 
     let mut refusals = preview.firm_refusals();
     if !force {

@@ -9,7 +9,6 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use onemac_config::ClusterConfig;
-use onemac_core::compat::Capability;
 use onemac_decisions::configs::forecast::{Forecast, Running};
 use onemac_decisions::configs::{Preview, RUN_RELOAD, describe};
 
@@ -41,7 +40,6 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
 
     let (text, config) = load(file)?;
     let status: Status = query(run_dir, "/status")?;
-    require_apply_support(&status)?;
 
     let active = active?;
     let hosts = recipients(&status);
@@ -53,14 +51,6 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let transition = Transition::new(run_dir, &active, &config);
     activate(run_dir, &transition, &hosts, &text, force)
         .map_err(|error| with_advice(error, &status))?;
-
-    let older = status.protocol.waits_for.join(", ");
-    if !older.is_empty() && !Capability::DurableApply.is_in(status.protocol.cluster) {
-        println!(
-            "note: older releases do not sync the file to disk; run `sync` on {older} so that it \
-             survives a power cut"
-        );
-    }
 
     admin::wait_until_config_active(run_dir)?;
     transition
@@ -151,24 +141,6 @@ fn activate(
         send_and_print(run_dir, host, command)
     });
     Err(rollbacks.into_error("the hosts did not agree on the configuration", &why))
-}
-
-/// Fails if some host runs a release that cannot receive a configuration.
-fn require_apply_support(status: &Status) -> Result<()> {
-    let older = status.protocol.waits_for.join(", ");
-    if older.is_empty() || Capability::SealedMessages.is_in(status.protocol.cluster) {
-        return Ok(());
-    }
-
-    let qualifier = if status.protocol.waits_for.len() > 1 {
-        "at least one of "
-    } else {
-        ""
-    };
-    Err(failed!(
-        "releases before 0.3.0 cannot receive an encrypted configuration, and one is running on \
-         {qualifier}{older}; copy the file to every host and run `onemac reload` on each"
-    ))
 }
 
 /// Returns the hosts to send the configuration to, with this host last.
