@@ -20,16 +20,14 @@ use crate::observe::warnings::Warnings;
 use crate::util::clock;
 
 /// A shorter loss moves no clients. A restart of systemd-networkd removes the host's addresses and
-/// routes for a moment. A host whose link has just returned has no clients, and gets no grace.
+/// routes for a moment.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Tracks the next hops and whether the return path is broken. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct ReturnPath {
-    /// While a required route or address is missing, the end of its grace, for IPv4 and IPv6.
-    broken_from: Arc<Mutex<[Option<Time>; 2]>>,
-    /// Whether the service interface has been without a carrier since the last check.
-    had_no_carrier: Arc<AtomicBool>,
+    /// Since when a required route or address has been missing, for IPv4 and IPv6.
+    lost_since: Arc<Mutex<[Option<Time>; 2]>>,
     next_hops: Arc<Mutex<Vec<IpAddr>>>,
     default_routes: Arc<Mutex<PerVersion<Option<DefaultRoutes>>>>,
     ignores_default_route: Arc<AtomicBool>,
@@ -46,13 +44,6 @@ impl ReturnPath {
         vips: &[IpAddr],
         warnings: &Warnings,
     ) {
-        let had_no_carrier = self.had_no_carrier.swap(false, Ordering::Relaxed);
-        let grace = if had_no_carrier {
-            Duration::ZERO
-        } else {
-            GRACE
-        };
-
         for version in IpVersion::BOTH {
             let missing = baseline.check(
                 clock::now(),
@@ -65,7 +56,7 @@ impl ReturnPath {
                 && self.ignores_default_route.load(Ordering::Relaxed);
             let is_needed = !is_ignored && versions(vips).contains(&version);
             let lost = if is_needed { missing } else { None };
-            self.record(version, lost, grace);
+            self.record(version, lost);
 
             let is_ipv6 = version == IpVersion::V6;
             let fault = lost.map(|missing| ClientFault::ReturnPathLost {
@@ -77,18 +68,13 @@ impl ReturnPath {
         }
     }
 
-    fn record(&self, version: IpVersion, lost: Option<Missing>, grace: Duration) {
-        let broken_from = &mut self.broken_from.lock()[version_index(version)];
+    fn record(&self, version: IpVersion, lost: Option<Missing>) {
+        let since = &mut self.lost_since.lock()[version_index(version)];
         if lost.is_some() {
-            broken_from.get_or_insert_with(|| clock::now() + grace);
+            since.get_or_insert_with(clock::now);
         } else {
-            *broken_from = None;
+            *since = None;
         }
-    }
-
-    /// Records that there was nothing to check, because the service interface has no carrier.
-    pub(crate) fn record_no_carrier(&self) {
-        self.had_no_carrier.store(true, Ordering::Relaxed);
     }
 
     /// Sets whether the default route may disappear. A route that needs one of a service's
@@ -119,8 +105,8 @@ impl ReturnPath {
 
     /// Returns whether this host is unable to reply to clients of the given IP version.
     pub fn is_broken(&self, now: Time, version: IpVersion) -> bool {
-        let broken_from = self.broken_from.lock()[version_index(version)];
-        broken_from.is_some_and(|from| now >= from)
+        let since = self.lost_since.lock()[version_index(version)];
+        since.is_some_and(|since| now.since(since) >= GRACE)
     }
 }
 
@@ -131,36 +117,6 @@ fn version_index(version: IpVersion) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn link_that_returns_without_its_address_gets_no_grace() {
-        let path = ReturnPath::default();
-        let mut baseline = Baseline::new(clock::now());
-        let mut is_broken_at_once = |network| {
-            let state = Connectivity {
-                default_route: true,
-                network,
-                can_resolve_neighbours: true,
-            };
-            let current = PerVersion {
-                v4: state,
-                v6: state,
-            };
-            let vips = ["192.0.2.53".parse().unwrap()];
-
-            let before = clock::now();
-            path.check(&mut baseline, current, "eth0", &vips, &Warnings::default());
-            let broken_from = path.broken_from.lock()[version_index(IpVersion::V4)];
-            broken_from.is_some_and(|from| from < before + GRACE)
-        };
-        assert!(!is_broken_at_once(true));
-
-        path.record_no_carrier();
-        assert!(is_broken_at_once(false));
-
-        assert!(!is_broken_at_once(true));
-        assert!(!is_broken_at_once(false));
-    }
 
     #[test]
     fn lost_route_is_reported_only_for_ip_versions_with_a_vip() {

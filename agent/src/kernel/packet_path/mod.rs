@@ -7,6 +7,7 @@
 //! Otherwise the switch could learn the cluster MAC, and this host could accept other hosts'
 //! clients.
 
+mod address_wait;
 mod monitor;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ use onemac_rules::{
     DesiredState, Gateway, Indexes, MacAddr, ServerLocation, joined_group, macvlan_mac,
 };
 
+use self::address_wait::AddressWait;
 use super::frames::igmp_mld::Membership;
 use super::interfaces::host_addresses::{self, HostAddress};
 use super::interfaces::link::{Interface, Links, ServiceInterface};
@@ -71,6 +73,7 @@ pub(super) struct PacketPath {
     routes: Option<BTreeSet<Route>>,
     /// When the service interface last had an IPv4 address.
     source_seen_at: Option<Instant>,
+    address_wait: AddressWait,
     /// Indexes of the interfaces that have this agent's version of the fence.
     fenced: Vec<u32>,
 }
@@ -156,6 +159,7 @@ impl PacketPath {
             settings: SysctlCache::default(),
             routes: None,
             source_seen_at: None,
+            address_wait: AddressWait::default(),
             fenced: Vec::new(),
         }
     }

@@ -1,5 +1,6 @@
 //! Decides when the packet path is checked, retries failed checks, and reports their results.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::network::DATA_PATH_DOWN;
 use crate::observe::events::{Kind, NewEvent};
 use crate::util::error::Result;
+use crate::util::{addresses, clock};
 
 /// Interval between full checks. Notifications alone are not enough, because the kernel sends none
 /// for sysctl changes and others can be lost.
@@ -133,7 +135,8 @@ impl Kernel {
             }),
         }
 
-        let up = outcome.is_ok() && path.service.carrier && !path.interference.on;
+        let has_link = path.has_usable_link();
+        let up = outcome.is_ok() && has_link && !path.interference.on;
         Some(path.state(up))
     }
 
@@ -180,6 +183,19 @@ impl Kernel {
 }
 
 impl PacketPath {
+    /// Whether the service interface has a carrier, and is not waiting for its addresses to return.
+    fn has_usable_link(&mut self) -> bool {
+        let had_address = self.source_seen_at.is_some();
+        let lacks_address = || {
+            let is_link_local =
+                |address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+            had_address && addresses::list(Some(&self.service.name)).all(is_link_local)
+        };
+
+        self.address_wait
+            .update(clock::now(), self.service.carrier, lacks_address)
+    }
+
     /// Returns `None` during interference, when notifications are ignored.
     fn watched_interfaces(&self) -> Option<WatchedInterfaces> {
         if self.interference.on {

@@ -5,6 +5,7 @@ mod advice;
 mod boot;
 mod directors;
 mod keepalived;
+mod late_address;
 mod reverse_path;
 
 use std::net::UdpSocket;

@@ -379,8 +379,6 @@ impl Monitor {
                 &external.vips,
                 &self.warnings,
             );
-        } else {
-            self.return_path.record_no_carrier();
         }
     }
 
