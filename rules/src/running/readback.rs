@@ -67,13 +67,23 @@ fn read_back(socket: &mut Socket, table: TableId<'_>) -> Result<Option<ReadBack>
         connections: connection_capacity(&sets),
         lease: None,
         token: None,
-        // An interrupted upgrade can leave `states` half filled. `chains` arrives with the rules.
         has_state_maps: sets
             .iter()
             .any(|set| kind_and_service(&set.name).0 == CHAINS),
     };
     for set in &sets {
         found.read_set(socket, table, &set.name)?;
+
+        let (kind, service) = kind_and_service(&set.name);
+        if kind == source_of_states(&sets, service) {
+            let states = slices(
+                socket,
+                table,
+                &set.name,
+                &Service::catch_all(service, false),
+            )?;
+            found.services.insert(service.to_owned(), states);
+        }
     }
 
     let quanta = read::remaining_timeouts(socket, table, LEASE)?;
@@ -114,14 +124,17 @@ impl ReadBack {
                 }
             }
         }
-
-        let source = if self.has_state_maps { STATES } else { SLICES };
-        if kind == source {
-            let states = slices(socket, table, set, &Service::catch_all(service, false))?;
-            self.services.insert(service.to_owned(), states);
-        }
         Ok(())
     }
+}
+
+/// Returns the kind of map from which to read a service's slices. An interrupted upgrade or reload
+/// can leave `states` half filled, whereas `chains` arrives with the service's rules.
+fn source_of_states(sets: &[read::FoundSet], service: &str) -> &'static str {
+    let has_rules = sets
+        .iter()
+        .any(|set| kind_and_service(&set.name) == (CHAINS, service));
+    if has_rules { STATES } else { SLICES }
 }
 
 fn connection_capacity(sets: &[read::FoundSet]) -> Option<u32> {

@@ -126,7 +126,7 @@ fn no_rule_looks_up_slices_in_a_map_with_a_goto() {
     }
 }
 
-/// The next agent takes over what `slices` says, so the rules must be doing just that.
+/// After a rollback, the agent takes over what `slices` says, so the rules must be doing just that.
 #[test]
 fn maps_of_a_service_agree_on_every_slice() {
     for (name, wanted) in examples_in_all_states() {

@@ -76,10 +76,8 @@ fn wait_after_short_runs(file: &Path, run_dir: &Path) {
         return;
     }
 
-    // A killed agent's config stands in for an invalid file.
-    let config = setup::load_config(file)
-        .ok()
-        .or_else(|| active_config::load(run_dir));
+    // The file may have an edit that the peers do not run yet.
+    let config = active_config::load(run_dir).or_else(|| setup::load_config(file).ok());
     let Some(config) = config.filter(|config| config.hosts.len() > 1) else {
         return;
     };

@@ -7,6 +7,7 @@ use std::sync::{Arc, mpsc};
 
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use nix::libc::MSG_DONTWAIT;
 
 use super::Request;
 
@@ -63,8 +64,13 @@ impl Watch {
         loop {
             let is_unrelated = match self.socket.recv(&mut &mut buffer[..], 0) {
                 Ok(len) if len < RECEIVE_BYTES => !contains_attribute(&buffer[..len], table),
-                // The datagram was truncated, or others were lost in an overrun (ENOBUFS).
-                _ => false,
+                Ok(_) => false,
+                // After an overrun (ENOBUFS), the kernel silently drops further notifications until
+                // the queue is empty.
+                Err(_) => {
+                    while self.socket.recv(&mut &mut buffer[..], MSG_DONTWAIT).is_ok() {}
+                    false
+                }
             };
             if !is_unrelated {
                 self.may_have_changed.store(true, Ordering::Release);

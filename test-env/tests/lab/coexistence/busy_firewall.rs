@@ -1,7 +1,7 @@
 //! Tests a host on which another program keeps changing its own table, as fail2ban does.
 
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::measure::machine::retry_on_disturbance;
@@ -88,20 +88,20 @@ fn changes_to_our_tables_are_repaired_without_a_pause() -> Result<()> {
         let lab = start()?;
         let nft = |command: &str| lab.host(1).netns().run("nft", &["--stateless", command]);
 
-        let started_at = Instant::now();
         for (number, (change, object)) in (0..).zip(CHANGES) {
             let count_lines = || nft(&format!("list {object}")).map(|text| text.lines().count());
             let intact = count_lines()?;
 
             nft(&ban(number))?;
             nft(change)?;
-            lab.wait_until(&format!("the repair after `{change}`"), PATIENCE, || {
+            let took = lab.wait_until(&format!("the repair after `{change}`"), PATIENCE, || {
                 Ok(count_lines()? == intact)
             })?;
+            ensure_on_time!(
+                took < Duration::from_secs(5),
+                "`{change}` took {took:?} to repair"
+            );
         }
-
-        let took = started_at.elapsed();
-        ensure_on_time!(took < Duration::from_secs(20), "the repairs took {took:?}");
         Ok(())
     })
 }

@@ -7,9 +7,7 @@ use anyhow::{Result, ensure};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{Direction, Host, Lab, Plan, TrafficClass, ensure_on_time, known_phrase};
 
-use super::{
-    LEASE, PATIENCE, SCALED_TIMING, clients, open_sessions, plan, wait_for_takeover, wait_served_by,
-};
+use super::{LEASE, PATIENCE, SCALED_TIMING, clients, open_sessions, plan, wait_served_by};
 
 /// An agent that has run for this long no longer counts as killed at its start.
 const SHORT_RUN: Duration = Duration::from_secs(3);
@@ -102,13 +100,16 @@ fn connections_survive_the_wait() -> Result<()> {
         lab.wait_settled()?;
         let (mut sessions, _on_h2) = open_sessions(&lab)?;
 
+        let acquired_by_h2 =
+            || anyhow::Ok(lab.host(2).status()?["counters"]["slices_acquired"].as_u64());
+        let acquired_before = acquired_by_h2()?;
+
         let crashing = lab.host(1);
         lab.wait_until("a delayed start", PATIENCE, || {
             replace_agent_without_waiting(crashing)?;
             Ok(count_waits(crashing) > 0)
         })?;
         let killed_at = Instant::now();
-        wait_for_takeover(&lab)?;
 
         // Spread the segments, so that some arrive just after `reset_after`.
         let send_at = |index: usize| RESET_AFTER + Duration::from_millis(20) * index as u32;
@@ -120,6 +121,11 @@ fn connections_survive_the_wait() -> Result<()> {
             let echo = session.expect_echo();
             ensure_on_time!(echo.is_ok(), "h1 was not back in time: {echo:?}");
         }
+
+        ensure_on_time!(
+            acquired_by_h2()? > acquired_before,
+            "h2 did not take over during the wait"
+        );
         Ok(())
     })
 }

@@ -52,6 +52,8 @@ pub(super) struct State {
     repairs: u64,
     /// From when on any commit of another program leads to a comparison of the rules.
     comparison_due: Time,
+    /// Whether a commit may have touched our tables since the last complete comparison.
+    must_compare: bool,
     /// The generation of the ruleset when [`Shared::has_foreign_commit`] was last set.
     reported_generation: Option<u32>,
     /// Whether the first installation took so long that updates must not have real-time priority.
@@ -137,6 +139,7 @@ impl State {
             refused: None,
             repairs: 0,
             comparison_due: Time::default(),
+            must_compare: false,
             reported_generation: None,
             is_slow: priority::is_near_cpu_limit(),
             has_watch_failed: false,

@@ -4,7 +4,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use onemac_core::time::Time;
 use onemac_rules::model::Ruleset;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{DesiredState, ruleset};
@@ -35,14 +34,12 @@ impl State {
         if !self.rules.needs_verification().unwrap_or(true) {
             return;
         }
-        if may_have_changed {
-            self.comparison_due = Time::default();
-        }
+        self.must_compare |= may_have_changed;
 
         self.report_foreign_commit();
         if self.rules.rules_missing().unwrap_or(false) {
             self.restore_missing_rules();
-        } else if clock::now() >= self.comparison_due {
+        } else if self.must_compare || clock::now() >= self.comparison_due {
             self.restore_changed_rules();
         }
     }
@@ -63,7 +60,7 @@ impl State {
     /// Like [`Self::check`], but puts off no comparison, and also notices chains that the kernel has
     /// deleted together with their interface.
     pub(super) fn check_with_interfaces(&mut self) {
-        self.comparison_due = Time::default();
+        self.must_compare = true;
         self.check();
 
         if self.refused.is_some() {
@@ -117,9 +114,12 @@ impl State {
     }
 
     fn restore_changed_rules(&mut self) {
-        match self.rules.verify(&ruleset(&self.wanted)) {
+        let outcome = self.rules.verify(&ruleset(&self.wanted));
+        self.comparison_due = clock::now() + COMPARISON_INTERVAL;
+
+        match outcome {
             Ok(differences) => {
-                self.comparison_due = clock::now() + COMPARISON_INTERVAL;
+                self.must_compare = false;
                 if let Some(difference) = differences.first() {
                     self.report_repair(format!(
                         "another program changed onemac's nftables rules ({difference}); the \
