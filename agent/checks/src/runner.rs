@@ -106,6 +106,8 @@ pub struct Outcome {
     pub service: String,
     /// The [`Job::index`] of the check.
     pub index: usize,
+    /// The job as it was when the attempt began. It may have been replaced since.
+    pub job: Arc<Job>,
     /// On failure, a short message that explains why the attempt failed.
     pub result: Result<(), String>,
     /// When the attempt finished.
@@ -218,9 +220,10 @@ impl SharedResources {
     /// Repeats one check until the result queue is closed, measuring the interval from start to
     /// start. A result that does not fit in the queue is dropped and counted in `lost`.
     async fn run_job(self, job: Job, mut random: Rng) {
+        let job = Arc::new(job);
         let interval = job.check.interval;
-        let mut watch = Watch::new(job.clone(), Arc::clone(&self.watch_sockets));
-        let mut checker = Checker::new(job.check.kind, job.target);
+        let mut watch = Watch::new(Job::clone(&job), Arc::clone(&self.watch_sockets));
+        let mut checker = Checker::new(job.check.kind.clone(), job.target.clone());
         let permits = match checker.sockets() {
             0 => PERMITS_PER_COMMAND,
             sockets => sockets.min(SOCKETS),
@@ -247,6 +250,7 @@ impl SharedResources {
             let outcome = Outcome {
                 service: job.service.clone(),
                 index: job.index,
+                job: Arc::clone(&job),
                 result: result.map_err(|failure| failure.to_string()),
                 at: (self.clock)(),
                 percentage: checker.percentage(),

@@ -146,6 +146,11 @@ impl Roles {
         self.current.get(service).map(|(role, _)| *role)
     }
 
+    /// Returns whether this host may only have inherited its slices of a service.
+    pub fn is_undecided(&self, service: &str) -> bool {
+        self.undecided.contains(service)
+    }
+
     /// Updates the roles from the agent's state. `is_link_up` is the state of the service
     /// interface.
     pub fn update(&mut self, agent: &Agent, is_link_up: bool) -> Vec<Transition> {

@@ -15,6 +15,7 @@ use core::time::Duration;
 use super::{Node, Phase};
 use crate::service::Mode;
 use crate::time::Time;
+use crate::unhealthy::Unhealthy;
 use crate::view::Cluster;
 
 /// The services that will be unchecked after a switch of configs, each with the time within which
@@ -100,10 +101,18 @@ impl Node {
     }
 
     /// Returns whether this host keeps a slice whose new owner is not ready, because that host may
-    /// be waiting for its checks.
+    /// be waiting for its checks. If they fail too, this host may have to serve as the last resort.
     pub(super) fn awaits_checks_of_peers(&self, service: &str) -> bool {
-        self.reloads.results_due.contains_key(service)
-            && !self.health_failures.contains_key(service)
+        let has_last_resort = self
+            .cluster
+            .service(service)
+            .is_some_and(|service| service.serve_when_all_unhealthy);
+        let may_serve = match self.health_failures.get(service) {
+            Some(why) => has_last_resort && !matches!(why, Unhealthy::Standby(_)),
+            None => true,
+        };
+
+        may_serve && self.reloads.results_due.contains_key(service)
     }
 
     /// Ends the waits that are over. Call this before every report, because a report that lets a

@@ -497,7 +497,8 @@ impl Agent {
         let mut claims = None;
         let inputs = self.healths.follow_roles(now, |service| {
             let claims = claims.get_or_insert_with(|| self.node.own_claims());
-            holds(claims, service) || self.node.is_reclaiming(service)
+            let has_role = holds(claims, service) && !self.roles.is_undecided(service);
+            has_role || self.node.is_reclaiming(service)
         });
         self.handle_all(now, inputs);
 

@@ -95,6 +95,11 @@ impl CheckState {
         }
     }
 
+    /// Whether the check has run, as opposed to being assumed to pass.
+    pub(super) fn has_result(&self) -> bool {
+        self.has_passed || !self.health.is_healthy()
+    }
+
     pub(super) fn is_awaited(&self) -> bool {
         self.is_awaited
     }

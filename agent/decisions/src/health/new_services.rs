@@ -22,8 +22,8 @@ const START_ALLOWANCE: Duration = Duration::from_secs(5);
 
 /// Returns the services that must wait for a first result after a reload from `before` to `after`.
 ///
-/// Services that are linked by `follows` run on the same host, so they wait for each other. But a
-/// service that is already being served does not wait for a new follower.
+/// Services that are linked by `follows` run on the same host, so they wait for each other. A host
+/// keeps the slices that it has meanwhile.
 pub(crate) fn expected_checks(before: &ClusterConfig, after: &ClusterConfig) -> ExpectedChecks {
     let mut expected = ExpectedChecks::new();
     for checked in &after.services {
@@ -32,13 +32,8 @@ pub(crate) fn expected_checks(before: &ClusterConfig, after: &ClusterConfig) -> 
         };
 
         for service in linked_services(after, &checked.name) {
-            let must_wait = service.name == checked.name
-                || checked.follows.is_none()
-                || is_new(before, service);
-            if must_wait {
-                let longest = expected.entry(service.name.clone()).or_default();
-                *longest = limit.max(*longest);
-            }
+            let longest = expected.entry(service.name.clone()).or_default();
+            *longest = limit.max(*longest);
         }
     }
     expected
@@ -119,7 +114,9 @@ impl HealthTracker {
 
         before.services.iter().find_map(|service| {
             let mut states = self.checked.get(&service.name)?.iter();
-            states.find(|state| Probe::new(before, service, &state.check) == *probe)
+            states.find(|state| {
+                state.has_result() && Probe::new(before, service, &state.check) == *probe
+            })
         })
     }
 }
@@ -268,11 +265,11 @@ mod tests {
     }
 
     #[test]
-    fn followers_wait_for_a_new_leader_but_no_served_leader_for_a_follower() {
+    fn linked_services_wait_for_each_other() {
         let follower = "{ name: backup, ports: [2], follows: db, check: { type: tcp } }";
         let both = format!("{DATABASE}, {follower}");
         for (before, expected) in [
-            (DATABASE, &["backup"][..]),
+            (DATABASE, &["backup", "db"][..]),
             (
                 "{ name: backup, ports: [2], mode: single }",
                 &["backup", "db"],

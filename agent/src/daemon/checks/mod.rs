@@ -135,7 +135,7 @@ impl Checks {
     pub async fn next_measurement(&mut self) -> Result<Measurement> {
         let outcomes = self.thread.as_mut().map(|(_, outcomes)| outcomes);
         tokio::select! {
-            outcome = receive(outcomes) => match outcome {
+            outcome = next_current_outcome(outcomes, &self.jobs) => match outcome {
                 Some(outcome) if outcome.index == LOAD_COMMAND => {
                     Ok(Measurement::LoadCommand(outcome))
                 }
@@ -151,6 +151,19 @@ impl Checks {
         self.thread
             .as_ref()
             .map_or(0, |(runner, _)| runner.dropped_results())
+    }
+}
+
+/// Skips the results of checks that a reload has replaced. They say nothing about the new ones.
+async fn next_current_outcome(
+    mut outcomes: Option<&mut Receiver<Outcome>>,
+    jobs: &[ConfiguredJob],
+) -> Option<Outcome> {
+    loop {
+        let outcome = receive(outcomes.as_deref_mut()).await?;
+        if jobs.iter().any(|configured| configured.job == *outcome.job) {
+            return Some(outcome);
+        }
     }
 }
 
@@ -188,4 +201,39 @@ fn load_command(config: &ClusterConfig, service: &Service, base: &Path) -> Optio
         },
         watched: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(check: &str) -> Job {
+        let text = format!(
+            "{{ cluster: c, secret_file: s, vips: [192.0.2.53], \
+             hosts: [{{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}], \
+             services: [{{ name: db, ports: [1], check: {check} }}] }}"
+        );
+        let config = onemac_config::parse("", &text).unwrap();
+        Job::for_service(&config, &config.services[0], Path::new("/")).remove(0)
+    }
+
+    #[tokio::test]
+    async fn result_of_a_replaced_check_is_skipped() {
+        let old = job("{ type: exec, command: [/bin/true] }");
+        let new = job("{ type: exec, command: [/bin/false] }");
+        let (runner, mut outcomes) = Runner::start(vec![old], 1, clock::now).unwrap();
+        while outcomes.is_empty() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+
+        runner.replace(vec![new.clone()]);
+        let jobs = [ConfiguredJob {
+            job: new,
+            is_running: true,
+        }];
+        let outcome = next_current_outcome(Some(&mut outcomes), &jobs)
+            .await
+            .unwrap();
+        assert_eq!(*outcome.job, jobs[0].job);
+    }
 }

@@ -36,9 +36,11 @@ impl Driver {
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
 
+        // The next agent would not know that a new service is waiting for its checks.
+        let is_settled =
+            self.agent.is_settled() && self.agent.unchecked_services().next().is_none();
         let restart = &mut self.requests.restart;
-        if !self.activation.is_installing() && restart.is_due(clock::now(), self.agent.is_settled())
-        {
+        if !self.activation.is_installing() && restart.is_due(clock::now(), is_settled) {
             self.restart().await;
         }
     }

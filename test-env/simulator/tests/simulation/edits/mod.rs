@@ -107,7 +107,8 @@ fn check_edit(edit: Edit) {
         }
 
         assert_eq!(run.early_gain, None, "clients before a result: {case:?}");
-        if case.failing.is_empty() {
+        let is_last_resort = case.failing.len() == case.hosts && !case.has_role_check;
+        if case.failing.is_empty() || is_last_resort {
             assert_eq!(run.outage_at_ms, None, "unserved clients: {case:?}");
         }
     }
