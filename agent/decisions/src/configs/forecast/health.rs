@@ -38,6 +38,8 @@ pub(super) struct HealthForecast<'a> {
     /// The requirements of each service of the active config.
     before: BTreeMap<&'a str, Requirements<'a>>,
     after: Vec<(&'a Service, Requirements<'a>)>,
+    /// The services whose real servers will be judged in another way.
+    changed_pools: BTreeSet<&'a str>,
 }
 
 /// The health of one host under the new config.
@@ -65,6 +67,7 @@ impl<'a> HealthForecast<'a> {
             after: after
                 .map(|service| (service, requirements(new, service)))
                 .collect(),
+            changed_pools: changed_pools(active, new),
         }
     }
 
@@ -94,6 +97,10 @@ impl<'a> HealthForecast<'a> {
         needs: &Requirements<'a>,
         failures: &'f Failures,
     ) -> Outcome<'f> {
+        if self.changed_pools.contains(service.name.as_str()) {
+            return Outcome::Unknown;
+        }
+
         let is_unchanged = self.before.get(service.name.as_str()) == Some(needs);
         match failures.get(&service.name) {
             Some(Unhealthy::PreemptDelay) if service.preempt_delay.is_none() => {}
@@ -128,6 +135,41 @@ impl<'a> HealthForecast<'a> {
             Outcome::Unknown
         }
     }
+}
+
+fn changed_pools<'a>(active: &ClusterConfig, new: &'a ClusterConfig) -> BTreeSet<&'a str> {
+    let has_changed = |service: &&Service| {
+        let old = active.service(&service.name).and_then(pool_health_settings);
+        old.zip(pool_health_settings(service))
+            .is_some_and(|(old, new)| old != new)
+    };
+    let changed = new.services.iter().filter(has_changed);
+    changed.map(|service| service.name.as_str()).collect()
+}
+
+/// Returns the settings that decide whether a director has enough healthy real servers.
+fn pool_health_settings(service: &Service) -> Option<impl PartialEq> {
+    let backends = service.backends.as_ref()?;
+    let servers: Vec<_> = backends
+        .servers
+        .iter()
+        .map(|server| {
+            (
+                server.address,
+                server.port,
+                &server.check,
+                server.weight == 0,
+            )
+        })
+        .collect();
+
+    Some((
+        &service.check,
+        &backends.check,
+        &backends.quorum,
+        &backends.sorry,
+        servers,
+    ))
 }
 
 fn requirements<'a>(config: &ClusterConfig, service: &'a Service) -> Requirements<'a> {

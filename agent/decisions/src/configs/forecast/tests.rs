@@ -98,6 +98,21 @@ fn new_check_is_named_as_a_doubt() {
 }
 
 #[test]
+fn changed_check_of_real_servers_is_named_as_a_doubt() {
+    let director = |check: &str| {
+        let pool =
+            format!("{{ method: direct, check: {check}, servers: [{{ address: 192.0.2.21 }}] }}");
+        database("db", &format!("preempt: true, backends: {pool}"))
+    };
+    let running = with_failure_on_h1("no real server is healthy".into());
+    let before = director("{ type: http }");
+
+    assert_eq!(describe(&running, &before, &before), [""; 0]);
+    let lines = describe(&running, &before, &director("{ type: tcp }"));
+    assert!(lines.concat().contains("has not run yet"), "{lines:?}");
+}
+
+#[test]
 fn removed_preempt_delay_moves_the_service_at_once() {
     let running = with_failure_on_h1(Unhealthy::PreemptDelay);
     let before = database("db", "preempt: true, preempt_delay: 1m");
