@@ -45,11 +45,12 @@ impl Plan {
 
         // A preferred host would win the service when it moves, or at any time with `preempt`.
         let preferred_would_win = service.preempt || !is_target_active;
+        let is_active_known = status.hosts.iter().any(|host| is_active(host, name));
         let mut in_the_way = Vec::new();
         for host in &status.hosts {
             let could_serve = host.alive && host.name != *target && !host.drained.contains(name);
             let would_win = preferred_would_win && preferred.contains(&host.name);
-            let may_be_active = is_active(host, name) || (host.unheard && !is_target_active);
+            let may_be_active = is_active(host, name) || (host.unheard && !is_active_known);
             if could_serve && (may_be_active || would_win) {
                 in_the_way.push(host);
             }
@@ -177,8 +178,8 @@ mod tests {
     use super::*;
     use crate::control::messages::example;
 
-    /// Plans a switchover of `dns` among the hosts a, b and c, of which b is active.
-    fn plan(keys: &str, target: &str, change: impl Fn(&mut Host)) -> Result<Plan> {
+    /// Returns a cluster with the service `dns` and the hosts a, b and c, of which b is active.
+    fn cluster(keys: &str) -> (ClusterConfig, Status) {
         let host =
             |(n, name)| format!("{{ name: {name}, gossip: '192.0.2.1{n}:7946', interface: eth0 }}");
         let hosts = [(1, "a"), (2, "b"), (3, "c")].map(host).join(", ");
@@ -192,24 +193,28 @@ mod tests {
             name: "c".into(),
             ..status.hosts[0].clone()
         });
+        (onemac_config::parse("", &text).unwrap(), status)
+    }
+
+    /// Plans a switchover in that cluster, after a change to c.
+    fn plan(keys: &str, target: &str, change: impl Fn(&mut Host)) -> Result<Plan> {
+        let (config, mut status) = cluster(keys);
         change(&mut status.hosts[2]);
-        Plan::new(
-            &onemac_config::parse("", &text).unwrap(),
-            &status,
-            target,
-            None,
-        )
+        Plan::new(&config, &status, target, None)
     }
 
     #[test]
-    fn drains_an_unheard_host_because_it_may_be_active() {
-        let drain = |target| {
-            plan("mode: single", target, |c| c.unheard = true)
-                .unwrap()
-                .drain
+    fn drains_an_unheard_host_only_if_it_may_be_active() {
+        let drain = |is_b_active: bool| {
+            let (config, mut status) = cluster("mode: single");
+            status.hosts[2].unheard = true;
+            if !is_b_active {
+                status.hosts[1].slices.clear();
+            }
+            Plan::new(&config, &status, "a", None).unwrap().drain
         };
-        assert_eq!(drain("a"), ["c", "b"]);
-        assert!(drain("b").is_empty(), "the target is already active");
+        assert_eq!(drain(true), ["b"]);
+        assert_eq!(drain(false), ["c"]);
     }
 
     #[test]
