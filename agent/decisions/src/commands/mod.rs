@@ -34,7 +34,6 @@ pub enum AdminCommand {
         /// Weight from 0 to 100.
         weight: u8,
     },
-    // Hosts with protocol version 7 do not support the variants below.
     /// Replace the config file with this text and reload it.
     Apply {
         /// The contents of the config file.
@@ -50,7 +49,6 @@ pub enum AdminCommand {
         #[serde(rename = "definition")]
         config: String,
     },
-    // Hosts with protocol version 9 or older do not support the variants below.
     /// Like `Drain`, but the drain also outlasts a reboot.
     #[serde(rename = "persistent_drain")]
     PersistentDrain {

@@ -71,7 +71,7 @@ fn remarks(service: &Service) -> Vec<String> {
     let hosts = service.uncounted.join(", ");
     if !hosts.is_empty() {
         lines.push(format!(
-            "  {name}: the totals exclude {hosts} (older release, or the agent has just started)\n"
+            "  {name}: the totals exclude {hosts} (the agent has just started)\n"
         ));
     }
 
