@@ -15,7 +15,7 @@ use crate::configs::Configs;
 use crate::core_config::{self, find_host, unknown_host_message};
 use crate::refusal::Refusal;
 
-/// An operator command for one host.
+/// An operator command for one host. It is sent to peers, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AdminCommand {
