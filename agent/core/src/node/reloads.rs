@@ -63,23 +63,32 @@ impl Node {
     /// Prepares for a switch to `next`. Call this while the slices are still those of the old
     /// config.
     pub(super) fn begin_reload(&mut self, next: &Cluster) {
-        let reloads = &mut self.reloads;
-        for (service, limit) in core::mem::take(&mut reloads.expected_checks) {
-            reloads.unchecked.insert(service.clone());
-            reloads.results_due.insert(service, self.last_step + limit);
+        for (service, limit) in core::mem::take(&mut self.reloads.expected_checks) {
+            // An active host must be able to reclaim a service that also gains ports.
+            let is_active = is_single(&self.cluster, &service) && self.accepts_slices_of(&service);
+            if !is_active {
+                self.reloads.unchecked.insert(service.clone());
+            }
+            self.reloads
+                .results_due
+                .insert(service, self.last_step + limit);
         }
-        reloads
+        self.reloads
             .unchecked
             .retain(|service| next.service(service).is_some());
 
         // Those that keep their slices are dropped again at the end of this step.
         for service in self.cluster.service_names() {
-            let held = self.handover.held.get(service);
-            if held.is_some_and(|held| !held.accepted.is_empty()) {
-                reloads.reclaiming.insert(service.clone());
+            if self.accepts_slices_of(service) {
+                self.reloads.reclaiming.insert(service.clone());
             }
         }
-        reloads.reclaiming.retain(|name| is_single(next, name));
+        self.reloads.reclaiming.retain(|name| is_single(next, name));
+    }
+
+    fn accepts_slices_of(&self, service: &str) -> bool {
+        let held = self.handover.held.get(service);
+        held.is_some_and(|held| !held.accepted.is_empty())
     }
 
     /// Returns whether this host holds a service that now has `preempt`, `follows` or another mode.
@@ -130,10 +139,7 @@ impl Node {
     /// While this host is serving, a peer that hears it acquires slices only under a view for which
     /// this host has voted. A lease that ends also ends the phase.
     fn may_still_reclaim(&self, service: &str) -> bool {
-        let held = self.handover.held.get(service);
-        let has_slices = held.is_some_and(|held| !held.accepted.is_empty());
-
-        !has_slices
+        !self.accepts_slices_of(service)
             && self.phase == Phase::Serving
             && self.eligible_hosts(service) == [self.me.as_str()]
             && !self.is_claimed_by_others(service)

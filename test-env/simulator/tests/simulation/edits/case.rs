@@ -218,6 +218,12 @@ impl Case {
         if self.has_follower && self.source().is_some() {
             services.push(format!("name: {FOLLOWER}, ports: [9000], follows: {NEW}"));
         }
+        if self.has_follower && self.edit == Edit::AddPort && self.failing.is_empty() {
+            let check = "check: { type: tcp, interval: 200ms, timeout: 3s }";
+            services.push(format!(
+                "name: {FOLLOWER}, ports: [9000], follows: db, {check}"
+            ));
+        }
         self.parse(&services)
     }
 
