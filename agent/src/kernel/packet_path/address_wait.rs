@@ -1,4 +1,4 @@
-//! Keeps a host out of service if its link returns before its addresses, as it does with DHCP,
+//! Keeps a host out of service if its link returns before its address, as it does with DHCP,
 //! NetworkManager or systemd-networkd. It would otherwise take clients that it cannot reply to.
 
 use std::time::Duration;

@@ -183,14 +183,13 @@ impl Kernel {
 }
 
 impl PacketPath {
-    /// Whether the service interface has a carrier, and is not waiting for its addresses to return.
+    /// Whether the service interface has a carrier, and is not waiting for its IPv4 address to
+    /// return. The kernel itself removes IPv6 addresses in a flap, so they may never return.
     fn has_usable_link(&mut self) -> bool {
-        let had_address = self.source_seen_at.is_some();
-        let lacks_address = || {
-            let is_link_local =
-                |address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
-            had_address && addresses::list(Some(&self.service.name)).all(is_link_local)
-        };
+        let has_ipv4_vip = self.wanted.vips.iter().any(IpAddr::is_ipv4);
+        let needs_address = has_ipv4_vip && self.source_seen_at.is_some();
+        let lacks_address =
+            || needs_address && !addresses::list(Some(&self.service.name)).any(|own| own.is_ipv4());
 
         self.address_wait
             .update(clock::now(), self.service.carrier, lacks_address)

@@ -1,10 +1,10 @@
-//! Tests a host whose network manager restores its addresses only after the link has returned.
+//! Tests a host whose network manager restores its IPv4 address only after the link has returned.
 
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan, has_warning};
+use onemac_test_env::{Lab, Plan, addr, has_warning};
 
 use super::PATIENCE;
 
@@ -22,7 +22,8 @@ fn host_takes_no_clients_until_its_address_is_back() -> Result<()> {
     lab.wait_until("the failover", PATIENCE, || {
         Ok(has_warning(&peer.status()?, "host-down"))
     })?;
-    host.netns().ip("address flush dev eth0 scope global")?;
+    host.netns()
+        .run("ip", &["-4", "address", "flush", "dev", "eth0"])?;
     let before = acquired()?;
 
     host.set_cable(true)?;
@@ -32,11 +33,10 @@ fn host_takes_no_clients_until_its_address_is_back() -> Result<()> {
         "h1 has taken clients without an address"
     );
 
-    let (v4, v6) = (host.v4(), host.v6());
+    let (own, router) = (host.v4(), addr::ROUTER4);
     host.netns().ip(&format!(
-        "address add {v4}/24 dev eth0\naddress add {v6}/64 dev eth0 nodad"
+        "address add {own}/24 dev eth0\nroute add default via {router}"
     ))?;
-    host.restore_routes_via("eth0")?;
     lab.wait_until("h1 to serve again", PATIENCE, || Ok(acquired()? > before))
         .map(drop)
 }
