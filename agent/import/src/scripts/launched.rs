@@ -55,9 +55,12 @@ pub(super) fn changes_user(words: &[&str]) -> bool {
     let user = match base_name(program) {
         "sudo" => user_option(arguments),
         "su" | "runuser" => user_option(arguments).or_else(|| user_operand(arguments)),
+        "setpriv" => arguments
+            .iter()
+            .find_map(|word| word.strip_prefix("--reuid=")),
         _ => None,
     };
-    user.is_some_and(|user| user != "root")
+    user.is_some_and(|user| !["root", "0"].contains(&user))
 }
 
 /// Returns the value of `-u` or `--user` among the leading options.
@@ -180,6 +183,7 @@ mod tests {
         for code in [
             "/etc/init.d/nginx stop",
             "nginx -s reload",
+            "systemctl disable --now nginx",
             "cp a /etc/nginx",
             "echo start nginx",
         ] {
@@ -189,7 +193,8 @@ mod tests {
 
     #[test]
     fn stops_at_a_change_of_user() {
-        let commands: [&[&str]; 4] = [
+        let commands: [&[&str]; 5] = [
+            &["setpriv", "--reuid=postgres", "/s"],
             &["su", "postgres", "-c", "/s"],
             &["runuser", "-u", "postgres", "/s"],
             &["sudo", "-Hu", "postgres", "/s"],

@@ -115,7 +115,9 @@ impl Analysis {
     /// container.
     #[must_use]
     pub fn starts(&self, name: &str) -> bool {
-        const OTHER_ACTIONS: [&str; 6] = ["stop", "quit", "reload", "reopen", "status", "-t"];
+        const OTHER_ACTIONS: [&str; 8] = [
+            "stop", "disable", "mask", "quit", "reload", "reopen", "status", "-t",
+        ];
         const STARTS: [&str; 4] = ["start", "restart", "reload-or-restart", "--now"];
         let is_it = |word: &&str| {
             let unit = base_name(word).trim_end_matches(".service");
