@@ -91,16 +91,24 @@ impl Node {
         held.is_some_and(|held| !held.accepted.is_empty())
     }
 
-    /// Returns whether this host holds a service that now has `preempt`, `follows` or another mode.
-    /// If a later reload undid that change, the hold would take the service from its active host.
+    /// Returns whether this host holds a service that now has `preempt`, `follows` or another mode,
+    /// and is not its active host. If a later reload undid that change, the hold would take the
+    /// service from the host that is.
     pub fn has_obsolete_holds(&self) -> bool {
-        self.holds
-            .iter()
-            .any(|name| !can_be_held(&self.cluster, name))
+        self.holds.iter().any(|name| self.is_hold_obsolete(name))
+    }
+
+    fn is_hold_obsolete(&self, service: &str) -> bool {
+        let is_active = self.is_reclaiming(service)
+            || (is_single(&self.cluster, service) && self.accepts_slices_of(service));
+        !is_active && !can_be_held(&self.cluster, service)
     }
 
     pub(super) fn drop_obsolete_holds(&mut self) {
-        self.holds.retain(|name| can_be_held(&self.cluster, name));
+        let mut holds = core::mem::take(&mut self.holds);
+        holds.retain(|name| !self.is_hold_obsolete(name));
+        self.holds = holds;
+
         self.agreement.stale = true;
         self.outbox.queue_broadcast();
     }

@@ -51,6 +51,25 @@ fn removing_preempt_does_not_return_a_service_to_a_former_holder() {
     }
 }
 
+#[test]
+fn active_host_keeps_its_hold_while_the_service_has_preempt() {
+    let mut site = Site::start(1);
+    for mode in ["mode: single", "mode: single, preempt: true"] {
+        site.set_database_mode(mode);
+    }
+
+    let mut file = ClusterConfig::clone(site.first().configs.active());
+    let database = file.services.iter_mut().find(|it| it.name == "db").unwrap();
+    database.preempt = false;
+    database.hosts = Vec::from_iter([1, 0].map(|host| onemac_config::ServiceHost {
+        name: name(host),
+        weight: None,
+    }));
+    site.reload_all(&file);
+
+    assert_eq!(active_host(&site.roles()["db"]), Some(name(0)));
+}
+
 /// A service in the config file.
 #[derive(Clone)]
 struct Entry {

@@ -107,6 +107,14 @@ fn check_edit(edit: Edit) {
         }
 
         assert_eq!(run.early_gain, None, "clients before a result: {case:?}");
+        if edit == Edit::AddPort && case.failing.is_empty() {
+            // The active host waits for the other hosts, but not for a follower's slow check.
+            assert!(
+                run.database_outage_ms < case::MAX_RESULT_DELAY_MS / 2,
+                "{case:?}"
+            );
+        }
+
         let is_last_resort = case.failing.len() == case.hosts && !case.has_role_check;
         if case.failing.is_empty() || is_last_resort {
             assert_eq!(run.outage_at_ms, None, "unserved clients: {case:?}");

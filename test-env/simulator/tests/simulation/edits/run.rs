@@ -31,6 +31,8 @@ pub struct Run<'a> {
     pub early_gain: Option<usize>,
     /// When a slice of the new service was first unserved.
     pub outage_at_ms: Option<u64>,
+    /// For how long a slice of `db` has been unserved.
+    pub database_outage_ms: u64,
 }
 
 /// A change of role.
@@ -64,6 +66,7 @@ impl<'a> Run<'a> {
                 run.report_results(host, ms);
             }
             run.observe_clients(ms);
+            run.observe_database();
         }
         run
     }
@@ -109,6 +112,7 @@ impl<'a> Run<'a> {
             hooks: Vec::new(),
             early_gain: None,
             outage_at_ms: None,
+            database_outage_ms: 0,
         };
         for ms in (0..2 * SETTLING_MS).step_by(STEP_MS as usize) {
             run.advance();
@@ -173,6 +177,14 @@ impl<'a> Run<'a> {
         let served = self.world.slices_served_by(|_| true);
         if !slices.minus(&served).is_empty() {
             self.outage_at_ms.get_or_insert(ms);
+        }
+    }
+
+    fn observe_database(&mut self) {
+        let slices = self.world.config.slices_where(|service| service == "db");
+        let served = self.world.slices_served_by(|_| true);
+        if !slices.minus(&served).is_empty() {
+            self.database_outage_ms += STEP_MS;
         }
     }
 
