@@ -1,6 +1,7 @@
 //! Tests what an operator sees of a peer that has been silent since the local agent was restarted.
 
 use std::fs;
+use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -8,14 +9,15 @@ use onemac_test_env::{Lab, Plan};
 use serde_json::json;
 
 const PATIENCE: Duration = Duration::from_secs(30);
+/// The restart and the commands after it have the second half, which is ample on a busy machine.
+const LEASE: Duration = Duration::from_secs(20);
 const SERVICE_OF_H2: &str = "services: [{ name: db, ports: [5432], mode: single, hosts: [h2, h1], \
                              preempt: true }]\n";
 
 #[test]
 #[ignore = "needs root"]
 fn paused_peer_is_neither_an_old_release_nor_an_outage_after_a_restart() -> Result<()> {
-    // The lease outlasts all commands, even on a busy machine.
-    let mut plan = Plan::hosts(2).lease("10s");
+    let mut plan = Plan::hosts(2).lease(&format!("{}s", LEASE.as_secs()));
     plan.config.more += SERVICE_OF_H2;
     let lab = Lab::start(&plan)?;
     let (restarted, paused) = (lab.host(1), lab.host(2));
@@ -25,6 +27,9 @@ fn paused_peer_is_neither_an_old_release_nor_an_outage_after_a_restart() -> Resu
     let file = lab.dir().join("new.yaml");
     fs::write(&file, lab.config().to_string())?;
     let (status, text, preview) = paused.with_agent_paused(|| {
+        // A restart follows a lease renewal, and there is none until the peer has been silent for
+        // half a lease. The command would not wait that long.
+        sleep(LEASE / 2);
         let restart = restarted.onemac(&["restart"])?;
         ensure!(restart.code == 0, "{restart:?}");
 
