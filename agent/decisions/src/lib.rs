@@ -24,6 +24,7 @@ pub mod commands;
 pub mod comparison;
 pub mod configs;
 pub mod core_config;
+pub mod defect;
 pub mod delivery;
 pub mod exchange;
 pub mod frames;

@@ -13,7 +13,19 @@ use onemac_core::report::{Claims, HostState, ReceivedReport, Stamp};
 use onemac_core::slices::SliceSet;
 use onemac_core::unhealthy::Unhealthy;
 
-use crate::agent::Agent;
+use crate::health::HealthTracker;
+
+/// What the roles follow from.
+#[derive(Clone, Copy)]
+pub(crate) struct LocalState<'a> {
+    pub node: &'a Node,
+    pub config: &'a ClusterConfig,
+    pub name: &'a str,
+    pub healths: &'a HealthTracker,
+    pub split_brains: &'a SplitBrains,
+    /// The state of the service interface.
+    pub is_link_up: bool,
+}
 
 /// This host has taken on a role, a reload has added hooks for its current role, or a split brain
 /// has ended.
@@ -151,23 +163,22 @@ impl Roles {
         self.undecided.contains(service)
     }
 
-    /// Updates the roles from the agent's state. `is_link_up` is the state of the service
-    /// interface.
-    pub fn update(&mut self, agent: &Agent, is_link_up: bool) -> Vec<Transition> {
-        let config = agent.configs().active();
-        let claims = LazyCell::new(|| agent.own_claims());
+    /// Updates the roles from the agent's state.
+    pub fn update(&mut self, local: LocalState) -> Vec<Transition> {
+        let LocalState { node, config, .. } = local;
+        let claims = LazyCell::new(|| node.own_claims());
         // A joining host has no lease, although it claims its old slices until its kernel has
         // dropped them.
         // A host that has left keeps the claims that it could not hand over, and in relay mode its
         // agent keeps running.
-        let is_member = !matches!(agent.state(), HostState::Joining | HostState::Left);
+        let is_member = !matches!(node.state(), HostState::Joining | HostState::Left);
         let serves = |service: &str| holds(&claims, service) && is_member;
         let has_all_slices = |service: &str| holds_all(&claims, config, service);
 
         let is_chosen = |service: &str| {
             has_all_slices(service)
-                && !agent.is_unchecked(service)
-                && is_only_active_host(agent, service)
+                && !node.is_unchecked(service)
+                && is_only_active_host(local, service)
         };
         self.undecided
             .retain(|service| serves(service) && !is_chosen(service));
@@ -178,17 +189,17 @@ impl Roles {
             let may_be_active = || before == Some(Role::Active) || has_all_slices(&service.name);
 
             // New hooks wait too, because the service's addresses are gone with its slices.
-            if agent.is_reclaiming(&service.name) {
+            if node.is_reclaiming(&service.name) {
                 return None;
             }
 
             let role = if serves(&service.name) && may_be_active() {
                 Role::Active
-            } else if matches!(agent.state(), HostState::Leaving | HostState::Left) {
+            } else if matches!(node.state(), HostState::Leaving | HostState::Left) {
                 Role::Stopped
-            } else if has_health_fault(agent, service, before)
-                || !is_link_up
-                || agent.has_delivery_failure()
+            } else if has_health_fault(local, service, before)
+                || !local.is_link_up
+                || node.has_delivery_failure()
             {
                 Role::Fault
             } else {
@@ -197,21 +208,21 @@ impl Roles {
             Some(role)
         });
 
-        transitions.extend(self.finish_split_brains(agent));
+        transitions.extend(self.finish_split_brains(local));
         transitions
     }
 
     /// Runs the `active` hooks again once the other active host has stepped down, because its hooks
     /// may have undone ours.
-    fn finish_split_brains(&mut self, agent: &Agent) -> Vec<Transition> {
+    fn finish_split_brains(&mut self, local: LocalState) -> Vec<Transition> {
         let mut transitions = Vec::new();
-        for (service, count) in &agent.split_brains.counts {
+        for (service, count) in &local.split_brains.counts {
             if self.split_brains.get(service) == Some(count) {
                 continue;
             }
 
             if let Some((Role::Active, hooks)) = self.current.get(service) {
-                if agent.is_reclaiming(service) || !is_only_active_host(agent, service) {
+                if local.node.is_reclaiming(service) || !is_only_active_host(local, service) {
                     continue;
                 }
                 transitions.push(Transition {
@@ -322,23 +333,22 @@ pub(crate) fn single_services(config: &ClusterConfig) -> BTreeSet<String> {
 }
 
 /// Returns whether this host claims all slices of a service, and its table gives them to it.
-pub(crate) fn is_sole_owner(agent: &Agent, service: &str) -> bool {
-    let config = agent.configs().active();
-    holds_all(&agent.own_claims(), config, service) && is_named_by_table(agent, service)
+pub(crate) fn is_sole_owner(local: LocalState, service: &str) -> bool {
+    holds_all(&local.node.own_claims(), local.config, service) && is_named_by_table(local, service)
 }
 
 fn holds_all(claims: &Claims, config: &ClusterConfig, service: &str) -> bool {
     claims.get(service).map_or(0, SliceSet::len) == config.slices
 }
 
-fn is_named_by_table(agent: &Agent, service: &str) -> bool {
-    let owner = agent.table(service).and_then(|table| table.owner(0));
-    owner == Some(agent.configs().me.name.as_str())
+fn is_named_by_table(local: LocalState, service: &str) -> bool {
+    let owner = local.node.table(service).and_then(|table| table.owner(0));
+    owner == Some(local.name)
 }
 
 /// Returns whether a fault keeps a service unhealthy. `before` is this host's previous role in it.
-fn has_health_fault(agent: &Agent, service: &Service, before: Option<Role>) -> bool {
-    match agent.healths().unhealthy_reason(&service.name) {
+fn has_health_fault(local: LocalState, service: &Service, before: Option<Role>) -> bool {
+    match local.healths.unhealthy_reason(&service.name) {
         // A restarted agent knows that the service was unhealthy, but not yet why.
         Some(Unhealthy::Pending) => before == Some(Role::Fault),
         Some(reason) => reason.is_fault(),
@@ -348,19 +358,17 @@ fn has_health_fault(agent: &Agent, service: &Service, before: Option<Role>) -> b
 
 /// Returns whether the hosts agree that this host is active for a service, and every peer has
 /// released its slices.
-fn is_only_active_host(agent: &Agent, service: &str) -> bool {
-    let me = agent.configs().me.name.as_str();
-
+fn is_only_active_host(local: LocalState, service: &str) -> bool {
     // The host that is about to step down is still active for a moment.
-    if !agent.agreed() || !is_named_by_table(agent, service) {
+    if !local.node.agreed() || !is_named_by_table(local, service) {
         return false;
     }
 
-    let hosts = &agent.configs().active().hosts;
+    let hosts = &local.config.hosts;
     hosts
         .iter()
-        .filter(|host| host.name != me)
-        .filter_map(|host| agent.live_report(&host.name))
+        .filter(|host| host.name != local.name)
+        .filter_map(|host| local.node.live_report(&host.name))
         .all(|report| !holds(&report.claims, service))
 }
 

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use onemac_core::node::{Mutation, Partition};
-use onemac_decisions::agent::Defect;
+use onemac_decisions::defect::Defect;
 
 use crate::clock::SimTime;
 use crate::config::{Config, Router, ShareChanges};

@@ -2,7 +2,8 @@
 
 use onemac_core::time::Time;
 
-use super::{Agent, Defect};
+use super::Agent;
+use crate::defect::Defect;
 use crate::delivery::{
     DeliveryMonitor, Evidence, ProbeConfig, Reception, Round, Surroundings, WantedEvidence,
 };
@@ -48,7 +49,7 @@ impl Agent {
 
         let evidence = collect(monitor.wanted_evidence(now, &self.node));
         if let Some(input) = monitor.assess(now, around, &evidence)
-            && !self.has_defect(Defect::IgnoresMissingProbes)
+            && !around.has_defect(Defect::IgnoresMissingProbes)
         {
             self.handle(now, input);
         }

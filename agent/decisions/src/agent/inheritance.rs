@@ -44,8 +44,9 @@ impl Agent {
             self.sync_health(now, Some(&unhealthy), Some(&unhealthy));
             self.lease_until = inherited.lease_until;
 
-            let is_owner = |service: &str| is_sole_owner(self, service);
-            self.roles = Roles::resuming(inherited.roles, self.configs.active(), is_owner);
+            let (roles, local) = self.role_parts();
+            let is_owner = |service: &str| is_sole_owner(local, service);
+            *roles = Roles::resuming(inherited.roles, local.config, is_owner);
         }
 
         self.shares.continue_after_restart(now, inherited.shares);

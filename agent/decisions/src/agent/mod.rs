@@ -1,7 +1,7 @@
 //! The decision logic of one agent. It combines the core with peer messaging, config handling,
 //! service health, roles, probes and relay mode.
 
-mod defect;
+mod default_router;
 mod delivery;
 mod inheritance;
 mod load;
@@ -27,13 +27,13 @@ use onemac_core::report::{
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
-pub use self::defect::Defect;
 pub use self::inheritance::Inheritance;
 pub use self::requests::Requester;
 use self::requests::Requests;
 use crate::commands::{AdminCommand, Edit};
 use crate::configs::Configs;
 use crate::core_config;
+use crate::defect::Defect;
 use crate::delivery::{DeliveryMonitor, ProbeConfig};
 use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
@@ -127,13 +127,13 @@ pub struct Agent {
     configs: Configs,
     healths: HealthTracker,
     overloads: Overloads,
-    pub(crate) reachability: Reachability,
+    reachability: Reachability,
     delivery: DeliveryMonitor,
     resolution: ResolutionMonitor,
     relay: Relay,
     faults: Vec<EncodedFault>,
     /// The services that this host and another were found to be serving at the same time.
-    pub(crate) split_brains: SplitBrains,
+    split_brains: SplitBrains,
     started: Time,
     last_agreed: Time,
     lease_until: Option<Time>,
@@ -221,8 +221,14 @@ impl Agent {
         self.exchange.set_version(version);
     }
 
+    /// Gives the agent a bug. Call this immediately after creating it.
+    #[cfg(feature = "mutations")]
+    pub fn add_defect(&mut self, defect: Defect) {
+        self.defect = Some(defect);
+    }
+
     /// Returns whether the driver still owes an [`Input::ConfigInstalled`].
-    pub(crate) fn is_installing_config(&self) -> bool {
+    fn is_installing_config(&self) -> bool {
         self.uninstalled_configs > 0
     }
 

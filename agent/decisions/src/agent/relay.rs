@@ -1,12 +1,10 @@
 //! Runs this host's part in [relay mode](crate::relay). In the other link modes, it does nothing.
 
-use std::mem::take;
-
 use onemac_config::Link;
 use onemac_core::time::Time;
 
 use super::Agent;
-use crate::relay::{Relay, RelayAction, ResponderState, Routes};
+use crate::relay::{LocalState, Relay, RelayAction, ResponderState, Routes};
 
 impl Agent {
     /// Returns the state of relay mode.
@@ -29,9 +27,8 @@ impl Agent {
             return Vec::new();
         }
 
-        let mut relay = take(&mut self.relay);
-        let actions = relay.poll(now, self, responder, spend_arp_budget);
-        self.relay = relay;
+        let (relay, local) = self.relay_parts();
+        let actions = relay.poll(now, local, responder, spend_arp_budget);
 
         self.delivery.set_idle(self.relay.is_idle(now));
         actions
@@ -43,10 +40,8 @@ impl Agent {
             return None;
         }
 
-        let mut relay = take(&mut self.relay);
-        let routes = relay.routes_before_change(self);
-        self.relay = relay;
-        routes
+        let (relay, local) = self.relay_parts();
+        relay.routes_before_change(local)
     }
 
     /// Records the result of [`RelayAction::CountPackets`], or `None` if the count could not be read.
@@ -57,5 +52,18 @@ impl Agent {
     /// Returns whether the cluster uses `link: relay`.
     pub fn is_relay_mode(&self) -> bool {
         self.configs.active().link == Link::Relay
+    }
+
+    fn relay_parts(&mut self) -> (&mut Relay, LocalState<'_>) {
+        let local = LocalState {
+            node: &self.node,
+            configs: &self.configs,
+            tests: self.delivery.relay_tests(),
+            lease_until: self.lease_until,
+            stop_deadline: self.stop_deadline(),
+            is_installing_config: self.is_installing_config(),
+            defect: self.defect,
+        };
+        (&mut self.relay, local)
     }
 }

@@ -1,13 +1,11 @@
 //! Runs the [address resolution probes](crate::resolution).
 
-use std::mem::take;
-
 use onemac_core::node::Input;
 use onemac_core::time::Time;
 
 use super::Agent;
 use crate::arp_budget::ArpBudget;
-use crate::resolution::{Interface, LocalState, Reply, Transmit};
+use crate::resolution::{Interface, LocalState, Reply, ResolutionMonitor, Transmit};
 
 impl Agent {
     /// Records a machine that the driver has found answering for a VIP before it created the agent.
@@ -20,9 +18,8 @@ impl Agent {
     /// or answer a router probe.
     pub fn handle_neighbour_reply(&mut self, now: Time, reply: Reply) {
         if self.configs.active().vips.contains(&reply.address) {
-            let mut monitor = take(&mut self.resolution);
-            monitor.record_reply(&LocalState { now, agent: self }, reply);
-            self.resolution = monitor;
+            let (monitor, local) = self.resolution_parts(now);
+            monitor.record_reply(&local, reply);
             return;
         }
 
@@ -51,9 +48,8 @@ impl Agent {
         interface: Interface<'_>,
         budget: &mut ArpBudget,
     ) -> Vec<Transmit> {
-        let mut monitor = take(&mut self.resolution);
-        let (frames, inputs) = monitor.tick(&LocalState { now, agent: self }, interface, budget);
-        self.resolution = monitor;
+        let (monitor, local) = self.resolution_parts(now);
+        let (frames, inputs) = monitor.tick(&local, interface, budget);
 
         self.handle_all(now, inputs);
         frames
@@ -67,5 +63,18 @@ impl Agent {
     /// Returns whether this host must send a proxy reply to a client in this slice of `default`.
     pub fn replies_for_owner_of(&self, slice: u32) -> bool {
         self.resolution.replies_for_owner_of(self, slice)
+    }
+
+    fn resolution_parts(&mut self, now: Time) -> (&mut ResolutionMonitor, LocalState<'_>) {
+        let local = LocalState {
+            now,
+            node: &self.node,
+            config: self.configs.active(),
+            name: &self.configs.me.name,
+            delivery_probes: self.delivery.history(),
+            reachability: &self.reachability,
+            defect: self.defect,
+        };
+        (&mut self.resolution, local)
     }
 }

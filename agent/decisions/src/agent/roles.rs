@@ -1,11 +1,9 @@
 //! Keeps this host's [roles](crate::roles) in step with the core.
 
-use std::mem::take;
-
 use onemac_config::{ClusterConfig, Role};
 
 use super::{Agent, Output};
-use crate::roles::Transition;
+use crate::roles::{LocalState, Roles, Transition};
 
 impl Agent {
     /// Returns this host's role in a service, or `None` if the service is not active/standby,
@@ -27,12 +25,21 @@ impl Agent {
             return;
         }
 
-        let mut roles = take(&mut self.roles);
-        let transitions = roles.update(self, self.is_link_up);
-        self.roles = roles;
-
-        for transition in transitions {
+        let (roles, local) = self.role_parts();
+        for transition in roles.update(local) {
             self.outputs.push_back(Output::Role(transition));
         }
+    }
+
+    pub(super) fn role_parts(&mut self) -> (&mut Roles, LocalState<'_>) {
+        let local = LocalState {
+            node: &self.node,
+            config: self.configs.active(),
+            name: &self.configs.me.name,
+            healths: &self.healths,
+            split_brains: &self.split_brains,
+            is_link_up: self.is_link_up,
+        };
+        (&mut self.roles, local)
     }
 }

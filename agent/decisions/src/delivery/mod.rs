@@ -30,7 +30,7 @@ pub use self::ports::probe_port;
 use self::relay::{Packet, RelayFields, RelayTests};
 pub use self::round::{Content, Recipient, Round, Transmit};
 pub(crate) use self::surroundings::Surroundings;
-use crate::agent::Defect;
+use crate::defect::Defect;
 
 /// Interval at which received probes are read.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(200);

@@ -5,8 +5,8 @@ use onemac_core::node::Node;
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
-use crate::agent::Defect;
 use crate::configs::Configs;
+use crate::defect::Defect;
 use crate::exchange::Exchange;
 
 #[derive(Clone, Copy)]

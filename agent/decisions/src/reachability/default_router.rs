@@ -8,14 +8,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{Mode, Service};
-use onemac_core::delivery::{IpVersion, PerVersion};
+use onemac_core::delivery::IpVersion;
 use onemac_core::probe_results::DefaultRouter;
 use onemac_core::time::Time;
 
+use super::Reachability;
 use super::prober::Prober;
-use crate::agent::Agent;
-use crate::core_config::services;
 use crate::delivery::return_path::STARTUP_PERIOD;
 
 /// How long a fault must last. This leaves time to probe each of several new routers twice.
@@ -81,103 +79,36 @@ impl DefaultRouterMonitor {
     }
 }
 
-impl Agent {
+impl Reachability {
     /// Notes that the previous agent has reported a fault, which then needs no new confirmation.
-    pub fn inherit_default_router_fault(&mut self, version: IpVersion) {
-        let monitor = self.reachability.default_routers.get_mut(version);
-        monitor.is_inherited = true;
+    pub(crate) fn inherit_default_router_fault(&mut self, version: IpVersion) {
+        self.default_routers.get_mut(version).is_inherited = true;
     }
 
-    /// Updates what this host reports about its default router. `routes` is `None` if they are
-    /// unknown, or if their loss has a warning of its own.
-    pub fn check_default_router(
+    /// Returns what the probes say about a host's default routes, whether or not it needs them.
+    pub(crate) fn assess_routes(
+        &self,
+        version: IpVersion,
+        routes: &DefaultRoutes,
+    ) -> DefaultRouter {
+        routes.assess(self.probers.get(version))
+    }
+
+    /// Records the state of the default router. `started` is when the agent started.
+    pub(crate) fn update_default_router(
         &mut self,
         now: Time,
+        started: Time,
         version: IpVersion,
-        routes: Option<&DefaultRoutes>,
+        state: DefaultRouter,
     ) {
-        let prober = self.reachability.probers.get(version);
-        let mut state = routes.map_or(DefaultRouter::Unknown, |routes| routes.assess(prober));
-        if state.is_fault() && !self.needs_default_router(version, &state) {
-            state = DefaultRouter::Unknown;
-        }
-
-        let started = self.started();
-        let monitor = self.reachability.default_routers.get_mut(version);
+        let monitor = self.default_routers.get_mut(version);
         monitor.update(now, started, state);
     }
 
-    /// Returns what a host, which may be this one, reports about its default routers.
-    pub fn default_routers_of(&self, host: &str) -> PerVersion<DefaultRouter> {
-        if host != self.configs().me.name {
-            return self.details_of(host).default_routers.clone();
-        }
-
-        let monitors = &self.reachability.default_routers;
-        PerVersion {
-            v4: monitors.v4.reported.clone(),
-            v6: monitors.v6.reported.clone(),
-        }
-    }
-
-    fn needs_default_router(&self, version: IpVersion, state: &DefaultRouter) -> bool {
-        // A peer that stops is no repair: its clients then move to this host and fail too.
-        let monitor = self.reachability.default_routers.get(version);
-        let is_reported = monitor.reported.is_fault();
-        let hosts = self.configs().active().hosts.iter();
-        let has_peer_with_router = hosts
-            .filter(|host| is_reported || self.is_peer_alive(&host.name))
-            .any(|host| self.peer_has_default_router(&host.name, version));
-        if !has_peer_with_router {
-            return false;
-        }
-
-        let awaits_route = *state == DefaultRouter::Missing && self.may_get_route_with_a_role();
-        !awaits_route && self.can_get_clients()
-    }
-
-    fn peer_has_default_router(&self, peer: &str, version: IpVersion) -> bool {
-        *self.details_of(peer).default_routers.get(version) == DefaultRouter::Answers
-    }
-
-    /// Returns whether this host has clients, or would get them in an ordinary failover.
-    fn can_get_clients(&self) -> bool {
-        let config = self.configs().active();
-        services(config).iter().any(|name| {
-            let weight = match config.service(name) {
-                Some(service) => self.configured_weight(service),
-                None => self.configs().me.weight,
-            };
-            weight > 0 || self.has_slices_of(name)
-        })
-    }
-
-    fn configured_weight(&self, service: &Service) -> u8 {
-        let me = &self.configs().me;
-        // A service that follows another runs only where that one does.
-        if service.mode == Mode::Off || service.follows.is_some() || !service.allows_host(&me.name)
-        {
-            return 0;
-        }
-
-        let entry = service.hosts.iter().find(|host| host.name == me.name);
-        entry.and_then(|host| host.weight).unwrap_or(me.weight)
-    }
-
-    /// Returns whether this host is the standby of a service that may add the default route when
-    /// it becomes active.
-    fn may_get_route_with_a_role(&self) -> bool {
-        self.configs().active().services.iter().any(|service| {
-            let may_add_route = !service.addresses.is_empty()
-                || !service.role_hooks.is_empty()
-                || service.routes.iter().any(|route| route.prefix_length == 0);
-            may_add_route && !self.has_slices_of(&service.name)
-        })
-    }
-
-    fn has_slices_of(&self, service: &str) -> bool {
-        self.table(service)
-            .is_some_and(|table| table.slices_of(&self.configs().me.name).next().is_some())
+    /// Returns what this host reports about its default router.
+    pub(crate) fn default_router(&self, version: IpVersion) -> &DefaultRouter {
+        &self.default_routers.get(version).reported
     }
 }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
+use super::LocalState;
 use super::impact::{BrokenPaths, Outage};
 use super::role::{OwnVips, RelayRole, Routes};
-use crate::agent::Agent;
 
 /// How long an outage must last before it is reported. A service and the receiver of its VIP do not
 /// move at quite the same time.
@@ -25,7 +25,7 @@ pub enum RelayAction {
     /// Send gratuitous ARP or an unsolicited neighbour advertisement for a VIP.
     Announce(IpAddr),
     /// Read the kernel's count of packets to relay, and pass it to
-    /// [`Agent::record_packets_to_relay`].
+    /// [`Agent::record_packets_to_relay`](crate::agent::Agent::record_packets_to_relay).
     CountPackets,
     /// Tell the kernel whether all other hosts are behind a router, so that relaying is pointless.
     SetNetworkRouted(bool),
@@ -98,32 +98,32 @@ impl Relay {
     pub(crate) fn poll(
         &mut self,
         now: Time,
-        agent: &Agent,
+        local: LocalState,
         responder: ResponderState,
         spend_arp_budget: impl FnMut() -> bool,
     ) -> Vec<RelayAction> {
         let mut actions = Vec::new();
 
         // Until the kernel has the new config, it lacks the maps of the new services.
-        if !agent.is_installing_config() {
-            actions.extend(self.role.tick(now, agent).map(RelayAction::SetRoutes));
+        if !local.is_installing_config {
+            actions.extend(self.role.tick(now, local).map(RelayAction::SetRoutes));
         }
 
         if responder == ResponderState::Running {
-            let own = self.role.own_vips(agent);
-            let announcements = self.poll_announcements(now, agent, &own.vips, spend_arp_budget);
+            let own = self.role.own_vips(local);
+            let announcements = self.poll_announcements(now, local, &own.vips, spend_arp_budget);
             actions.push(RelayAction::Answer(own));
             actions.extend(announcements.into_iter().map(RelayAction::Announce));
         }
 
         actions.extend(self.poll_count(now));
-        actions.extend(self.follow_routed_peers(now, agent));
-        actions.extend(self.follow_broken_paths(now, agent));
+        actions.extend(self.follow_routed_peers(now, local));
+        actions.extend(self.follow_broken_paths(now, local));
         actions
     }
 
-    pub(crate) fn routes_before_change(&mut self, agent: &Agent) -> Option<Routes> {
-        self.role.routes_before_change(agent)
+    pub(crate) fn routes_before_change(&mut self, local: LocalState) -> Option<Routes> {
+        self.role.routes_before_change(local)
     }
 
     pub(crate) fn record_packets(&mut self, now: Time, packets: Option<u64>) {
@@ -135,14 +135,14 @@ impl Relay {
     fn poll_announcements(
         &mut self,
         now: Time,
-        agent: &Agent,
+        local: LocalState,
         own: &[IpAddr],
         mut spend_arp_budget: impl FnMut() -> bool,
     ) -> Vec<IpAddr> {
         self.announced.retain(|vip| own.contains(vip));
         self.to_announce.retain(|vip| own.contains(vip));
 
-        if self.role.poll_announcement(now, agent) {
+        if self.role.poll_announcement(now, local) {
             for vip in own {
                 if !self.to_announce.contains(vip) {
                     self.to_announce.push(*vip);
@@ -168,8 +168,8 @@ impl Relay {
         Some(RelayAction::CountPackets)
     }
 
-    fn follow_routed_peers(&mut self, now: Time, agent: &Agent) -> Option<RelayAction> {
-        let tests = agent.delivery().relay_tests();
+    fn follow_routed_peers(&mut self, now: Time, local: LocalState) -> Option<RelayAction> {
+        let tests = local.tests;
         self.role.is_network_routed = tests.routed_peers().next().is_some();
 
         let are_all_routed = tests.are_all_routed(now)?;
@@ -181,8 +181,8 @@ impl Relay {
     }
 
     /// Works out which clients and connections the failed relay tests affect.
-    fn follow_broken_paths(&mut self, now: Time, agent: &Agent) -> Option<RelayAction> {
-        let tests = agent.delivery().relay_tests();
+    fn follow_broken_paths(&mut self, now: Time, local: LocalState) -> Option<RelayAction> {
+        let tests = local.tests;
         let paths = BrokenPaths::new(&self.role.receivers, |host, version| {
             tests.outcome(now, host, version)
         });
@@ -190,8 +190,8 @@ impl Relay {
         let outage = if paths.is_empty() {
             None
         } else {
-            let config = agent.configs().active();
-            paths.outage(config, &agent.own_claims(), tests.listening_ports())
+            let config = local.config();
+            paths.outage(config, &local.node.own_claims(), tests.listening_ports())
         };
         let since = self.outage.as_ref().map_or(now, |(since, _)| *since);
         self.outage = outage.map(|outage| (since, outage));

@@ -8,6 +8,7 @@
 mod host;
 mod impact;
 mod leftover;
+mod local_state;
 mod role;
 mod services;
 
@@ -26,6 +27,7 @@ use onemac_core::time::Time;
 
 pub use self::host::{Relay, RelayAction, ResponderState};
 pub use self::impact::Outage;
+pub(crate) use self::local_state::LocalState;
 pub use self::role::{OwnVips, Routes};
 use self::services::DecidingServices;
 use crate::roles::holds;

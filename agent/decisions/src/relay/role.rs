@@ -1,7 +1,7 @@
 //! Decides when a host updates its routes, answers and announces VIPs, and keeps relaying after it
 //! has left.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 
 use super::leftover::LeftoverTraffic;
-use super::{Announcer, Members, Route};
-use crate::agent::{Agent, Defect};
+use super::{Announcer, LocalState, Members, Route};
 use crate::core_config;
+use crate::defect::Defect;
 
 /// A stopping agent exits once no neighbour has sent it a packet for this long.
 const QUIET: Duration = Duration::from_secs(1);
@@ -81,86 +81,95 @@ pub(super) struct RelayRole {
 
 impl RelayRole {
     /// Follows any change among the hosts. Returns the routes if the kernel needs new ones.
-    pub fn tick(&mut self, now: Time, agent: &Agent) -> Option<Routes> {
-        self.follow_members(now, agent);
-        self.watch_leftover_traffic(now, agent);
+    pub fn tick(&mut self, now: Time, local: LocalState) -> Option<Routes> {
+        self.follow_members(now, local);
+        self.watch_leftover_traffic(now, local);
 
-        if self.has_current_routes || !self.is_informed(now, agent) {
+        if self.has_current_routes || !self.is_informed(now, local) {
             return None;
         }
 
         self.has_current_routes = true;
-        if self.knows_peers && agent.has_defect(Defect::StaleRoutes) {
+        if self.knows_peers && Defect::StaleRoutes.is(local.defect) {
             return None;
         }
 
         self.knows_peers = true;
-        let routes = routes(&self.members, agent);
+        let routes = routes(&self.members, local);
         self.routed_hosts.clone_from(&routes.hosts);
         Some(routes)
     }
 
     /// After a restart or a reload, the routes in the kernel are better than incomplete reports.
-    fn is_informed(&self, now: Time, agent: &Agent) -> bool {
-        let lease = agent.configs().active().timing.lease;
+    fn is_informed(&self, now: Time, local: LocalState) -> bool {
+        let lease = local.config().timing.lease;
         let has_waited = self.config.is_some_and(|(_, at)| now.since(at) >= lease);
 
         // While a host is down, a restarted agent hears the others long before it agrees with them.
-        let has_heard_all = || !known_hosts(agent).any(|host| agent.awaits_first_report(host));
+        let has_heard_all = || {
+            !local
+                .known_hosts()
+                .any(|host| local.node.awaits_first_report(host))
+        };
 
-        agent.agreed() || has_waited || (self.has_resumed && has_heard_all())
+        local.node.agreed() || has_waited || (self.has_resumed && has_heard_all())
     }
 
     /// Updates the receivers, and marks the routes as outdated if the cluster has changed.
-    fn follow_members(&mut self, now: Time, agent: &Agent) {
-        let has_new_config = self.config.is_none_or(|(id, _)| id != agent.config());
+    fn follow_members(&mut self, now: Time, local: LocalState) {
+        let has_new_config = self.config.is_none_or(|(id, _)| id != local.node.config());
         if has_new_config {
-            self.has_resumed = self.config.is_none() && agent.state() != HostState::Joining;
-            self.config = Some((agent.config(), now));
+            self.has_resumed = self.config.is_none() && local.node.state() != HostState::Joining;
+            self.config = Some((local.node.config(), now));
         }
 
-        let me = &agent.configs().me.name;
-        if has_new_config || !self.members.are_current(agent, me, known_hosts(agent)) {
-            self.members = members(agent);
-            self.receivers = self.members.receivers(agent.configs().active());
+        let me = local.name();
+        if has_new_config
+            || !self
+                .members
+                .are_current(local.node, me, local.known_hosts())
+        {
+            self.members = members(local);
+            self.receivers = self.members.receivers(local.config());
             self.has_current_routes = false;
             self.announcer.restart(now);
         }
 
         // The ownership tables change when the hosts agree.
-        if agent.agreed() && !self.was_agreed {
+        if local.node.agreed() && !self.was_agreed {
             self.has_current_routes = false;
         }
-        self.was_agreed = agent.agreed();
+        self.was_agreed = local.node.agreed();
     }
 
-    fn watch_leftover_traffic(&mut self, now: Time, agent: &Agent) {
-        let me = &agent.configs().me.name;
+    fn watch_leftover_traffic(&mut self, now: Time, local: LocalState) {
+        let me = local.name();
         let lingers =
-            agent.state() == HostState::Left && self.receivers.values().any(|host| host != me);
-        self.linger_until = lingers.then(|| self.linger_deadline(now, agent));
+            local.node.state() == HostState::Left && self.receivers.values().any(|host| host != me);
+        self.linger_until = lingers.then(|| self.linger_deadline(now, local));
 
-        let local = self.members.0.get(me);
-        let owns_nothing = local.is_some_and(|local| local.claims.values().all(SliceSet::is_empty));
+        let member = self.members.0.get(me);
+        let owns_nothing =
+            member.is_some_and(|member| member.claims.values().all(SliceSet::is_empty));
         let expects_nothing =
-            owns_nothing && (agent.state() == HostState::Draining || self.is_network_routed);
+            owns_nothing && (local.node.state() == HostState::Draining || self.is_network_routed);
         if !lingers && !expects_nothing {
             self.leftover = None;
             return;
         }
 
         let leftover = self.leftover.get_or_insert(LeftoverTraffic::new(now));
-        let has_connections = !agent.moving_slices().values().all(BTreeMap::is_empty);
+        let has_connections = !local.node.moving_slices().values().all(BTreeMap::is_empty);
         if has_connections && !lingers {
             leftover.record_connections(now);
         }
     }
 
     /// Lingering ends `drain_timeout` after it began, or at the stop deadline if that is earlier.
-    fn linger_deadline(&self, now: Time, agent: &Agent) -> Time {
-        let drain_timeout = agent.configs().active().timing.drain_timeout;
+    fn linger_deadline(&self, now: Time, local: LocalState) -> Time {
+        let drain_timeout = local.config().timing.drain_timeout;
         let limit = self.linger_until.unwrap_or(now + drain_timeout);
-        agent.stop_deadline().map_or(limit, |stop| stop.min(limit))
+        local.stop_deadline.map_or(limit, |stop| stop.min(limit))
     }
 
     /// Returns the routes that the kernel needs before a change of slice states, if it does not
@@ -168,41 +177,41 @@ impl RelayRole {
     ///
     /// A host reports that it is ready for a slice as soon as the change is applied. Its kernel
     /// must recognise the frames that the owner relays from then on.
-    pub fn routes_before_change(&mut self, agent: &Agent) -> Option<Routes> {
-        if !agent.agreed() {
+    pub fn routes_before_change(&mut self, local: LocalState) -> Option<Routes> {
+        if !local.node.agreed() {
             return None;
         }
 
-        let members = members(agent);
+        let members = members(local);
         let mut macs = members.0.values().filter_map(|member| member.mac);
         if macs.all(|mac| self.routed_hosts.contains(&mac)) {
             return None;
         }
 
-        let routes = routes(&members, agent);
+        let routes = routes(&members, local);
         self.routed_hosts.clone_from(&routes.hosts);
         self.has_current_routes = false;
         Some(routes)
     }
 
     /// Returns the VIPs that this host receives.
-    pub fn own_vips(&self, agent: &Agent) -> OwnVips {
+    pub fn own_vips(&self, local: LocalState) -> OwnVips {
         let own = self
             .receivers
             .iter()
-            .filter(|(_, host)| self.knows_peers && **host == agent.configs().me.name);
+            .filter(|(_, host)| self.knows_peers && **host == local.name());
         OwnVips {
             vips: own.map(|(vip, _)| *vip).collect(),
-            until: agent.lease_until(),
+            until: local.lease_until,
         }
     }
 
     /// Returns whether this host's VIPs must be announced now, and if so, counts the announcement
     /// as sent.
-    pub fn poll_announcement(&mut self, now: Time, agent: &Agent) -> bool {
+    pub fn poll_announcement(&mut self, now: Time, local: LocalState) -> bool {
         // Do not attract traffic before the kernel knows where to send it. Without a lease, nothing
         // would be sent.
-        let has_lease = agent.lease_until().is_some_and(|until| now < until);
+        let has_lease = local.lease_until.is_some_and(|until| now < until);
         self.has_current_routes && has_lease && self.announcer.poll(now)
     }
 
@@ -248,31 +257,17 @@ impl RelayRole {
     }
 }
 
-fn members(agent: &Agent) -> Members {
-    Members::new(agent, &agent.configs().me.name, known_hosts(agent))
+fn members(local: LocalState) -> Members {
+    Members::new(local.node, local.name(), local.known_hosts())
 }
 
-/// Returns each configured host, and each removed one that may still be running, once.
-fn known_hosts(agent: &Agent) -> impl Iterator<Item = &str> {
-    let config = agent.configs().active();
-    let configured = config.hosts.iter().map(|host| host.name.as_str());
-
-    let removed = agent.configs().saved_state().leaving.values();
-    let removed: BTreeSet<&str> = removed.map(String::as_str).collect();
-    configured.chain(
-        removed
-            .into_iter()
-            .filter(|host| config.host(host).is_none()),
-    )
-}
-
-fn routes(members: &Members, agent: &Agent) -> Routes {
+fn routes(members: &Members, local: LocalState) -> Routes {
     let mut services = BTreeMap::new();
-    for service in core_config::services(agent.configs().active()) {
-        let mut routes = members.routes(&service, agent.table(&service));
+    for service in core_config::services(local.config()) {
+        let mut routes = members.routes(&service, local.node.table(&service));
         // The others treat a host that has left like a client, so the owner sends the copies for
         // it.
-        if agent.state() == HostState::Left {
+        if local.node.state() == HostState::Left {
             for route in routes.values_mut() {
                 route.holders.clear();
             }

@@ -28,8 +28,8 @@ use self::peers::owner_of;
 pub use self::peers::select_proxy;
 use self::proofs::Proofs;
 use self::reply_tracker::ReplyTracker;
-use crate::agent::Defect;
 use crate::arp_budget::{ArpBudget, BACKGROUND};
+use crate::defect::Defect;
 use crate::delivery::relay::moves_vips_by_hook;
 use crate::delivery::{version_of, versions};
 
@@ -167,7 +167,7 @@ impl ResolutionMonitor {
         // The router of a routed network answers for every address, including a VIP that it
         // delivers to another host.
         let is_from_router = self.routers.values().any(|router| *router == advertised);
-        if is_from_router && moves_vips_by_hook(local.config()) {
+        if is_from_router && moves_vips_by_hook(local.config) {
             return;
         }
 
@@ -175,7 +175,7 @@ impl ResolutionMonitor {
         let expected = if local.is_relay_mode() {
             reply.sender
         } else {
-            local.config().mac.octets()
+            local.config.mac.octets()
         };
 
         // A machine that advertises a different MAC address takes some of the clients, and is
@@ -189,7 +189,7 @@ impl ResolutionMonitor {
         if !local.is_live_peer(reply.sender) {
             self.holder.displace_peer(|mac| local.is_live_peer(mac));
         }
-        if !local.agent.has_defect(Defect::IgnoresHolder) {
+        if !Defect::IgnoresHolder.is(local.defect) {
             self.holder.record_reply(local.now, vip, reply.sender);
         }
 
@@ -249,7 +249,7 @@ impl ResolutionMonitor {
         serving: &[&str],
         budget: &mut ArpBudget,
     ) -> Vec<Transmit> {
-        if !local.is_joining() && serving.iter().min() != Some(&local.name()) {
+        if !local.is_joining() && serving.iter().min() != Some(&local.name) {
             self.vip_probes.clear();
             return Vec::new();
         }
@@ -263,7 +263,7 @@ impl ResolutionMonitor {
         };
 
         // The last result for a VIP that a reload has removed would otherwise stand forever.
-        let mut vips = local.config().vips.clone();
+        let mut vips = local.config.vips.clone();
         vips.truncate(ADDRESSES_MAX);
         self.vip_probes.retain(|vip, _| vips.contains(vip));
 
@@ -276,7 +276,7 @@ impl ResolutionMonitor {
         let has_unprobed_vip = vips
             .iter()
             .any(|vip| vip.is_ipv4() && self.last_request_for(vip).is_none());
-        if local.agent.is_isolated() || (is_urgent && held.is_none() && has_unprobed_vip) {
+        if local.node.is_isolated() || (is_urgent && held.is_none() && has_unprobed_vip) {
             self.holder.resume(local.now);
         }
 
@@ -293,11 +293,11 @@ impl ResolutionMonitor {
 
     fn request_pacing(&self, local: &LocalState<'_>, serving: &[&str]) -> RequestPacing {
         // An isolated host can stay that way for hours, and a serving peer explains any reply.
-        let is_urgent = local.is_joining() && serving.is_empty() && !local.agent.is_isolated();
+        let is_urgent = local.is_joining() && serving.is_empty() && !local.node.is_isolated();
         if is_urgent {
             // Every host has to process the requests of all hosts that start at the same time, so
             // slow down in large clusters.
-            let slowdown = local.config().hosts.len().div_ceil(LARGE_CLUSTER) as u32;
+            let slowdown = local.config.hosts.len().div_ceil(LARGE_CLUSTER) as u32;
             let interval = JOINING_INTERVAL * slowdown.min(3);
             return RequestPacing {
                 urgent_interval: Some(interval),
@@ -306,8 +306,7 @@ impl ResolutionMonitor {
         }
 
         // Routers count broadcasts towards their rate limits, and the router probes may be urgent.
-        let is_probing_router =
-            !local.is_joining() && local.agent.unresponsive_peers(local.now) > 0;
+        let is_probing_router = !local.is_joining() && local.node.unresponsive_peers(local.now) > 0;
         let arp_interval = if is_probing_router {
             None
         } else if self.foreign_host.is_some() || !self.is_loss_free() {
@@ -351,7 +350,7 @@ impl ResolutionMonitor {
             }
         }
 
-        let is_first_version = versions(&local.config().vips).first() == Some(&version);
+        let is_first_version = versions(&local.config.vips).first() == Some(&version);
         let interval = match pacing.urgent_interval {
             Some(interval) => interval,
             None if is_first_version => REQUEST_INTERVAL,
@@ -383,8 +382,8 @@ impl ResolutionMonitor {
         budget: &mut ArpBudget,
     ) -> Vec<Transmit> {
         let now = local.now;
-        let config = local.config();
-        if !local.agent.may_advertise_vips() || config.hosts.len() < 2 || local.is_relay_mode() {
+        let config = local.config;
+        if !local.node.may_advertise_vips() || config.hosts.len() < 2 || local.is_relay_mode() {
             return Vec::new();
         }
 
@@ -423,7 +422,7 @@ impl ResolutionMonitor {
         serving: &[&str],
         faults: Vec<Fault>,
     ) -> ProbeResults {
-        let LocalState { now, agent } = *local;
+        let LocalState { now, node, .. } = *local;
 
         let mut cannot_send = self.check_proofs(local, serving);
         for (vip, probe) in &self.vip_probes {
@@ -438,10 +437,10 @@ impl ResolutionMonitor {
         // Hosts with a different config file are reported separately, and their first report may
         // arrive after their reply.
         self.foreign_host.take_if(|(at, host)| {
-            now.since(*at) >= FOREIGN_HOST_TIMEOUT || agent.is_unlisted_host_mac(host.mac)
+            now.since(*at) >= FOREIGN_HOST_TIMEOUT || node.is_unlisted_host_mac(host.mac)
         });
 
-        let routers = agent.reachability.router_states();
+        let routers = local.reachability.router_states();
         ProbeResults {
             foreign_host: self.foreign_host.as_ref().map(|(_, host)| host.clone()),
             cannot_send,
@@ -458,16 +457,16 @@ impl ResolutionMonitor {
         local: &LocalState<'_>,
         serving: &[&str],
     ) -> BTreeMap<String, PerVersion<bool>> {
-        let LocalState { now, agent } = *local;
-        let config = local.config();
+        let LocalState { now, node, .. } = *local;
+        let config = local.config;
 
-        let expects_proofs = !local.is_relay_mode() && !agent.has_only_witnesses();
+        let expects_proofs = !local.is_relay_mode() && !node.has_only_witnesses();
         let mut senders = if expects_proofs {
             serving.to_vec()
         } else {
             Vec::new()
         };
-        senders.retain(|host| *host != local.name() && !agent.awaits_first_report(host));
+        senders.retain(|host| *host != local.name && !node.awaits_first_report(host));
         self.proofs.expect(now, &senders);
 
         let mut missing: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
@@ -486,14 +485,14 @@ impl ResolutionMonitor {
     /// Takes on the hosts whose replies are not reaching part of the network, if this host is the
     /// proxy.
     fn update_proxy(&mut self, local: &LocalState<'_>, serving: &[&str], results: &ProbeResults) {
-        let peers = serving.iter().filter(|host| **host != local.name());
-        let reported = peers.flat_map(|host| &local.agent.probe_results_for(host).cannot_send);
+        let peers = serving.iter().filter(|host| **host != local.name);
+        let reported = peers.flat_map(|host| &local.node.probe_results_for(host).cannot_send);
         let mut blocked: BTreeSet<&str> = reported
             .chain(&results.cannot_send)
             .map(|(host, _)| host.as_str())
             .collect();
 
-        if select_proxy(serving, &blocked) != Some(local.name()) {
+        if select_proxy(serving, &blocked) != Some(local.name) {
             blocked.clear();
         }
         self.proxied = blocked.into_iter().map(str::to_owned).collect();

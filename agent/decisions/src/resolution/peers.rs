@@ -3,20 +3,27 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use onemac_config::ClusterConfig;
+use onemac_config::{ClusterConfig, Link};
 use onemac_core::delivery::IpVersion;
 use onemac_core::node::Node;
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
 use super::Interface;
-use crate::agent::Agent;
 use crate::core_config::DEFAULT_SERVICE;
+use crate::defect::Defect;
+use crate::delivery::ProbeHistory;
+use crate::reachability::Reachability;
 
 /// The state of this host that the probes depend on.
 pub(crate) struct LocalState<'a> {
     pub now: Time,
-    pub agent: &'a Agent,
+    pub node: &'a Node,
+    pub config: &'a ClusterConfig,
+    pub name: &'a str,
+    pub delivery_probes: &'a ProbeHistory,
+    pub reachability: &'a Reachability,
+    pub defect: Option<Defect>,
 }
 
 /// Returns the host responsible for replying to the clients in a slice of the default service.
@@ -34,22 +41,14 @@ pub fn select_proxy<'a>(serving: &[&'a str], blocked: &BTreeSet<&str>) -> Option
 }
 
 impl<'a> LocalState<'a> {
-    pub(super) fn config(&self) -> &'a ClusterConfig {
-        self.agent.configs().active()
-    }
-
-    pub(super) fn name(&self) -> &'a str {
-        &self.agent.configs().me.name
-    }
-
     pub(super) fn is_joining(&self) -> bool {
-        self.agent.state() == HostState::Joining
+        self.node.state() == HostState::Joining
     }
 
     /// Whether a single host answers for each VIP. The others must then send no proofs and no proxy
     /// replies.
     pub(super) fn is_relay_mode(&self) -> bool {
-        self.agent.is_relay_mode()
+        self.config.link == Link::Relay
     }
 
     /// Returns the hosts that are serving and receiving client traffic, including this one.
@@ -58,44 +57,43 @@ impl<'a> LocalState<'a> {
     }
 
     fn is_serving(&self, host: &str) -> bool {
-        if host == self.name() {
-            return self.agent.state().is_serving() && !self.agent.has_delivery_failure();
+        if host == self.name {
+            return self.node.state().is_serving() && !self.node.has_delivery_failure();
         }
-        self.agent
+        self.node
             .live_report(host)
             .is_some_and(|report| report.state.is_serving() && !report.no_delivery)
     }
 
     fn hosts(&self) -> impl Iterator<Item = &'a str> {
-        self.config().hosts.iter().map(|host| host.name.as_str())
+        self.config.hosts.iter().map(|host| host.name.as_str())
     }
 
     fn peers(&self) -> impl Iterator<Item = &'a str> {
-        self.hosts().filter(|host| *host != self.name())
+        self.hosts().filter(|host| *host != self.name)
     }
 
     pub(super) fn peer_with_mac(&self, mac: [u8; 6]) -> Option<&'a str> {
         self.peers()
-            .find(|peer| self.agent.peer_mac(peer) == Some(mac))
+            .find(|peer| self.node.peer_mac(peer) == Some(mac))
     }
 
     pub(super) fn is_live_peer(&self, mac: [u8; 6]) -> bool {
         match self.peer_with_mac(mac) {
-            Some(peer) => self.agent.is_peer_alive(peer),
-            None => self.agent.is_unlisted_host_mac(mac),
+            Some(peer) => self.node.is_peer_alive(peer),
+            None => self.node.is_unlisted_host_mac(mac),
         }
     }
 
     pub(super) fn knows_all_peer_macs(&self) -> bool {
-        self.peers().all(|peer| self.agent.peer_mac(peer).is_some())
+        self.peers().all(|peer| self.node.peer_mac(peer).is_some())
     }
 
     /// Returns when a host's last delivery probe of either IP version arrived.
     pub(super) fn last_probe_from(&self, host: &str) -> Option<Time> {
-        let probes = self.agent.delivery().history();
         let ages = IpVersion::BOTH
             .into_iter()
-            .filter_map(|version| probes.age(self.now, host, version));
+            .filter_map(|version| self.delivery_probes.age(self.now, host, version));
         ages.min().map(|age| self.now - age)
     }
 
@@ -113,10 +111,10 @@ impl<'a> LocalState<'a> {
             sources.push(Ipv4Addr::UNSPECIFIED.into());
         }
 
-        if self.agent.is_settled() && !self.is_relay_mode() {
+        if self.node.is_settled() && !self.is_relay_mode() {
             for &source in &sources {
-                if let Some(owner) = owner_of(self.agent, (interface.slice_of)(source))
-                    && owner != self.name()
+                if let Some(owner) = owner_of(self.node, (interface.slice_of)(source))
+                    && owner != self.name
                 {
                     return Some((source, Some(owner.to_owned())));
                 }

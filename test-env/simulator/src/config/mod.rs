@@ -11,7 +11,7 @@ use onemac_core::report::Claims;
 use onemac_core::service::Service;
 use onemac_core::time::Timing;
 use onemac_core::view::Cluster;
-use onemac_decisions::agent::Defect;
+use onemac_decisions::defect::Defect;
 
 pub use self::variants::{LAST_PROTOCOL_WITHOUT_SHARES, PREVIOUS_PROTOCOL, Releases, Variants};
 use crate::clock::{SimTime, nanos};

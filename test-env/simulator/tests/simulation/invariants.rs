@@ -2,7 +2,7 @@
 //! intended.
 
 use onemac_core::node::Partition;
-use onemac_decisions::agent::Defect;
+use onemac_decisions::defect::Defect;
 use onemac_sim::config::Config;
 use onemac_sim::fault::plan;
 use onemac_sim::run::run;

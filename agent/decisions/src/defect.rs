@@ -1,8 +1,6 @@
 //! Deliberate bugs outside the core, which show that the simulator runs these state machines and
 //! checks their results. They take effect only with the `mutations` feature.
 
-use super::Agent;
-
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
@@ -20,17 +18,5 @@ impl Defect {
     /// Returns whether this is the bug that an agent has been given.
     pub(crate) fn is(self, given: Option<Defect>) -> bool {
         cfg!(feature = "mutations") && given == Some(self)
-    }
-}
-
-impl Agent {
-    /// Gives the agent a bug. Call this immediately after creating it.
-    #[cfg(feature = "mutations")]
-    pub fn add_defect(&mut self, defect: Defect) {
-        self.defect = Some(defect);
-    }
-
-    pub(crate) fn has_defect(&self, defect: Defect) -> bool {
-        defect.is(self.defect)
     }
 }
