@@ -4,8 +4,8 @@
 //! [`agent::Agent`] combines the core (`onemac-core`, which decides slice ownership) with
 //! [`frames`], the [`exchange`] of messages between hosts, operator [`commands`], configuration
 //! handling ([`configs`]), the [`health`] of services, the [`reachability`] of the router, the
-//! [`delivery`] and [`resolution`] probes, and [`relay`] mode. The binary and the simulator drive it
-//! in the same way, which its documentation describes.
+//! [`delivery`] and [`resolution`] probes, and [`relay`] mode. It runs them itself, so the binary
+//! and the simulator only feed it, lend it their [`sensors`] and execute its outputs.
 #![forbid(unsafe_code)]
 #![cfg_attr(
     not(test),
@@ -37,5 +37,6 @@ pub mod refusal;
 pub mod relay;
 pub mod resolution;
 pub mod roles;
+pub mod sensors;
 pub mod shares;
 pub mod waking;

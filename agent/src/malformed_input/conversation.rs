@@ -10,6 +10,7 @@ use onemac_decisions::agent::{Agent, Output};
 use onemac_decisions::configs::{Configs, HashedConfig, SavedState};
 use onemac_decisions::exchange::Via;
 use onemac_decisions::frames::Frames;
+use onemac_decisions::sensors::NoSockets;
 
 use crate::config::secret::Secrets;
 
@@ -84,7 +85,7 @@ impl Host {
 
     fn messages(&mut self) -> Vec<Vec<u8>> {
         let mut sent = Vec::new();
-        while let Some(output) = self.agent.poll(self.now) {
+        while let Some(output) = self.agent.poll(self.now, &mut NoSockets::default()) {
             let input = match output {
                 Output::Report(_, outgoing) => {
                     sent.extend(outgoing.messages);

@@ -16,9 +16,8 @@ impl Agent {
         self.reachability.inherit_default_router_fault(version);
     }
 
-    /// Updates what this host reports about its default router. `routes` is `None` if they are
-    /// unknown, or if their loss has a warning of its own.
-    pub fn check_default_router(
+    /// Updates what this host reports about its default router.
+    pub(super) fn check_default_router(
         &mut self,
         now: Time,
         version: IpVersion,

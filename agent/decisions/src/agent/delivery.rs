@@ -2,21 +2,15 @@
 
 use onemac_core::time::Time;
 
-use super::Agent;
+use super::{Agent, Output};
 use crate::defect::Defect;
-use crate::delivery::{
-    DeliveryMonitor, Evidence, ProbeConfig, Reception, Round, Surroundings, WantedEvidence,
-};
+use crate::delivery::{DeliveryMonitor, ProbeConfig, Surroundings};
+use crate::sensors::Sensors;
 
 impl Agent {
     /// Returns the state of the delivery probes and of the relay test.
     pub fn delivery(&self) -> &DeliveryMonitor {
         &self.delivery
-    }
-
-    /// Returns whether [`Self::check_delivery`] is due.
-    pub fn is_delivery_due(&self, now: Time) -> bool {
-        now >= self.delivery.next_deadline()
     }
 
     /// Returns the names and MAC addresses of the peers that exchange probes with this host.
@@ -25,15 +19,8 @@ impl Agent {
     }
 
     /// Runs a tick of the delivery probes, which must be due, and passes any new assessment to the
-    /// core. Returns the packets to send.
-    ///
-    /// `collect` starts or stops collecting evidence, and returns what it has so far.
-    pub fn check_delivery(
-        &mut self,
-        now: Time,
-        reception: &Reception,
-        collect: impl FnOnce(WantedEvidence) -> Evidence,
-    ) -> Round {
+    /// core.
+    pub(super) fn check_delivery(&mut self, now: Time, sensors: &mut impl Sensors) {
         // Probes must be sent to a VIP and a port that the kernel is set up for.
         if !self.is_installing_config() {
             let config = ProbeConfig::new(self.configs.active());
@@ -43,16 +30,17 @@ impl Agent {
         let around = Surroundings::new(&self.node, &self.configs, &self.exchange, self.defect);
         let monitor = &mut self.delivery;
 
-        monitor.begin_tick(now, around, reception);
-        monitor.record(now, around, reception);
-        let round = monitor.poll_round(now, around, reception);
+        let reception = sensors.reception(now);
+        monitor.begin_tick(now, around, &reception);
+        monitor.record(now, around, &reception);
+        let round = monitor.poll_round(now, around, &reception);
+        self.early_outputs.push_back(Output::DeliveryProbes(round));
 
-        let evidence = collect(monitor.wanted_evidence(now, &self.node));
+        let evidence = sensors.evidence(now, monitor.wanted_evidence(now, &self.node));
         if let Some(input) = monitor.assess(now, around, &evidence)
             && !around.has_defect(Defect::IgnoresMissingProbes)
         {
             self.handle(now, input);
         }
-        round
     }
 }

@@ -12,6 +12,7 @@ mod relay;
 mod requests;
 mod resolution;
 mod roles;
+mod step;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
@@ -30,20 +31,22 @@ use onemac_core::unhealthy::Unhealthy;
 pub use self::inheritance::Inheritance;
 pub use self::requests::Requester;
 use self::requests::Requests;
+pub use self::step::PROBE_TIMER_SLACK;
+use self::step::Stage;
 use crate::commands::{AdminCommand, Edit};
 use crate::configs::Configs;
 use crate::core_config;
 use crate::defect::Defect;
-use crate::delivery::{DeliveryMonitor, ProbeConfig};
+use crate::delivery::{DeliveryMonitor, ProbeConfig, Round};
 use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
 use crate::health::{HealthTracker, expected_checks};
 use crate::message::{Message, VERSION};
 use crate::overload::Overloads;
-use crate::reachability::Reachability;
+use crate::reachability::{Probe, Reachability};
 use crate::refusal::CommandResult;
-use crate::relay::Relay;
-use crate::resolution::ResolutionMonitor;
+use crate::relay::{Relay, RelayAction};
+use crate::resolution::{ResolutionMonitor, Transmit};
 use crate::roles::{Roles, SplitBrains, Transition, holds, single_services};
 use crate::shares::ShareRules;
 
@@ -62,6 +65,16 @@ pub enum Output {
     Report(Box<Report>, Outgoing),
     /// Send these messages to one host.
     Unicast(Unicast),
+    /// The resolution probes have run. Send these frames, and if [`Agent::is_reply_proxy`], answer
+    /// the clients' requests that have arrived.
+    ResolutionProbes(Vec<Transmit>),
+    /// The delivery probes have run. Accept the probes of [`Agent::probed_peers`] from now on, and
+    /// send this round's packets.
+    DeliveryProbes(Round),
+    /// Send a probe to a router, or to a client in its place.
+    RouterProbe(Probe),
+    /// Execute an action of relay mode.
+    Relay(RelayAction),
     /// The report is too large to send, so this host's lease will expire.
     TooLarge,
     /// Send a command with the given ID to the named host.
@@ -84,7 +97,7 @@ pub enum Output {
     /// or for relaying, but no longer gives way to a peer that takes its slices or connections. Only
     /// the last host keeps its lease, so that a new agent can resume.
     RevokeLease,
-    /// Report a change of role, and queue its hooks. These come after all other outputs of a step.
+    /// Report a change of role, and queue its hooks. These come after the core's outputs of a step.
     Role(Transition),
     /// Execute an action from the core. This is never [`Action::Publish`] or
     /// [`Action::ConfigApplied`], which have their own outputs.
@@ -99,23 +112,11 @@ pub enum Output {
 /// Create it with [`Self::new`], call [`Self::set_vip_holder`] if another machine answers for a VIP,
 /// and then [`Self::restore`]. From then on, repeat these steps. The time must never decrease.
 ///
-/// 1. **Wait** for an event or for the next deadline: [`Self::next_deadline`], or that of
-///    [`Self::reachability`]. The resolution probes, the delivery probes and relay mode have no
-///    timer, as long as something wakes the driver every 100 ms.
-/// 2. **Feed** the event: messages to [`Self::receive`], commands to [`Self::submit_command`],
-///    check results to [`Self::record_check`], and the core's inputs to [`Self::handle`]. At a
-///    deadline, read the waiting messages before [`Input::Tick`], whose heartbeat acknowledges them.
-/// 3. **Probe**, in this order, and send what each call returns. Pass the ARP replies and neighbour
-///    advertisements that have arrived to [`Self::handle_neighbour_reply`] before the first and
-///    the last call, or they count as lost.
-///    1. [`Self::check_resolution`], if [`Self::is_resolution_due`]. It comes first, so that after
-///       a stall a peer's replies are known before its probes make them seem overdue.
-///    2. [`Self::check_delivery`], if [`Self::is_delivery_due`]. It includes the relay test.
-///    3. [`Self::probe`], if [`Self::is_probing_due`]. It reacts to what the other two have found.
-/// 4. **Call [`Self::poll`]** until it returns `None`, and execute each [`Output`]. Before an
-///    [`Action::Apply`] goes to the kernel, send it [`Self::routes_before_change`].
-/// 5. **Call [`Self::poll_relay`]** once, and execute its actions. It needs the lease and the claims
-///    that step 4 has produced.
+/// 1. **Poll** with [`Self::poll`] until it returns `None`, and execute each [`Output`] in order.
+/// 2. **Sleep** until an event arrives, or until [`Self::next_deadline`].
+/// 3. **Feed** the event: messages to [`Self::receive`], commands to [`Self::submit_command`],
+///    check results to [`Self::record_check`], the core's inputs to [`Self::handle`], and the
+///    deadline to [`Self::handle_timeout`].
 ///
 /// Exit once the state is [`HostState::Left`] and [`Relay::is_lingering`] is false, after
 /// [`Self::give_up_roles`]. A driver that exits earlier gets no [`Output::RevokeLease`], and must
@@ -146,8 +147,11 @@ pub struct Agent {
     uninstalled_configs: u32,
     shares: ShareRules,
     requests: Requests,
-    /// Queued outputs. `unicasts` are emitted before the core's actions, and `outputs` after them.
-    unicasts: VecDeque<Unicast>,
+    stage: Stage,
+    /// When the routers are next read from the sensors.
+    routers_due: Time,
+    /// Queued outputs. `early_outputs` are emitted before the core's actions, and `outputs` after them.
+    early_outputs: VecDeque<Output>,
     outputs: VecDeque<Output>,
     /// The earliest time at which an ignored host may be reported again.
     ignored_due: Time,
@@ -199,7 +203,9 @@ impl Agent {
             uninstalled_configs: 0,
             shares: ShareRules::default(),
             requests: Requests::new(now, u64::from_le_bytes(run)),
-            unicasts: VecDeque::new(),
+            stage: Stage::Idle,
+            routers_due: now,
+            early_outputs: VecDeque::new(),
             outputs: VecDeque::new(),
             ignored_due: Time::default(),
             other_secret_due: Time::default(),
@@ -336,7 +342,8 @@ impl Agent {
             let Some(received) = self.exchange.receive(now, via, message) else {
                 continue;
             };
-            self.unicasts.extend(received.unicasts);
+            let unicasts = received.unicasts.into_iter();
+            self.early_outputs.extend(unicasts.map(Output::Unicast));
 
             // A host on a lossy link rarely gets a whole report, and must not take a running peer
             // for dead.
@@ -398,15 +405,6 @@ impl Agent {
         }
     }
 
-    /// Returns when to pass in [`Input::Tick`] if no other input arrives first.
-    pub fn next_deadline(&self) -> Time {
-        self.healths
-            .next_deadline()
-            .into_iter()
-            .chain(self.requests.due())
-            .fold(self.node.next_deadline(), Time::min)
-    }
-
     /// Returns how long to wait after reading a frame, so that further frames can be read as a
     /// batch.
     pub fn batch_delay(&self) -> Duration {
@@ -419,24 +417,9 @@ impl Agent {
         }
     }
 
-    /// Returns the next action to execute, or `None` if there are no more.
-    pub fn poll(&mut self, now: Time) -> Option<Output> {
-        if let Some(output) = self.next_output(now) {
-            return Some(output);
-        }
-
-        self.finish_step(now);
-        if let Some(output) = self.next_output(now) {
-            return Some(output);
-        }
-
-        self.update_roles();
-        self.outputs.pop_front()
-    }
-
     fn next_output(&mut self, now: Time) -> Option<Output> {
-        if let Some(unicast) = self.unicasts.pop_front() {
-            return Some(Output::Unicast(unicast));
+        if let Some(output) = self.early_outputs.pop_front() {
+            return Some(output);
         }
         let Some(action) = self.node.poll_action() else {
             return self.outputs.pop_front();
@@ -458,7 +441,13 @@ impl Agent {
                 return Some(Output::ConfigApplied(Some(staged.sources)));
             }
             Action::EmitEvent(Event::Paused { .. }) => self.reachability.handle_stall(),
-            Action::Apply(ref change) => self.lease_until = change.lease_until,
+            Action::Apply(ref change) => {
+                self.lease_until = change.lease_until;
+                if let Some(routes) = self.routes_before_change() {
+                    self.early_outputs.push_back(Output::Action(action));
+                    return Some(Output::Relay(RelayAction::SetRoutes(routes)));
+                }
+            }
             Action::Renew { lease_until } => self.lease_until = Some(lease_until),
             Action::Stop if self.exit_checkpoint().is_none() => {
                 self.lease_until = None;

@@ -1,35 +1,24 @@
 //! Connects the router probes to the core.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
-use onemac_core::delivery::PerVersion;
+use onemac_core::delivery::IpVersion;
 use onemac_core::grade::ProbeState;
 use onemac_core::node::Input;
 use onemac_core::time::Time;
 
-use super::Agent;
-use crate::reachability::{ClientFrame, Peers, Probe};
+use super::{Agent, Output};
+use crate::reachability::{ClientFrame, Peers};
+use crate::sensors::Sensors;
+
+/// Minimum interval between two readings of the routers.
+const ROUTERS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Agent {
-    /// Sets the routers to probe, which must be outside the cluster.
-    ///
-    /// `can_probe` is false for an IP version that has no VIP, or in which this host has no link or
-    /// no address of its own. A probe from the unspecified address would look like duplicate
-    /// address detection.
-    pub fn set_routers(&mut self, routers: &[IpAddr], can_probe: PerVersion<bool>) {
-        self.reachability.set_routers(routers, can_probe);
-    }
-
     /// Handles a client's frame. This is only needed while [`Self::wants_client_frames`].
     pub fn handle_client_frame(&mut self, frame: ClientFrame) {
         self.reachability.handle_client_frame(frame);
-    }
-
-    /// Returns whether [`Self::probe`] has any work to do.
-    pub fn is_probing_due(&self, now: Time) -> bool {
-        self.reachability.is_due(now, self.peers(now))
-            || self.wants_client_frames(now)
-            || self.current_probe_state() != self.probe_state
     }
 
     /// Returns whether client frames should be passed to [`Self::handle_client_frame`]. Capturing them
@@ -39,9 +28,38 @@ impl Agent {
             && (self.reachability.wants_client_frames() || self.wants_outside_frames(now))
     }
 
-    /// Returns the probes to send now and passes the results so far to the core. All received
-    /// replies must first be passed to [`Self::handle_neighbour_reply`].
-    pub fn probe(&mut self, now: Time) -> Vec<Probe> {
+    /// Follows the host's routers, and probes them if that is due.
+    pub(super) fn check_reachability(&mut self, now: Time, sensors: &mut impl Sensors) {
+        if now >= self.routers_due {
+            self.routers_due = now + ROUTERS_INTERVAL;
+            self.follow_routers(now, sensors);
+        }
+
+        if self.is_probing_due(now) {
+            self.read_neighbour_replies(now, sensors);
+            self.probe(now);
+        }
+    }
+
+    fn follow_routers(&mut self, now: Time, sensors: &mut impl Sensors) {
+        let routers = sensors.routers();
+        self.reachability
+            .set_routers(&routers.addresses, routers.can_probe);
+
+        for version in IpVersion::BOTH {
+            let routes = routers.default_routes.get(version).as_ref();
+            self.check_default_router(now, version, routes);
+        }
+    }
+
+    fn is_probing_due(&self, now: Time) -> bool {
+        self.reachability.is_due(now, self.peers(now))
+            || self.wants_client_frames(now)
+            || self.current_probe_state() != self.probe_state
+    }
+
+    /// Queues the probes to send now, and passes the results so far to the core.
+    fn probe(&mut self, now: Time) {
         if let Some(is_from_target) = self.reachability.take_contact()
             && self.own_grade().has_failed()
         {
@@ -49,13 +67,14 @@ impl Agent {
         }
 
         let probes = self.reachability.poll(now, self.peers(now));
+        self.early_outputs
+            .extend(probes.into_iter().map(Output::RouterProbe));
 
         let state = self.current_probe_state();
         if state != self.probe_state {
             self.probe_state = state;
             self.handle(now, Input::Probes(state));
         }
-        probes
     }
 
     fn current_probe_state(&self) -> ProbeState {

@@ -3,8 +3,11 @@
 use onemac_config::Link;
 use onemac_core::time::Time;
 
-use super::Agent;
-use crate::relay::{LocalState, Relay, RelayAction, ResponderState, Routes};
+use super::{Agent, Output};
+use crate::arp_budget::BACKGROUND;
+use crate::defect::Defect;
+use crate::relay::{LocalState, Relay, Routes};
+use crate::sensors::Sensors;
 
 impl Agent {
     /// Returns the state of relay mode.
@@ -12,31 +15,24 @@ impl Agent {
         &self.relay
     }
 
-    /// Returns what relay mode needs from the driver. Call this after [`Self::poll`] has returned
-    /// `None`, and execute the actions in order.
-    ///
-    /// `spend_arp_budget` counts a frame as [`BACKGROUND`](crate::arp_budget::BACKGROUND) traffic, and
-    /// returns whether it may be sent.
-    pub fn poll_relay(
-        &mut self,
-        now: Time,
-        responder: ResponderState,
-        spend_arp_budget: impl FnMut() -> bool,
-    ) -> Vec<RelayAction> {
+    /// Queues what relay mode needs from the driver.
+    pub(super) fn run_relay(&mut self, now: Time, sensors: &mut impl Sensors) {
         if !self.is_relay_mode() {
-            return Vec::new();
+            return;
         }
 
+        let responder = sensors.responder();
+        let spend_arp_budget = || sensors.arp_budget().spend(now, BACKGROUND);
         let (relay, local) = self.relay_parts();
         let actions = relay.poll(now, local, responder, spend_arp_budget);
+        self.outputs.extend(actions.into_iter().map(Output::Relay));
 
         self.delivery.set_idle(self.relay.is_idle(now));
-        actions
     }
 
     /// Returns the routes that the kernel must get before a change of slice states, if any.
-    pub fn routes_before_change(&mut self) -> Option<Routes> {
-        if !self.is_relay_mode() {
+    pub(super) fn routes_before_change(&mut self) -> Option<Routes> {
+        if !self.is_relay_mode() || Defect::LateRoutes.is(self.defect) {
             return None;
         }
 
@@ -44,7 +40,8 @@ impl Agent {
         relay.routes_before_change(local)
     }
 
-    /// Records the result of [`RelayAction::CountPackets`], or `None` if the count could not be read.
+    /// Records the result of [`CountPackets`](crate::relay::RelayAction::CountPackets), or `None`
+    /// if the count could not be read.
     pub fn record_packets_to_relay(&mut self, now: Time, packets: Option<u64>) {
         self.relay.record_packets(now, packets);
     }

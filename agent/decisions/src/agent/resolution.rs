@@ -3,9 +3,9 @@
 use onemac_core::node::Input;
 use onemac_core::time::Time;
 
-use super::Agent;
-use crate::arp_budget::ArpBudget;
-use crate::resolution::{Interface, LocalState, Reply, ResolutionMonitor, Transmit};
+use super::{Agent, Output};
+use crate::resolution::{LocalState, Reply, ResolutionMonitor};
+use crate::sensors::Sensors;
 
 impl Agent {
     /// Records a machine that the driver has found answering for a VIP before it created the agent.
@@ -14,9 +14,15 @@ impl Agent {
         self.handle(now, Input::VipProbeReply { by: Some(mac) });
     }
 
+    pub(super) fn read_neighbour_replies(&mut self, now: Time, sensors: &mut impl Sensors) {
+        for reply in sensors.neighbour_replies() {
+            self.handle_neighbour_reply(now, reply);
+        }
+    }
+
     /// Processes an ARP reply or neighbour advertisement from another machine. It may be for a VIP,
     /// or answer a router probe.
-    pub fn handle_neighbour_reply(&mut self, now: Time, reply: Reply) {
+    fn handle_neighbour_reply(&mut self, now: Time, reply: Reply) {
         if self.configs.active().vips.contains(&reply.address) {
             let (monitor, local) = self.resolution_parts(now);
             monitor.record_reply(&local, reply);
@@ -34,25 +40,17 @@ impl Agent {
         }
     }
 
-    /// Returns whether [`Self::check_resolution`] is due. An earlier call only costs CPU time.
-    pub fn is_resolution_due(&self, now: Time) -> bool {
-        now >= self.resolution.next_deadline()
-    }
+    /// Runs a tick of the address resolution probes, and passes any new results to the core.
+    pub(super) fn check_resolution(&mut self, now: Time, sensors: &mut impl Sensors) {
+        let interface = sensors.interface();
+        self.read_neighbour_replies(now, sensors);
 
-    /// Runs a tick of the address resolution probes, and passes any new results to the core. Returns
-    /// the frames to send. All received replies must first be passed to
-    /// [`Self::handle_neighbour_reply`].
-    pub fn check_resolution(
-        &mut self,
-        now: Time,
-        interface: Interface<'_>,
-        budget: &mut ArpBudget,
-    ) -> Vec<Transmit> {
         let (monitor, local) = self.resolution_parts(now);
-        let (frames, inputs) = monitor.tick(&local, interface, budget);
+        let (frames, inputs) = monitor.tick(&local, &interface, &mut sensors.arp_budget());
 
+        self.early_outputs
+            .push_back(Output::ResolutionProbes(frames));
         self.handle_all(now, inputs);
-        frames
     }
 
     /// Returns whether this host replies to clients on behalf of hosts whose own replies are blocked.

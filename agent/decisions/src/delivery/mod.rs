@@ -2,8 +2,7 @@
 //! send each other.
 //!
 //! [`DeliveryMonitor`] schedules this host's probes, records those of its peers, and tells the core
-//! whose probes are missing and how far they get. The driver runs each of its ticks with
-//! [`Agent::check_delivery`](crate::agent::Agent::check_delivery).
+//! whose probes are missing and how far they get.
 
 mod evidence;
 mod history;
@@ -81,7 +80,7 @@ pub struct TestPacket {
 }
 
 /// What the driver's sockets have received since the last tick, and their state.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Reception {
     /// The authenticated probes.
     pub probes: Vec<Probe>,
@@ -192,7 +191,7 @@ impl DeliveryMonitor {
     }
 
     /// Returns when the next tick is due.
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.next_tick
     }
 

@@ -18,7 +18,7 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::grade::Answered;
 use onemac_core::time::{Time, Timing};
 
-use self::default_router::DefaultRouterMonitor;
+use self::default_router::{DefaultRouterMonitor, DefaultRoutes};
 use self::prober::Prober;
 use crate::delivery::version_of;
 
@@ -30,6 +30,18 @@ pub struct Probe {
     /// The MAC address to send it to. Without one it is broadcast, so that a replaced router is
     /// found.
     pub mac: Option<[u8; 6]>,
+}
+
+/// What a host knows about its routers.
+#[derive(Clone, Debug, Default)]
+pub struct Routers {
+    /// The routers to probe, which must be outside the cluster.
+    pub addresses: Vec<IpAddr>,
+    /// False for an IP version that has no VIP, or in which this host has no link or no address of
+    /// its own. A probe from the unspecified address would look like duplicate address detection.
+    pub can_probe: PerVersion<bool>,
+    /// The default routes, or `None` if they are unknown or their loss has a warning of its own.
+    pub default_routes: PerVersion<Option<DefaultRoutes>>,
 }
 
 /// A frame that a machine outside the cluster has sent towards a VIP.
@@ -118,7 +130,7 @@ impl Reachability {
     }
 
     /// Returns the time of the next poll, if there is anything to probe.
-    pub fn next_deadline(&self) -> Option<Time> {
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.probers().filter_map(Prober::next_deadline).min()
     }
 

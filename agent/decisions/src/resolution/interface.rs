@@ -1,20 +1,56 @@
 //! What the address resolution probes get from the driver, and what they ask it to send.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use onemac_core::delivery::PerVersion;
-use onemac_core::probe_results::Fault;
+use onemac_core::delivery::{IpVersion, PerVersion};
+
+use crate::delivery::version_of;
 
 /// The state of the service interface at a tick.
-pub struct Interface<'a> {
-    /// Whether frames can be sent and received.
-    pub socket: Socket,
+pub struct Interface {
+    pub(super) socket: Socket,
     /// This host's own addresses.
-    pub addresses: PerVersion<Option<IpAddr>>,
-    /// Returns the slice of the default service that a client belongs to.
-    pub slice_of: &'a dyn Fn(IpAddr) -> u32,
-    /// This host's faults, which are published together with the results.
-    pub faults: Vec<Fault>,
+    pub(super) addresses: PerVersion<Option<IpAddr>>,
+    /// The addresses that requests can be sent from, best first, each with its slice.
+    sources: Vec<(IpAddr, u32)>,
+}
+
+impl Interface {
+    /// Describes an interface on which this host has `addresses`. `slice_of` returns the slice of
+    /// the default service that a client belongs to.
+    pub fn new(
+        socket: Socket,
+        addresses: PerVersion<Option<IpAddr>>,
+        slice_of: impl Fn(IpAddr) -> u32,
+    ) -> Self {
+        // The unspecified address is only used for IPv4, because over IPv6 the reply would be
+        // multicast to all nodes.
+        let sources = [
+            addresses.v4,
+            addresses.v6,
+            Some(Ipv4Addr::UNSPECIFIED.into()),
+        ];
+        let sources = sources.into_iter().flatten();
+
+        Interface {
+            socket,
+            addresses,
+            sources: sources.map(|source| (source, slice_of(source))).collect(),
+        }
+    }
+
+    pub(crate) fn closed() -> Self {
+        Interface {
+            socket: Socket::Closed,
+            addresses: PerVersion::default(),
+            sources: Vec::new(),
+        }
+    }
+
+    pub(super) fn sources(&self, version: IpVersion) -> impl Iterator<Item = (IpAddr, u32)> {
+        let sources = self.sources.iter().copied();
+        sources.filter(move |(source, _)| version_of(source) == version)
+    }
 }
 
 /// The state of the driver's socket for ARP and neighbour discovery.

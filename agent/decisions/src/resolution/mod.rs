@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Input, LARGE_CLUSTER, Node};
-use onemac_core::probe_results::{Fault, ForeignHost, ProbeResults};
+use onemac_core::probe_results::{ForeignHost, ProbeResults};
 use onemac_core::time::Time;
 
 use self::holder::VipHolder;
@@ -105,7 +105,7 @@ impl ResolutionMonitor {
     pub fn tick(
         &mut self,
         local: &LocalState<'_>,
-        interface: Interface<'_>,
+        interface: &Interface,
         budget: &mut ArpBudget,
     ) -> (Vec<Transmit>, Vec<Input>) {
         let now = local.now;
@@ -120,10 +120,10 @@ impl ResolutionMonitor {
         }
 
         let serving = local.serving_hosts();
-        let mut frames = self.poll_proofs(local, &interface, budget);
-        frames.extend(self.poll_requests(local, &interface, &serving, budget));
+        let mut frames = self.poll_proofs(local, interface, budget);
+        frames.extend(self.poll_requests(local, interface, &serving, budget));
 
-        let results = self.probe_results(local, &serving, interface.faults);
+        let results = self.probe_results(local, &serving);
         self.update_proxy(local, &serving, &results);
 
         let is_idle = !local.is_joining() && !self.is_proxy() && self.is_loss_free();
@@ -245,7 +245,7 @@ impl ResolutionMonitor {
     fn poll_requests(
         &mut self,
         local: &LocalState<'_>,
-        interface: &Interface<'_>,
+        interface: &Interface,
         serving: &[&str],
         budget: &mut ArpBudget,
     ) -> Vec<Transmit> {
@@ -325,7 +325,7 @@ impl ResolutionMonitor {
     fn poll_request(
         &mut self,
         local: &LocalState<'_>,
-        interface: &Interface<'_>,
+        interface: &Interface,
         vip: IpAddr,
         pacing: &RequestPacing,
         budget: &mut ArpBudget,
@@ -378,7 +378,7 @@ impl ResolutionMonitor {
     fn poll_proofs(
         &mut self,
         local: &LocalState<'_>,
-        interface: &Interface<'_>,
+        interface: &Interface,
         budget: &mut ArpBudget,
     ) -> Vec<Transmit> {
         let now = local.now;
@@ -416,12 +416,7 @@ impl ResolutionMonitor {
         due
     }
 
-    fn probe_results(
-        &mut self,
-        local: &LocalState<'_>,
-        serving: &[&str],
-        faults: Vec<Fault>,
-    ) -> ProbeResults {
+    fn probe_results(&mut self, local: &LocalState<'_>, serving: &[&str]) -> ProbeResults {
         let LocalState { now, node, .. } = *local;
 
         let mut cannot_send = self.check_proofs(local, serving);
@@ -447,7 +442,7 @@ impl ResolutionMonitor {
             routers: routers
                 .map(|(address, replies)| (address.to_string(), replies))
                 .collect(),
-            faults,
+            ..ProbeResults::default()
         }
     }
 

@@ -1,7 +1,7 @@
 //! Works out which hosts are expected to answer an ARP request or neighbour solicitation for a VIP.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use onemac_config::{ClusterConfig, Link};
 use onemac_core::delivery::IpVersion;
@@ -101,19 +101,12 @@ impl<'a> LocalState<'a> {
     /// The host is `None` while slices are moving.
     pub(super) fn request_source(
         &self,
-        interface: &Interface<'_>,
+        interface: &Interface,
         version: IpVersion,
     ) -> Option<(IpAddr, Option<String>)> {
-        let mut sources = Vec::from_iter(*interface.addresses.get(version));
-        // The unspecified address is only used for IPv4, because over IPv6 the reply would be
-        // multicast to all nodes.
-        if version == IpVersion::V4 {
-            sources.push(Ipv4Addr::UNSPECIFIED.into());
-        }
-
         if self.node.is_settled() && !self.is_relay_mode() {
-            for &source in &sources {
-                if let Some(owner) = owner_of(self.node, (interface.slice_of)(source))
+            for (source, slice) in interface.sources(version) {
+                if let Some(owner) = owner_of(self.node, slice)
                     && owner != self.name
                 {
                     return Some((source, Some(owner.to_owned())));
@@ -121,7 +114,8 @@ impl<'a> LocalState<'a> {
             }
         }
 
-        sources.first().map(|&source| (source, None))
+        let (source, _) = interface.sources(version).next()?;
+        Some((source, None))
     }
 }
 

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Driver;
 use crate::control::server::{ControlRequest, ReplySender};
 use crate::director::initial_state;
+use crate::kernel::netfilter::Routes;
 use crate::util::clock;
 use crate::util::error::Result;
 
@@ -40,6 +41,7 @@ pub(super) struct ActiveConfig {
 pub(super) enum Ordered {
     Config(Box<ActiveConfig>),
     Change(Change),
+    Routes(Routes),
     Request(ControlRequest),
     Reply(Requester, CommandResult),
     ReloadReply(ReplySender, Result<String>),
@@ -124,6 +126,7 @@ impl Driver {
         match work {
             Ordered::Config(config) => self.install(config),
             Ordered::Change(change) => self.apply(change),
+            Ordered::Routes(routes) => self.kernel.netfilter.set_routes(routes),
             Ordered::Request(request) => self.handle_request(request),
             Ordered::Reply(requester, result) => self.reply(requester, result),
             Ordered::ReloadReply(to, result) => {

@@ -9,6 +9,7 @@ mod inputs;
 mod outputs;
 mod requests;
 mod roles;
+mod sensors;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -39,7 +40,7 @@ use super::conntrack_scan::Clients;
 use super::context::Context;
 use super::housekeeping::Housekeeping;
 use super::link_watch::LinkWatch;
-use super::probes::{self, Probes};
+use super::probes::Probes;
 use super::real_servers::RealServers;
 use super::relay::{Misdirected, RelayIo};
 use super::restart::CheckResult;
@@ -98,9 +99,7 @@ pub struct Driver {
 
 /// What has woken the event loop.
 enum Event {
-    Alarm {
-        is_for_probes: bool,
-    },
+    Alarm,
     Frames,
     /// Datagrams have been read into the loop's buffer.
     Datagrams,
@@ -161,14 +160,15 @@ impl Driver {
             self.transports.update_interface(clock::now(), &self.path);
 
             match self.next_event(&mut inputs, &mut datagrams).await {
-                Event::Alarm { is_for_probes } => {
+                Event::Alarm => {
                     // Read pending messages first, so that the next heartbeat acknowledges them.
                     let has_new_frames = self.receive_frames();
-                    if clock::now() >= self.agent.next_deadline() {
-                        self.handle(Input::Tick);
-                    } else if !has_new_frames && !is_for_probes {
+                    if !has_new_frames && clock::now() < self.agent.next_deadline() {
                         continue;
                     }
+
+                    let now = self.now();
+                    self.agent.handle_timeout(now);
                 }
                 Event::Frames => {
                     if !self.receive_frames() {
@@ -211,12 +211,10 @@ impl Driver {
         // installed.
         let is_installed = !self.activation.is_installing();
 
-        let probes_due = probes::due(&self.context, &self.agent);
-        let transports_due = self.transports.due(clock::now(), &self.agent);
-        let due = probes_due.map_or(transports_due, |due| due.min(transports_due));
+        let due = self.transports.due(clock::now(), &self.agent);
 
         tokio::select! {
-            () = inputs.alarm.wait(due) => Event::Alarm { is_for_probes: probes_due == Some(due) },
+            () = inputs.alarm.wait(due) => Event::Alarm,
             () = self.transports.beacon.wait() => Event::Frames,
             1.. = inputs.incoming.recv_many(datagrams, MAX_DATAGRAM_BATCH) => Event::Datagrams,
             Some(notice) = inputs.notices.next() => Event::Notice(notice),

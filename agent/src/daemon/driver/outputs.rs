@@ -5,12 +5,14 @@ use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Output;
 use onemac_decisions::exchange::Outgoing;
+use onemac_decisions::relay::RelayAction;
 use onemac_decisions::waking::hosts::Hosts;
 
 use super::Driver;
 use super::activation::Ordered;
 use crate::daemon::conntrack_scan::LiveConnections;
 use crate::daemon::context::Context;
+use crate::daemon::probes::report;
 use crate::daemon::stop_wait::StopWait;
 use crate::daemon::{relay, run_files, slice_states};
 use crate::gossip::peer_message::PeerMessage;
@@ -18,19 +20,16 @@ use crate::observe::conditions::ClientFault;
 use crate::util::clock;
 
 impl Driver {
-    /// Runs the work that follows every loop iteration. Up to `run_relay`, it follows the order that
-    /// [`Agent`](onemac_decisions::agent::Agent) prescribes. The remaining steps only need to come
-    /// after those.
+    /// Runs the work that follows every loop iteration.
     pub(super) async fn finish_iteration(&mut self) {
         let faults = self.context.warnings.client_affecting();
         self.agent
             .set_faults(faults.iter().map(ClientFault::encode).collect());
 
-        self.run_probes();
         self.run_briefing();
         self.process_outputs();
-        self.run_relay();
 
+        self.watch_misdirected_packets();
         self.connections.scanner.schedule_if_needed(&self.agent);
         self.close_expired_connections().await;
         self.run_waking();
@@ -48,47 +47,12 @@ impl Driver {
         }
     }
 
-    fn run_probes(&mut self) {
-        let now = self.now();
-        self.probes
-            .check_resolution(now, &self.context, &mut self.agent, &self.path);
-
-        let now = self.now();
-        if self.agent.is_delivery_due(now) {
-            self.probes.check_delivery(
-                now,
-                &self.context,
-                &mut self.agent,
-                &self.path,
-                &self.kernel,
-            );
-        }
-
-        let now = self.now();
-        self.probes.check_reachability(
-            now,
-            &self.context,
-            &mut self.agent,
-            &self.path,
-            &self.kernel,
-        );
-    }
-
-    fn run_relay(&mut self) {
-        let netfilter = &self.kernel.netfilter;
+    fn watch_misdirected_packets(&mut self) {
         if !self.activation.is_installing() {
+            let netfilter = &self.kernel.netfilter;
             self.misdirected
                 .tick(&self.context.config, &self.agent, &self.path, netfilter);
         }
-
-        self.relay.tick(
-            clock::now(),
-            &self.context,
-            &mut self.agent,
-            &self.path,
-            netfilter,
-            &mut self.connections.scanner,
-        );
     }
 
     fn run_waking(&mut self) {
@@ -125,45 +89,93 @@ impl Driver {
         );
     }
 
+    /// Polls the agent until it has nothing more to do, and executes its outputs.
     pub(super) fn process_outputs(&mut self) {
-        while let Some(output) = self.agent.poll(clock::now()) {
-            match output {
-                Output::Report(_, outgoing) => self.send_report(outgoing),
-                Output::Unicast(unicast) => self.transports.send_unicast(&unicast),
-                Output::TooLarge => {
-                    tracing::error!(
-                        "this host's heartbeat is too large to send, so its lease will expire"
-                    );
-                }
-                Output::Command(host, id, command) => {
-                    self.send_sealed(&host, &PeerMessage::Command { id, command });
-                }
-                Output::Reply(requester, result) => {
-                    self.run_in_order(Ordered::Reply(requester, result));
-                }
-                Output::Edit(requester, edit) => self.edit(requester, &edit),
-                Output::ConfigApplied(sources) => self.activate(sources),
-                Output::SavedStateChanged => self.persist_state(),
-                Output::Ignored(host) => tracing::warn!(
-                    "ignoring heartbeats from {host}, which has this cluster's secret but is not \
-                     in the configuration; add it to the config file and run `onemac apply`, or \
-                     stop its agent"
-                ),
-                Output::RevokeLease => self.kernel.netfilter.set_lease(None),
-                Output::Role(transition) => {
-                    self.housekeeping
-                        .roles
-                        .handle_transition(&self.context, transition);
-                }
-                Output::Action(action) => self.act(action),
-            }
+        let now = self.now();
+        self.probes
+            .feed(now, &self.context.config, &mut self.agent, &self.path);
+        self.relay.pass_on_packet_count(now, &mut self.agent);
+
+        while let Some(output) = self.poll_agent() {
+            self.execute(output);
         }
+
+        let now = clock::now();
+        self.probes.update_client_socket(
+            self.agent.wants_client_frames(now),
+            &self.context.config,
+            &self.path,
+        );
+        relay::update_warnings(now, &self.context, &self.agent);
 
         self.files.record(&mut self.agent, &self.context);
         if !self.activation.is_installing() {
             self.housekeeping
                 .roles
                 .poll_hooks(&self.context, &self.agent);
+        }
+    }
+
+    fn execute(&mut self, output: Output) {
+        match output {
+            Output::ResolutionProbes(frames) => {
+                self.probes
+                    .send_resolution_probes(frames, &self.context, &self.agent, &self.path);
+            }
+            Output::DeliveryProbes(round) => {
+                self.probes
+                    .allow_new_senders(clock::now(), &self.agent, &self.kernel);
+                self.probes.send_round(round, &self.context, &self.path);
+                report::warn_about_loss(&self.agent, &self.context.warnings);
+            }
+            Output::RouterProbe(probe) => {
+                self.probes
+                    .send_router_probe(probe, &self.context.config, &self.path)
+            }
+            Output::Relay(action) => self.act_for_relay(action),
+            Output::Report(_, outgoing) => self.send_report(outgoing),
+            Output::Unicast(unicast) => self.transports.send_unicast(&unicast),
+            Output::TooLarge => {
+                tracing::error!(
+                    "this host's heartbeat is too large to send, so its lease will expire"
+                );
+            }
+            Output::Command(host, id, command) => {
+                self.send_sealed(&host, &PeerMessage::Command { id, command });
+            }
+            Output::Reply(requester, result) => {
+                self.run_in_order(Ordered::Reply(requester, result));
+            }
+            Output::Edit(requester, edit) => self.edit(requester, &edit),
+            Output::ConfigApplied(sources) => self.activate(sources),
+            Output::SavedStateChanged => self.persist_state(),
+            Output::Ignored(host) => tracing::warn!(
+                "ignoring heartbeats from {host}, which has this cluster's secret but is not \
+                     in the configuration; add it to the config file and run `onemac apply`, or \
+                     stop its agent"
+            ),
+            Output::RevokeLease => self.kernel.netfilter.set_lease(None),
+            Output::Role(transition) => {
+                self.housekeeping
+                    .roles
+                    .handle_transition(&self.context, transition);
+            }
+            Output::Action(action) => self.act(action),
+        }
+    }
+
+    fn act_for_relay(&mut self, action: RelayAction) {
+        let netfilter = &self.kernel.netfilter;
+        match action {
+            RelayAction::SetRoutes(routes) => {
+                self.relay.log_receivers(self.agent.relay().receivers());
+                self.run_in_order(Ordered::Routes(relay::kernel_routes(routes)));
+            }
+            RelayAction::Answer(own) => self.relay.answer(own, &self.context, &self.path),
+            RelayAction::Announce(vip) => self.relay.announce(vip),
+            RelayAction::CountPackets => self.relay.count_packets(netfilter),
+            RelayAction::SetNetworkRouted(is_routed) => netfilter.set_network_routed(is_routed),
+            RelayAction::SetStrandedVips(vips) => self.connections.scanner.set_stranded_vips(vips),
         }
     }
 
@@ -216,7 +228,6 @@ impl Driver {
         self.housekeeping
             .counts
             .commit_started(clock::now(), &change);
-        relay::prepare_change(&mut self.agent, &self.kernel.netfilter);
 
         let services = slice_states::services(&self.context.config, &change.slices, &|host| {
             self.agent.peer_mac(host)

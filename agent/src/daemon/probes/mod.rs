@@ -20,17 +20,16 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use onemac_config::Link;
+use onemac_config::{ClusterConfig, Link};
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::delivery::{
-    Content, Evidence, Reception, Recipient, Round, TICK_INTERVAL, WantedEvidence, version_of,
+    Content, Evidence, Reception, Recipient, Round, WantedEvidence, version_of,
 };
 use onemac_rules::MacAddr;
 
 use self::counters::Counters;
-use self::reachability::Prober;
 pub use self::reachability::inherit_router_faults;
 use self::relay::RelayTestIo;
 use self::resolution::ResolutionSockets;
@@ -56,7 +55,8 @@ pub struct Probes {
     /// relay mode.
     flooding_config: Option<PathBuf>,
     resolution: ResolutionSockets,
-    prober: Prober,
+    /// Socket for client frames, open only while the agent needs them.
+    client_socket: Option<PacketSocket>,
 }
 
 impl Probes {
@@ -74,7 +74,7 @@ impl Probes {
                 std::path::absolute(&context.file).unwrap_or_else(|_| context.file.clone())
             }),
             resolution: ResolutionSockets::default(),
-            prober: Prober::default(),
+            client_socket: None,
         }
     }
 
@@ -83,56 +83,34 @@ impl Probes {
         self.flooding_config.as_deref()
     }
 
-    /// Sends the address resolution probes that are due, and reads the replies. Never blocks.
-    pub fn check_resolution(
-        &mut self,
-        now: Time,
-        context: &Context,
-        agent: &mut Agent,
-        path: &PathState,
-    ) {
+    /// Refreshes this host's addresses, and gives the agent the client frames that have arrived.
+    pub fn feed(&mut self, now: Time, config: &ClusterConfig, agent: &mut Agent, path: &PathState) {
         self.own_addresses.refresh(now, &path.name);
-
-        if agent.is_resolution_due(now) {
-            let addresses = self.own_addresses.addresses(&context.config.vips);
-            self.resolution.tick(now, context, agent, path, addresses);
-        }
+        self.pass_on_client_frames(config, agent, path);
     }
 
-    /// Passes the peers' probes to the agent and sends this host's, after updating the sockets and
-    /// the senders that the rules accept. Never blocks.
-    pub fn check_delivery(
+    /// Starts or stops reading the probe counters and tapping client frames, and returns what they
+    /// have shown so far.
+    pub fn evidence(
         &mut self,
         now: Time,
-        context: &Context,
-        agent: &mut Agent,
+        wanted: WantedEvidence,
+        config: &ClusterConfig,
         path: &PathState,
         kernel: &Kernel,
-    ) {
-        let config = &context.config;
-        let port = setup::probe_port(config);
-        self.sockets
-            .open(now, &config.vips, port, &context.warnings);
-        self.ensure_send_socket(path.index);
-        self.allow_new_senders(now, agent, kernel);
-        let reception = self.receive(now, context, path);
-
+    ) -> Evidence {
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
-        let collect = |wanted: WantedEvidence| Evidence {
+        Evidence {
             counters: self.counters.poll(now, wanted, &kernel.netfilter),
             client_frames: self
                 .tap
                 .poll(wanted.client_frames, path, config, &self.own_addresses),
             cannot_serve: PerVersion { v4, v6 },
-        };
-        let round = agent.check_delivery(now, &reception, collect);
-
-        self.send_round(round, context, path, port);
-        report::warn_about_loss(agent, &context.warnings);
+        }
     }
 
     /// Makes the rules accept probes from any peers whose MAC addresses are new.
-    fn allow_new_senders(&mut self, now: Time, agent: &Agent, kernel: &Kernel) {
+    pub fn allow_new_senders(&mut self, now: Time, agent: &Agent, kernel: &Kernel) {
         let mut has_new_sender = false;
         for (_, mac) in agent.probed_peers(now) {
             has_new_sender |= self.allowed_senders.insert(MacAddr(mac));
@@ -153,9 +131,15 @@ impl Probes {
         }
     }
 
-    /// Reads the probes that have arrived, and in relay mode the packets of the relay test.
-    fn receive(&mut self, now: Time, context: &Context, path: &PathState) -> Reception {
+    /// Updates the sockets, and reads the probes that have arrived, and in relay mode the packets of
+    /// the relay test.
+    pub fn receive(&mut self, now: Time, context: &Context, path: &PathState) -> Reception {
         let config = &context.config;
+        let port = setup::probe_port(config);
+        self.sockets
+            .open(now, &config.vips, port, &context.warnings);
+        self.ensure_send_socket(path.index);
+
         let probes = self.sockets.read(&context.secrets.keys());
         let test_packets = if config.link == Link::Relay && path.up {
             self.relay_io.refresh(now, &config.vips);
@@ -181,12 +165,13 @@ impl Probes {
 
     /// Sends the packets of a round. Errors are ignored: if the queue is full or the interface is
     /// down, the other hosts should see the probe as lost.
-    fn send_round(&self, round: Round, context: &Context, path: &PathState, port: u16) {
+    pub fn send_round(&self, round: Round, context: &Context, path: &PathState) {
         let Some(socket) = &self.send_socket else {
             return;
         };
 
         let config = &context.config;
+        let port = setup::probe_port(config);
         let keys = context.secrets.keys();
         let sources = self.own_addresses.addresses(&config.vips);
         let padded_size = if round.is_large {
@@ -222,13 +207,4 @@ impl Probes {
             }
         }
     }
-}
-
-/// Returns the next probe deadline for which a heartbeat would not wake the event loop anyway.
-pub fn due(context: &Context, agent: &Agent) -> Option<Time> {
-    let tick = (context.config.timing.heartbeat > TICK_INTERVAL / 2)
-        .then(|| agent.delivery().next_deadline());
-    tick.into_iter()
-        .chain(agent.reachability().next_deadline())
-        .min()
 }

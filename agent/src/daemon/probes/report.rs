@@ -106,7 +106,7 @@ fn probe_ages(
 }
 
 /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
-pub(super) fn warn_about_loss(agent: &Agent, warnings: &Warnings) {
+pub fn warn_about_loss(agent: &Agent, warnings: &Warnings) {
     warnings.set(&PACKET_LOSS, loss_fault(agent));
 }
 

@@ -7,20 +7,15 @@ mod misdirected;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use onemac_config::Link;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
-use onemac_decisions::relay::{
-    self as decisions, Outage, OwnVips, Relay, RelayAction, ResponderState,
-};
+use onemac_decisions::relay::{self as decisions, Outage, OwnVips, ResponderState};
 use onemac_rules::{MacAddr, Route};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 pub use self::misdirected::Misdirected;
-use super::conntrack_scan::ConntrackScanner;
 use super::context::Context;
 use crate::kernel::PathState;
-use crate::kernel::frames::arp_budget;
 use crate::kernel::frames::responder::{Answers, Responder};
 use crate::kernel::netfilter::{Netfilter, Routes};
 use crate::observe::conditions::codes::network::{RELAYED_PACKETS_DROPPED, TRAFFIC_NOT_MOVED};
@@ -42,43 +37,13 @@ pub struct RelayIo {
 }
 
 impl RelayIo {
-    /// Polls the agent, and executes its actions. Never blocks.
-    pub fn tick(
-        &mut self,
-        now: Time,
-        context: &Context,
-        agent: &mut Agent,
-        path: &PathState,
-        netfilter: &Netfilter,
-        scanner: &mut ConntrackScanner,
-    ) {
-        if context.config.link != Link::Relay {
-            return;
-        }
-
-        self.pass_on_packet_count(now, agent);
-        let responder = self.ensure_responder(context, path);
-        let spend_arp_budget = || arp_budget::try_spend(arp_budget::BACKGROUND);
-        let actions = agent.poll_relay(now, responder, spend_arp_budget);
-
-        for action in actions {
-            match action {
-                RelayAction::SetRoutes(routes) => {
-                    self.log_receivers(agent.relay().receivers());
-                    netfilter.set_routes(kernel_routes(routes));
-                }
-                RelayAction::Answer(own) => self.answer(own, context, path),
-                RelayAction::Announce(vip) => self.announce(vip),
-                RelayAction::CountPackets => self.reading = Some(netfilter.packets_to_relay()),
-                RelayAction::SetNetworkRouted(is_routed) => netfilter.set_network_routed(is_routed),
-                RelayAction::SetStrandedVips(vips) => scanner.set_stranded_vips(vips),
-            }
-        }
-
-        update_warnings(now, context, agent.relay());
+    /// Asks the kernel how many packets it has had to relay.
+    pub fn count_packets(&mut self, netfilter: &Netfilter) {
+        self.reading = Some(netfilter.packets_to_relay());
     }
 
-    fn pass_on_packet_count(&mut self, now: Time, agent: &mut Agent) {
+    /// Gives the agent the result of [`Self::count_packets`], if it has arrived.
+    pub fn pass_on_packet_count(&mut self, now: Time, agent: &mut Agent) {
         let packets = match self.reading.as_mut().map(oneshot::Receiver::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => return,
             Some(Err(TryRecvError::Closed)) => None,
@@ -89,7 +54,7 @@ impl RelayIo {
     }
 
     /// Starts the responder, or restarts it if the service interface has changed.
-    fn ensure_responder(&mut self, context: &Context, path: &PathState) -> ResponderState {
+    pub fn ensure_responder(&mut self, context: &Context, path: &PathState) -> ResponderState {
         self.responder
             .take_if(|responder| !responder.is_bound_to(path.index));
 
@@ -111,7 +76,7 @@ impl RelayIo {
         }
     }
 
-    fn answer(&self, OwnVips { vips, until }: OwnVips, context: &Context, path: &PathState) {
+    pub fn answer(&self, OwnVips { vips, until }: OwnVips, context: &Context, path: &PathState) {
         if let Some(responder) = &self.responder {
             responder.set(Answers {
                 vips,
@@ -122,13 +87,13 @@ impl RelayIo {
         }
     }
 
-    fn announce(&self, vip: IpAddr) {
+    pub fn announce(&self, vip: IpAddr) {
         if let Some(responder) = &self.responder {
             responder.announce(vip);
         }
     }
 
-    fn log_receivers(&mut self, receivers: &BTreeMap<IpAddr, String>) {
+    pub fn log_receivers(&mut self, receivers: &BTreeMap<IpAddr, String>) {
         for (vip, host) in receivers {
             if self.logged.get(vip) != Some(host) {
                 tracing::info!("{host} now receives the traffic for {vip}");
@@ -138,14 +103,13 @@ impl RelayIo {
     }
 }
 
-/// Sends the kernel the routes that it needs before a change of slice states, if any.
-pub fn prepare_change(agent: &mut Agent, netfilter: &Netfilter) {
-    if let Some(routes) = agent.routes_before_change() {
-        netfilter.set_routes(kernel_routes(routes));
+/// Raises and clears the warnings of relay mode.
+pub fn update_warnings(now: Time, context: &Context, agent: &Agent) {
+    if !agent.is_relay_mode() {
+        return;
     }
-}
 
-fn update_warnings(now: Time, context: &Context, relay: &Relay) {
+    let relay = agent.relay();
     let not_moved = ClientFault::TrafficNotMoved {
         is_relayed: !relay.is_network_routed(),
     };
@@ -170,7 +134,7 @@ fn describe_outage(outage: &Outage, me: &str) -> ClientFault {
     }
 }
 
-fn kernel_routes(routes: decisions::Routes) -> Routes {
+pub fn kernel_routes(routes: decisions::Routes) -> Routes {
     let services = routes.services.into_iter().map(|(name, slices)| {
         let slices = slices
             .into_iter()

@@ -15,7 +15,7 @@ use crate::config::on_slowest_clock;
 use crate::name::{index, name};
 use crate::relay::reach::Reach;
 use crate::relay::trace::describe;
-use crate::world::{ENTRY_LIFETIME, Severity, Violation, WAKE_INTERVAL, World};
+use crate::world::{ENTRY_LIFETIME, NETWORK_INTERVAL, Severity, Violation, World};
 
 pub(super) fn check(world: &World) -> Result<(), Violation> {
     if world.config.relay.is_none() {
@@ -76,7 +76,7 @@ fn check_connections(world: &World) -> Result<(), Violation> {
 pub fn routing_bound(world: &World) -> SimTime {
     let bound = on_slowest_clock(world.config.timing.heartbeat * 2);
     if world.vips.iter().any(|vip| world.router_lags(*vip)) {
-        bound + ENTRY_LIFETIME + WAKE_INTERVAL
+        bound + ENTRY_LIFETIME + NETWORK_INTERVAL
     } else {
         bound
     }

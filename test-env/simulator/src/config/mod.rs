@@ -144,8 +144,8 @@ pub struct Config {
     /// Interval between client frames that reach all hosts, in milliseconds, or 0 for no client
     /// traffic.
     pub frames_every_ms: u64,
-    /// Whether hosts send delivery probes. These check every pair of hosts ten times per second,
-    /// which is expensive with hundreds of hosts.
+    /// Whether the agents have sockets for their probes. The delivery probes check every pair of
+    /// hosts, which is expensive with hundreds of them.
     pub probes: bool,
     /// Whether the cluster has an IPv6 VIP besides the IPv4 one, and the router an IPv6 address.
     pub is_dual_stack: bool,

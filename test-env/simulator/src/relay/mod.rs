@@ -10,6 +10,7 @@ pub mod upgrade;
 use std::net::{IpAddr, Ipv4Addr};
 
 use onemac_core::node::Partition;
+use onemac_decisions::defect::Defect;
 
 use self::check::RelayChecker;
 use crate::check::Checks;
@@ -91,6 +92,7 @@ pub fn run(
             mutation,
             ..RelayMode::default()
         }),
+        defect: (mutation == Some(Mutation::LateRoutes)).then_some(Defect::LateRoutes),
         drift_ppm: rng.pick(&[0, 500]),
         reads_together: rng.chance(800),
         ..scenarios::config(hosts, Partition::Serve)

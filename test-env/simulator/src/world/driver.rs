@@ -46,31 +46,17 @@ impl World {
             self.read(host);
         }
 
-        let machine = &self.hosts[host];
-        if let Some(agent) = &machine.node
-            && agent.next_deadline() <= machine.clock.read(self.now)
-        {
-            self.feed(host, Input::Tick);
-        } else {
-            self.follow_up(host);
-        }
+        self.step(host, Agent::handle_timeout);
     }
 
-    /// Carries out an agent's decisions.
+    /// Polls an agent until it has nothing more to do, and carries out its decisions.
     pub(super) fn follow_up(&mut self, host: usize) {
-        self.send_probes(host);
-
-        while self.carry_out(host) {
-            let machine = &mut self.hosts[host];
-            let at = machine.clock.read(self.now);
-            machine.last_sent = at;
-            if let Some(node) = &mut machine.node {
-                node.handle(at, Input::Sent { at });
-            }
+        while let Some(output) = self.poll(host) {
+            self.carry_out(host, output);
         }
 
         self.drop_abandoned_connections(host);
-        self.run_relay(host);
+        self.exit_if_done(host);
         self.set_alarm(host);
     }
 
@@ -79,11 +65,7 @@ impl World {
         let machine = &mut self.hosts[host];
         let Some(agent) = &machine.node else { return };
 
-        let mut deadline = agent.next_deadline();
-        if let Some(next_probe) = agent.reachability().next_deadline() {
-            deadline = deadline.min(next_probe);
-        }
-
+        let deadline = agent.next_deadline();
         let at = machine.clock.to_real_time(deadline).max(self.now + 1) + scheduling_delay;
         if machine.wake_at.is_none_or(|scheduled| at < scheduled) {
             machine.wake_at = Some(at);
@@ -92,37 +74,49 @@ impl World {
         }
     }
 
-    /// Carries out the decisions of an agent's core and returns whether any datagram was sent.
-    fn carry_out(&mut self, host: usize) -> bool {
-        let mut sent = false;
+    fn carry_out(&mut self, host: usize, output: Output) {
+        match output {
+            Output::Action(action) => self.act(host, action),
+            Output::Relay(action) => self.act_for_relay(host, action),
 
-        while let Some(output) = self.poll(host) {
-            match output {
-                Output::Action(action) => self.act(host, action),
-                Output::Report(report, outgoing) => sent |= self.publish(host, &report, outgoing),
-                Output::Unicast(unicast) => self.unicast(host, unicast),
-
-                Output::Command(to, id, command) => {
-                    self.send_to(host, &to, Content::Command(id, command))
+            Output::ResolutionProbes(frames) => self.send_resolution_probes(host, frames),
+            Output::DeliveryProbes(round) => {
+                for packet in &round.packets {
+                    self.send_probe_packet(host, packet);
                 }
-                Output::Reply(requester, result) => self.reply(host, requester, result),
-                Output::RevokeLease => self.revoke_lease(host),
-                Output::Role(transition) => self.run_hooks(host, transition),
-
-                Output::Edit(requester, edit) => self.edit(host, requester, &edit),
-                Output::ConfigApplied(Some(sources)) => self.install_config(host, sources),
-                Output::ConfigApplied(None) | Output::SavedStateChanged => {
-                    self.update_unknown_peers(host)
-                }
-                Output::TooLarge | Output::Ignored(_) => {}
             }
+            Output::RouterProbe(probe) => self.send_router_probe(host, probe),
+
+            Output::Report(report, outgoing) => {
+                if self.publish(host, &report, outgoing) {
+                    self.confirm_report(host);
+                }
+            }
+            Output::Unicast(unicast) => self.unicast(host, unicast),
+
+            Output::Command(to, id, command) => {
+                self.send_to(host, &to, Content::Command(id, command))
+            }
+            Output::Reply(requester, result) => self.reply(host, requester, result),
+            Output::RevokeLease => self.revoke_lease(host),
+            Output::Role(transition) => self.run_hooks(host, transition),
+
+            Output::Edit(requester, edit) => self.edit(host, requester, &edit),
+            Output::ConfigApplied(Some(sources)) => self.install_config(host, sources),
+            Output::ConfigApplied(None) | Output::SavedStateChanged => {
+                self.update_unknown_peers(host)
+            }
+            Output::TooLarge | Output::Ignored(_) => {}
         }
-        sent
     }
 
-    fn poll(&mut self, host: usize) -> Option<Output> {
+    fn confirm_report(&mut self, host: usize) {
         let machine = &mut self.hosts[host];
-        machine.node.as_mut()?.poll(machine.clock.read(self.now))
+        let at = machine.clock.read(self.now);
+        machine.last_sent = at;
+        if let Some(agent) = &mut machine.node {
+            agent.handle(at, Input::Sent { at });
+        }
     }
 
     fn act(&mut self, host: usize, action: Action) {
@@ -177,7 +171,6 @@ impl World {
             format!("{} asks its kernel for {states}", name(host))
         });
 
-        self.prepare_relay_change(host);
         let elsewhere = self.remote_connections(host, &change.slices);
         self.queue_kernel_request(host, KernelRequest::Apply(change, elsewhere, self.now));
     }

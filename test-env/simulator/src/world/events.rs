@@ -24,8 +24,8 @@ pub(super) enum Event {
     Restart { host: usize, agent: u64 },
     /// A client frame reaches all hosts.
     Client,
-    /// The hosts send delivery probes and read the ones they have received.
-    Probes,
+    /// The switch, the router and a foreign cluster send the frames that are due.
+    Network,
     /// A reply to a probe arrives, from the router or the usual client, or else from the other
     /// client.
     Reply {

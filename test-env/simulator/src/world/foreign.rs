@@ -7,6 +7,7 @@ use onemac_core::time::Time;
 use onemac_decisions::agent::{Agent, Output};
 use onemac_decisions::configs::{Configs, SavedState};
 use onemac_decisions::frames::Frames;
+use onemac_decisions::sensors::NoSockets;
 
 use super::{Event, World};
 use crate::files::{self, SECRET};
@@ -62,7 +63,7 @@ fn tick_foreign_agent(agent: &mut Agent, now: Time) -> Vec<Content> {
     agent.handle(now, Input::Tick);
 
     let mut frames = Vec::new();
-    while let Some(output) = agent.poll(now) {
+    while let Some(output) = agent.poll(now, &mut NoSockets::default()) {
         match output {
             Output::Report(_, outgoing) => {
                 let signed = outgoing

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use onemac_config::Role;
 use onemac_core::connection_lists::ConnectionLists;
-use onemac_core::delivery::IpVersion;
+use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Checkpoint, Input};
 use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::time::Time;
@@ -15,6 +15,7 @@ use onemac_decisions::arp_budget::ArpBudget;
 use onemac_decisions::configs::{HashedConfig, History, SavedState};
 use onemac_decisions::message::VERSION;
 use onemac_decisions::operator::{OperatorOverrides, PersistentDrain};
+use onemac_decisions::reachability::default_router::DefaultRoutes;
 use onemac_decisions::relay::OwnVips;
 use onemac_decisions::resolution::Reply;
 use onemac_decisions::shares::OwnShares;
@@ -107,7 +108,9 @@ pub struct Host {
     /// Time since which the host's replies to clients have been lost.
     pub replies_lost_since: Option<SimTime>,
 
-    /// The replies for VIPs that are waiting to be read by the agent.
+    /// The default routes that the agent finds. They are unknown unless a test sets them.
+    pub default_routes: PerVersion<Option<DefaultRoutes>>,
+    /// The ARP replies that are waiting to be read by the agent.
     pub(super) arp_replies: Vec<Reply>,
     pub(super) arp_budget: ArpBudget,
     /// Hosts that are unknown to the agent's socket. It neither sends datagrams to them nor reads

@@ -24,6 +24,7 @@ mod relay;
 mod resolution;
 mod roles;
 mod router;
+mod sensors;
 mod startup;
 mod stops;
 mod transport;
@@ -45,7 +46,7 @@ pub use self::neighbours::{ENTRY_LIFETIME, NeighbourCache};
 pub use self::observer::{
     NoopObserver, Observer, Severity, ToleratedOverlaps, Violation, WorldChange,
 };
-pub use self::probes::{WAKE_INTERVAL, max_hold_down};
+pub use self::probes::max_hold_down;
 use self::router::RouterState;
 use crate::clock::{MS, SimTime};
 use crate::config::{Config, RunKind};
@@ -59,6 +60,9 @@ use crate::rng::{SimRng, stream};
 
 /// Interval between periodic invariant checks, and between load samples.
 pub(crate) const CHECK_INTERVAL: SimTime = 20 * MS;
+
+/// Interval at which the switch, the router and a foreign cluster act by themselves.
+pub const NETWORK_INTERVAL: SimTime = 100 * MS;
 
 /// A cluster with its network and its faults.
 pub struct World {
@@ -204,7 +208,7 @@ impl World {
         }
         self.schedule(CHECK_INTERVAL, Event::Check);
         if self.config.probes {
-            self.schedule(CHECK_INTERVAL, Event::Probes);
+            self.schedule(CHECK_INTERVAL, Event::Network);
         }
     }
 
@@ -262,8 +266,9 @@ impl World {
             Event::Restart { host, agent } => self.restart(host, agent),
 
             Event::Client => self.send_client_frame(),
-            Event::Probes => {
-                self.step_probes();
+            Event::Network => {
+                self.schedule(self.now + NETWORK_INTERVAL, Event::Network);
+                self.send_switch_frames();
                 self.step_foreign_cluster();
                 self.resolve_vips();
             }

@@ -1,6 +1,6 @@
-//! Lets each agent run its probes, and carries the delivery probes and the packets of the relay test
-//! between hosts.
+//! Carries the delivery probes and the packets of the relay test between hosts.
 
+use std::mem::take;
 use std::time::Duration;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
@@ -11,14 +11,12 @@ use onemac_decisions::delivery::{
     TestPacket, Transmit, WantedEvidence,
 };
 
-use super::{Event, World};
+use super::{NETWORK_INTERVAL, World};
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::on_slowest_clock;
 use crate::name::{host_with_mac, mac};
 use crate::network::Impairment;
 
-/// Interval at which an agent's event loop wakes up and checks whether its probes are due.
-pub const WAKE_INTERVAL: SimTime = 100 * MS;
 /// Interval between the frames of the spanning tree protocol.
 const HELLO_TIME: SimTime = 2000 * MS;
 /// Number of probes that an agent's sockets can hold.
@@ -29,10 +27,23 @@ const SOCKET_CAPACITY: usize = 128;
 pub(super) struct ProbeSockets {
     probes: Vec<Probe>,
     test_packets: Vec<TestPacket>,
-    collector: EvidenceCollector,
+    pub(super) collector: EvidenceCollector,
 }
 
 impl ProbeSockets {
+    /// Returns the packets that have arrived since the last call.
+    pub(super) fn read(&mut self, has_gossip_address: bool) -> Reception {
+        Reception {
+            probes: take(&mut self.probes),
+            test_packets: Some(take(&mut self.test_packets)),
+            is_path_up: true,
+            can_send: true,
+            has_address: PerVersion { v4: true, v6: true },
+            has_gossip_address,
+            listening_ports: Vec::new(),
+        }
+    }
+
     fn receive(&mut self, from: usize, packet: &Transmit) {
         match &packet.content {
             Content::Probe(probe) if self.probes.len() < SOCKET_CAPACITY => {
@@ -53,21 +64,21 @@ impl ProbeSockets {
 
 /// The kernel's counters and the tap for client frames.
 #[derive(Default)]
-struct EvidenceCollector {
+pub(super) struct EvidenceCollector {
     /// The counter reading that the kernel returns by the next tick.
     counters: Option<CounterReading>,
-    is_tap_open: bool,
+    pub(super) is_tap_open: bool,
 }
 
 impl EvidenceCollector {
     /// Returns the evidence that the monitor asked for in its previous tick and still wants, and
-    /// starts to collect the next. `clients` are the IP versions whose client frames reach the
-    /// host.
-    fn collect(
+    /// starts to collect the next. `tapped` are the IP versions whose client frames the tap has
+    /// seen.
+    pub(super) fn collect(
         &mut self,
         now: Time,
         wanted: WantedEvidence,
-        clients: PerVersion<bool>,
+        tapped: PerVersion<bool>,
     ) -> Evidence {
         // The simulated faults drop probes before they reach the host, so its counters see none of
         // them.
@@ -81,11 +92,6 @@ impl EvidenceCollector {
             None
         };
 
-        let tapped = if self.is_tap_open {
-            clients
-        } else {
-            PerVersion::default()
-        };
         self.is_tap_open = wanted.client_frames;
 
         Evidence {
@@ -109,73 +115,24 @@ impl World {
         on_slowest_clock(history.silence_timeout() + TICK_INTERVAL * 2)
     }
 
-    pub(super) fn step_probes(&mut self) {
-        self.schedule(self.now + WAKE_INTERVAL, Event::Probes);
+    /// Delivers a spanning tree frame to each running agent, if one is due.
+    pub(super) fn send_switch_frames(&mut self) {
+        if !self.config.has_spanning_tree() || self.now % HELLO_TIME >= NETWORK_INTERVAL {
+            return;
+        }
+
         for host in 0..self.hosts.len() {
-            self.update_targets(host);
-            if self.hosts[host].is_running(self.now) {
-                self.check_resolution(host);
-                self.check_delivery(host);
-                self.send_switch_frame(host);
+            let machine = &self.hosts[host];
+            if machine.cannot_receive == 0
+                && !machine.unplugged
+                && machine.port.inbound == Impairment::default()
+            {
+                self.feed_if_running(host, Input::SwitchFrame);
             }
         }
     }
 
-    /// Delivers a spanning tree frame if one is due.
-    fn send_switch_frame(&mut self, host: usize) {
-        let machine = &self.hosts[host];
-        let is_due = self.config.has_spanning_tree() && self.now % HELLO_TIME < WAKE_INTERVAL;
-        if is_due
-            && machine.cannot_receive == 0
-            && !machine.unplugged
-            && machine.port.inbound == Impairment::default()
-        {
-            self.feed(host, Input::SwitchFrame);
-        }
-    }
-
-    fn check_delivery(&mut self, host: usize) {
-        let now = self.hosts[host].clock.read(self.now);
-        let agent = self.hosts[host].node.as_ref();
-        if !agent.is_some_and(|agent| agent.is_delivery_due(now)) {
-            return;
-        }
-
-        let [v4, v6] = IpVersion::BOTH.map(|version| self.gets_client_frames(host, version));
-        let clients = PerVersion { v4, v6 };
-
-        let machine = &mut self.hosts[host];
-        let Some(agent) = &mut machine.node else {
-            return;
-        };
-        let sockets = &mut machine.probes;
-        let reception = Reception {
-            probes: std::mem::take(&mut sockets.probes),
-            test_packets: Some(std::mem::take(&mut sockets.test_packets)),
-            is_path_up: true,
-            can_send: true,
-            has_address: PerVersion { v4: true, v6: true },
-            has_gossip_address: !self.config.own_network,
-            listening_ports: Vec::new(),
-        };
-
-        let assessment = agent.delivery().assessment().clone();
-        let round = agent.check_delivery(now, &reception, |wanted| {
-            let mut evidence = sockets.collector.collect(now, wanted, clients);
-            evidence.cannot_serve.v4 = machine.no_return_path > 0;
-            evidence
-        });
-        let has_changed = *agent.delivery().assessment() != assessment;
-
-        for packet in round.packets {
-            self.send_probe_packet(host, &packet);
-        }
-        if has_changed {
-            self.follow_up(host);
-        }
-    }
-
-    fn send_probe_packet(&mut self, from: usize, packet: &Transmit) {
+    pub(super) fn send_probe_packet(&mut self, from: usize, packet: &Transmit) {
         let sender = &self.hosts[from];
         let is_filtered = matches!(packet.content, Content::Test(..)) && self.has_source_filter();
         if is_filtered || sender.probes_lost > 0 || !sender.can_send_version(packet.version) {

@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 
 use onemac_core::report::HostState;
-use onemac_decisions::arp_budget::BACKGROUND;
-use onemac_decisions::relay::{RelayAction, ResponderState};
+use onemac_decisions::relay::RelayAction;
 
 use super::World;
 use crate::kernel::KernelRequest;
@@ -36,28 +35,21 @@ impl World {
         machine.node.is_some() && !machine.kernel.is_frozen && vips.contains(&vip)
     }
 
-    /// Polls an agent's relay role, and lets the agent exit once it has stopped relaying.
-    pub(super) fn run_relay(&mut self, host: usize) {
-        let machine = &mut self.hosts[host];
-        let now = machine.clock.read(self.now);
-        let Some(agent) = &mut machine.node else {
+    /// Lets an agent that has left exit, once it has stopped relaying.
+    pub(super) fn exit_if_done(&mut self, host: usize) {
+        let machine = &self.hosts[host];
+        let Some(agent) = &machine.node else {
             return;
         };
 
-        let spend_arp_budget = || machine.arp_budget.spend(now, BACKGROUND);
-        let actions = agent.poll_relay(now, ResponderState::Running, spend_arp_budget);
         let has_left = agent.state() == HostState::Left;
-        let is_lingering = agent.relay().is_lingering(now);
-
-        for action in actions {
-            self.act_for_relay(host, action);
-        }
+        let is_lingering = agent.relay().is_lingering(machine.clock.read(self.now));
         if has_left && (!is_lingering || self.is_mutated(Mutation::NoLingering)) {
             self.stop_agent(host);
         }
     }
 
-    fn act_for_relay(&mut self, host: usize, action: RelayAction) {
+    pub(super) fn act_for_relay(&mut self, host: usize, action: RelayAction) {
         match action {
             RelayAction::SetRoutes(routes) => {
                 self.log(|| format!("  {} asks its kernel for new routes", name(host)));
@@ -79,18 +71,6 @@ impl World {
         if let Some(agent) = &mut machine.node {
             let packets = Some(machine.kernel.client_frames);
             agent.record_packets_to_relay(machine.clock.read(self.now), packets);
-        }
-    }
-
-    /// Sends a kernel the routes that it needs before a change of slice states.
-    pub(super) fn prepare_relay_change(&mut self, host: usize) {
-        if self.is_mutated(Mutation::LateRoutes) {
-            return;
-        }
-
-        let agent = self.hosts[host].node.as_mut();
-        if let Some(routes) = agent.and_then(|agent| agent.routes_before_change()) {
-            self.queue_kernel_request(host, KernelRequest::Routes(routes));
         }
     }
 }

@@ -9,7 +9,7 @@ use onemac_decisions::resolution::{FrameKind, Interface, Reply, Socket, Transmit
 
 use super::World;
 use super::foreign::FOREIGN_MAC;
-use crate::config::RunKind;
+use crate::config::{Config, RunKind};
 use crate::name::mac;
 
 /// Number of replies that an agent's sockets can hold.
@@ -34,45 +34,12 @@ impl World {
         }
     }
 
-    /// Lets an agent read its replies and send its probes. The daemon does that every 50 to 150 ms.
-    pub(super) fn check_resolution(&mut self, host: usize) {
-        let slices = self.config.slices;
-        let machine = &mut self.hosts[host];
-        let now = machine.clock.read(self.now);
-        let Some(agent) = &mut machine.node else {
-            return;
-        };
-
-        for reply in machine.arp_replies.drain(..) {
-            agent.handle_neighbour_reply(now, reply);
-        }
-
-        let [v4, v6] = IpVersion::BOTH.map(|version| Some(own_address(host, version)));
-        let interface = Interface {
-            socket: if machine.unplugged {
-                Socket::NoCarrier
-            } else {
-                Socket::Open
-            },
-            addresses: PerVersion { v4, v6 },
-            slice_of: &|client| slice_of(client, slices),
-            faults: Vec::new(),
-        };
-
-        // The recording shows whether the core has got any results to act on.
-        agent.set_recording(true);
-        let frames = agent.check_resolution(now, interface, &mut machine.arp_budget);
-        let has_results = !agent.take_recording().is_empty();
-        agent.set_recording(false);
-
+    pub(super) fn send_resolution_probes(&mut self, host: usize, frames: Vec<Transmit>) {
         for Transmit { kind, source, vip } in frames {
             match kind {
                 FrameKind::Request => self.send_request(host, source, vip),
                 FrameKind::Proof => self.send_proof(host, vip),
             }
-        }
-        if has_results {
-            self.follow_up(host);
         }
     }
 
@@ -166,12 +133,25 @@ impl World {
         is_connected && path.all(|it| it.loss == 0 || !self.arp_rng.chance(it.loss))
     }
 
-    fn queue_reply(&mut self, host: usize, reply: Reply) {
+    pub(super) fn queue_reply(&mut self, host: usize, reply: Reply) {
         let machine = &mut self.hosts[host];
         if machine.node.is_some() && machine.arp_replies.len() < SOCKET_CAPACITY {
             machine.arp_replies.push(reply);
         }
     }
+}
+
+/// Returns the state of a host's service interface.
+pub(super) fn interface(config: &Config, host: usize, has_carrier: bool) -> Interface {
+    let socket = if has_carrier {
+        Socket::Open
+    } else {
+        Socket::NoCarrier
+    };
+    let [v4, v6] = IpVersion::BOTH.map(|version| Some(own_address(host, version)));
+    Interface::new(socket, PerVersion { v4, v6 }, |client| {
+        slice_of(client, config.slices)
+    })
 }
 
 /// Returns a host's own address on the service network. It ends in the host's number.

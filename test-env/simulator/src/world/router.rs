@@ -4,13 +4,12 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
 
-use onemac_core::delivery::PerVersion;
-use onemac_decisions::reachability::ClientFrame;
+use onemac_decisions::reachability::{ClientFrame, Probe};
 use onemac_decisions::resolution::Reply;
 
 use super::{Event, Host, World};
 use crate::clock::{MS, SimTime};
-use crate::config::Router;
+use crate::config::{Config, Router};
 use crate::name::name;
 use crate::network::{Content, Port};
 
@@ -40,6 +39,14 @@ pub struct RouterState {
     pub down: u32,
     /// When its token bucket will be full again.
     full_at: SimTime,
+}
+
+/// Returns the routers in every host's routing table.
+pub(super) fn addresses(config: &Config) -> Vec<IpAddr> {
+    match config.router {
+        Router::None => Vec::new(),
+        _ => vec![ADDRESS.into(), IPV6_ADDRESS],
+    }
 }
 
 impl World {
@@ -108,52 +115,17 @@ impl World {
         self.notify_frame(host);
     }
 
-    /// Sets an agent's probe targets, and lets it probe them if that is due.
-    pub(super) fn update_targets(&mut self, host: usize) {
-        let has_carrier = !self.hosts[host].unplugged;
-        let Some((agent, now)) = self.hosts[host].running_agent(self.now) else {
-            return;
-        };
+    pub(super) fn send_router_probe(&mut self, host: usize, probe: Probe) {
+        self.log(|| format!("  {} probes {}", name(host), probe.target));
+        self.counts.router_probes += u64::from(probe.target.is_ipv4());
 
-        let routers: &[IpAddr] = if self.config.router == Router::None {
-            &[]
-        } else {
-            &[ADDRESS.into(), IPV6_ADDRESS]
-        };
-        let can_probe = PerVersion {
-            v4: has_carrier,
-            v6: has_carrier && self.config.is_dual_stack,
-        };
-        agent.set_routers(routers, can_probe);
-
-        if agent.is_probing_due(now) {
-            self.follow_up(host);
-        }
-    }
-
-    /// Sends an agent's probes that are due.
-    pub(super) fn send_probes(&mut self, host: usize) {
-        let machine = &mut self.hosts[host];
-        let now = machine.clock.read(self.now);
-        let Some(agent) = machine
-            .node
-            .as_mut()
-            .filter(|agent| agent.is_probing_due(now))
-        else {
-            return;
-        };
-
-        for probe in agent.probe(now) {
-            self.log(|| format!("  {} probes {}", name(host), probe.target));
-            self.counts.router_probes += u64::from(probe.target.is_ipv4());
-            if let Some(at) = self.reply_time(host, probe.target) {
-                let reply = Event::Reply {
-                    host,
-                    agent: self.hosts[host].agent,
-                    from: probe.target,
-                };
-                self.schedule(at, reply);
-            }
+        if let Some(at) = self.reply_time(host, probe.target) {
+            let reply = Event::Reply {
+                host,
+                agent: self.hosts[host].agent,
+                from: probe.target,
+            };
+            self.schedule(at, reply);
         }
     }
 
@@ -196,8 +168,7 @@ impl World {
         has_token
     }
 
-    /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as
-    /// lost.
+    /// Puts a probe reply into an agent's socket.
     pub(super) fn deliver_probe_reply(&mut self, host: usize, agent: u64, from: IpAddr) {
         let machine = &mut self.hosts[host];
         let is_received = machine.agent == agent
@@ -205,7 +176,7 @@ impl World {
             && !machine.is_hypervisor_queue_full()
             && (machine.uplink_loss == 0 || !self.rng.chance(machine.uplink_loss));
 
-        if is_received && let Some(agent) = &mut machine.node {
+        if is_received && machine.node.is_some() {
             let mac = if from == IpAddr::from(OTHER_ADDRESS) {
                 OTHER_MAC
             } else {
@@ -218,7 +189,7 @@ impl World {
                 is_multicast: false,
                 is_for_this_host: true,
             };
-            agent.handle_neighbour_reply(machine.clock.read(self.now), reply);
+            self.queue_reply(host, reply);
             self.log(|| format!("  {} gets a probe reply from {from}", name(host)));
             self.notify_frame(host);
         }

@@ -1,7 +1,6 @@
 //! What a host's own measurements do to its share of the clients, and what its peers learn of them.
 
 use onemac_config::{ClusterConfig, LoadSignal};
-use onemac_core::delivery::IpVersion;
 use onemac_core::node::Partition;
 use onemac_core::probe_results::DefaultRouter;
 use onemac_decisions::overload::SocketReading;
@@ -111,15 +110,11 @@ fn missing_default_route_is_reported_and_moves_no_clients() {
         has_untested: false,
     };
 
+    world.hosts[0].default_routes.v4 = Some(through_router);
+    world.hosts[1].default_routes.v4 = Some(DefaultRoutes::default());
+
     // A host has a minute to configure its network.
-    for _ in 0..13 {
-        for (host, routes) in [(0, &through_router), (1, &DefaultRoutes::default())] {
-            world.step(host, |agent, now| {
-                agent.check_default_router(now, IpVersion::V4, Some(routes));
-            });
-        }
-        advance(&mut world, 5000);
-    }
+    advance(&mut world, 65_000);
 
     let reported = &node(&world, 0).details_of("ns1").default_routers;
     assert_eq!(reported.v4, DefaultRouter::Missing);

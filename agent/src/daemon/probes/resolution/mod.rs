@@ -7,9 +7,6 @@ pub(super) mod sockets;
 
 use std::net::IpAddr;
 
-use onemac_core::delivery::PerVersion;
-use onemac_core::probe_results::Fault;
-use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::resolution::{FrameKind, Interface, Reply, Socket, Transmit};
 use onemac_rules::MacAddr;
@@ -17,10 +14,10 @@ use onemac_rules::MacAddr;
 pub use self::problems::problems;
 use self::proxy::ReplyProxy;
 use self::sockets::ReplySockets;
+use super::Probes;
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
-use crate::kernel::frames::arp_budget::BUDGET;
 use crate::kernel::frames::arp_ndp::{parse_neighbour_reply, request, test_reply};
 
 /// The sockets of the address resolution probes.
@@ -30,37 +27,38 @@ pub(super) struct ResolutionSockets {
     proxy: ReplyProxy,
 }
 
-impl ResolutionSockets {
-    /// Reads received replies, sends the frames that are due, and answers clients on behalf of
-    /// hosts whose replies are blocked. Never blocks.
-    pub(super) fn tick(
-        &mut self,
-        now: Time,
-        context: &Context,
-        agent: &mut Agent,
-        path: &PathState,
-        addresses: PerVersion<Option<IpAddr>>,
-    ) {
-        let config = &context.config;
-        let socket = self.ensure_open(path, config.vips.iter().any(IpAddr::is_ipv6));
-        if path.carrier {
-            self.read(now, agent, path);
-        }
+impl Probes {
+    /// Returns the state of the service interface, after opening its sockets if necessary.
+    pub fn interface(&mut self, context: &Context, path: &PathState) -> Interface {
+        let vips = &context.config.vips;
+        let socket = self
+            .resolution
+            .ensure_open(path, vips.iter().any(IpAddr::is_ipv6));
 
         let slice_of = |client| context.slice_of(DEFAULT_SERVICE, client, None);
-        let faults = context.warnings.client_affecting().into_iter();
-        let interface = Interface {
-            socket,
-            addresses,
-            slice_of: &slice_of,
-            faults: faults.map(Fault::from).collect(),
-        };
-        let frames = agent.check_resolution(now, interface, &mut BUDGET.lock());
+        Interface::new(socket, self.own_addresses.addresses(vips), slice_of)
+    }
 
-        let sockets = match &self.sockets {
+    /// Returns the ARP replies and neighbour advertisements that have arrived.
+    pub fn neighbour_replies(&self, path: &PathState) -> Vec<Reply> {
+        let frames = self.resolution.sockets.iter().flat_map(ReplySockets::read);
+        frames.filter_map(|frame| parse(&frame, path.mac)).collect()
+    }
+
+    /// Sends the frames of a tick, and answers clients on behalf of hosts whose replies are blocked.
+    pub fn send_resolution_probes(
+        &mut self,
+        frames: Vec<Transmit>,
+        context: &Context,
+        agent: &Agent,
+        path: &PathState,
+    ) {
+        let sockets = match &self.resolution.sockets {
             Some(sockets) if path.carrier => sockets,
             _ => return,
         };
+
+        let config = &context.config;
         let mac = MacAddr(path.mac);
         for Transmit { kind, source, vip } in frames {
             sockets.send(match kind {
@@ -69,13 +67,15 @@ impl ResolutionSockets {
             });
         }
 
-        self.proxy.update_socket(agent.is_reply_proxy(), path.index);
-        self.proxy
-            .reply_to_requests(config, mac, sockets, |client| {
-                agent.replies_for_owner_of(slice_of(client))
-            });
+        let proxy = &mut self.resolution.proxy;
+        proxy.update_socket(agent.is_reply_proxy(), path.index);
+        proxy.reply_to_requests(config, mac, sockets, |client| {
+            agent.replies_for_owner_of(context.slice_of(DEFAULT_SERVICE, client, None))
+        });
     }
+}
 
+impl ResolutionSockets {
     fn ensure_open(&mut self, path: &PathState, has_ipv6: bool) -> Socket {
         if !path.carrier {
             return Socket::NoCarrier;
@@ -90,17 +90,6 @@ impl ResolutionSockets {
         match self.sockets {
             Some(_) => Socket::New,
             None => Socket::Closed,
-        }
-    }
-
-    /// Passes the replies that have arrived to the agent.
-    pub(super) fn read(&self, now: Time, agent: &mut Agent, path: &PathState) {
-        let Some(sockets) = &self.sockets else { return };
-
-        for frame in sockets.read() {
-            if let Some(reply) = parse(&frame, path.mac) {
-                agent.handle_neighbour_reply(now, reply);
-            }
         }
     }
 
