@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use nix::libc;
-use onemac_config::{Check, ClusterConfig, Mode, Protocol, Service};
+use onemac_config::{Check, ClusterConfig, Mode, Service};
 use onemac_core::attempt::Attempt;
 use onemac_core::time::Time;
 use tokio::runtime;
@@ -66,24 +66,13 @@ impl Job {
     /// file.
     #[must_use]
     pub fn for_service(config: &ClusterConfig, service: &Service, base: &Path) -> Vec<Self> {
-        let addresses = if service.vips.is_empty() {
-            &config.vips
-        } else {
-            &service.vips
-        };
-        let protocols = match &service.protocols[..] {
-            // The `default` service covers all protocols.
-            [] => vec![Protocol::Tcp, Protocol::Udp],
-            listed => listed.to_vec(),
-        };
-
         let mut jobs = Vec::new();
         for (index, check) in service.check.iter().enumerate() {
             let target = Target {
-                addresses: addresses.clone(),
+                addresses: config.vips_of(service).to_vec(),
                 remote: false,
-                port: check.port.or(service.probe_port(None)).unwrap_or(0),
-                protocols: protocols.clone(),
+                port: service.check_port(check).unwrap_or(0),
+                protocols: service.checked_protocols().to_vec(),
                 timeout: check.timeout,
                 base: base.to_owned(),
             };
@@ -288,6 +277,8 @@ pub fn drop_realtime_priority() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use onemac_config::Protocol;
+
     use super::*;
 
     #[test]

@@ -174,7 +174,7 @@ impl ClusterConfig {
         }
 
         let link = if self.can_follow(service) {
-            let leader = self.service("default").map_or("default", leader);
+            let leader = self.leader_name_of("default");
             format!("add `follows: {leader}` to {}", service.name)
         } else {
             self.advice_for_default_to_follow(service)
@@ -194,7 +194,7 @@ impl ClusterConfig {
         };
         let entry = format!(
             "`- {{ name: default, follows: {}{track} }}`",
-            leader(service)
+            service.leader_name()
         );
 
         match self.service("default") {
@@ -205,7 +205,7 @@ impl ClusterConfig {
 
     /// Returns whether a service has no follower, and none of the keys that rule out `follows`.
     fn can_follow(&self, service: &Service) -> bool {
-        self.colocated_services(service).count() == 1
+        self.group_of(&service.name).count() == 1
             && service.mode != Mode::Single
             && service.hosts.is_empty()
             && service.slow_start.is_none()
@@ -218,7 +218,7 @@ impl ClusterConfig {
             Need::Fragments(_) => false,
             Need::Ports(_, protocol) => self.has_free_ports(service, protocol),
             Need::Tunnel(protocol) => self
-                .colocated_services(service)
+                .group_of(&service.name)
                 .any(|other| other.portless.contains(&protocol)),
         }
     }
@@ -228,7 +228,7 @@ impl ClusterConfig {
     pub fn is_colocated_with_default(&self, service: &Service) -> bool {
         let implicit = Service::default();
         let default = self.service(&implicit.name).unwrap_or(&implicit);
-        if leader(service) == leader(default) {
+        if service.leader_name() == default.leader_name() {
             return true;
         }
 
@@ -238,18 +238,11 @@ impl ClusterConfig {
         service.hosts == default.hosts && (elect_same_host || service.hosts.len() == 1)
     }
 
-    /// Returns the service and all services that share its host assignment.
-    pub fn colocated_services(&self, service: &Service) -> impl Iterator<Item = &Service> {
-        self.services
-            .iter()
-            .filter(|other| leader(other) == leader(service))
-    }
-
     /// Returns whether the service, or one that shares its host assignment, covers ports of this
     /// protocol other than the well-known ones.
     fn has_free_ports(&self, service: &Service, protocol: Protocol) -> bool {
         let mut ports = self
-            .colocated_services(service)
+            .group_of(&service.name)
             .filter(|other| other.protocols.contains(&protocol))
             .flat_map(|other| &other.ports);
         ports.any(|range| range.last >= 1024 && !is_well_known(*range))
@@ -260,9 +253,4 @@ fn is_well_known(range: PortRange) -> bool {
     APPLICATIONS
         .iter()
         .any(|application| PortRange::single(application.port) == range)
-}
-
-/// Returns the name of the service that determines this service's host assignment.
-fn leader(service: &Service) -> &str {
-    service.follows.as_ref().unwrap_or(&service.name)
 }

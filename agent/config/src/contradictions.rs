@@ -794,9 +794,7 @@ fn share_keys(config: &ClusterConfig, conflicts: impl Fn(&Service) -> bool) -> V
 
 /// Whether a service or one of its followers has TCP connections that cannot survive a move.
 fn moves_untracked_tcp(config: &ClusterConfig, leader: &Service) -> bool {
-    let services = config.services.iter();
-    let followers = services.filter(|service| service.follows.as_ref() == Some(&leader.name));
-    followers.chain([leader]).any(|service| {
+    config.group_of(&leader.name).any(|service| {
         let has_tcp = is_default(service) || service.protocols.contains(&Protocol::Tcp);
         has_tcp && service.track == Track::Never
     })

@@ -304,8 +304,7 @@ impl ClusterConfig {
     /// its uplink.
     fn unchecked_uplink(&self) -> Option<Note> {
         let is_checked = self.service("default").is_some_and(|service| {
-            let leader = service.follows.as_ref().and_then(|name| self.service(name));
-            leader.into_iter().chain([service]).any(|service| {
+            [self.leader_of(service), service].iter().any(|service| {
                 !service.check.is_empty() || !service.required_interfaces().is_empty()
             })
         });

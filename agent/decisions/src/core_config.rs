@@ -320,7 +320,7 @@ pub fn service_at(config: &ClusterConfig, vip: IpAddr, protocol: Protocol, port:
     }
 
     let service = config.services.iter().find(|service| {
-        (service.vips.is_empty() || service.vips.contains(&vip))
+        service.uses_vip(vip)
             && service.protocols.contains(&protocol)
             && service.ports.iter().any(|range| range.contains(port))
     });

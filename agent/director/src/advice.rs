@@ -28,11 +28,7 @@ fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
     let name = &service.name;
     let mut notes = Vec::new();
 
-    let vips = if service.vips.is_empty() {
-        &config.vips
-    } else {
-        &service.vips
-    };
+    let vips = config.vips_of(service);
     for version in IpVersion::BOTH {
         let is_ipv4 = version == IpVersion::V4;
         let is_served = pool::addresses(backends)

@@ -95,13 +95,9 @@ pub fn companions<'a>(
 ) -> impl Iterator<Item = &'a Service> {
     all.iter().filter(move |other| {
         other.name != service.name
-            && leader(other) == leader(service)
+            && other.leader_name() == service.leader_name()
             && machines(other).any(|machine| machines(service).any(|own| own == machine))
     })
-}
-
-fn leader(service: &Service) -> &str {
-    service.follows.as_ref().unwrap_or(&service.name)
 }
 
 fn machines(service: &Service) -> impl Iterator<Item = ServerAddress> {

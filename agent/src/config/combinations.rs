@@ -89,7 +89,7 @@ fn dns_without_udp(config: &ClusterConfig, service: &Service) -> Option<String> 
         return None;
     }
 
-    let mut linked = config.colocated_services(service);
+    let mut linked = config.group_of(&service.name);
     let moves_with_default = service.follows.as_deref() == Some(DEFAULT_SERVICE)
         || linked.any(|other| other.name == DEFAULT_SERVICE);
     (!moves_with_default).then(|| {
@@ -125,7 +125,7 @@ fn has_all_checks_of(service: &Service, other: &Service) -> bool {
 fn check_targets(service: &Service) -> impl Iterator<Item = (&CheckKind, Option<u16>)> {
     service.check.iter().map(|check| match check.kind {
         CheckKind::Exec { .. } => (&check.kind, None),
-        _ => (&check.kind, check.port.or(service.probe_port(None))),
+        _ => (&check.kind, service.check_port(check)),
     })
 }
 

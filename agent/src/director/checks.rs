@@ -56,8 +56,7 @@ fn addresses_to_check(
         // IPVS would forward a connection to the VIP to an arbitrary server, so use this host's own
         // address.
         ServerAddress::Local if uses_ipvs => own_address.into_iter().collect(),
-        ServerAddress::Local if service.vips.is_empty() => cluster_vips.to_vec(),
-        ServerAddress::Local => service.vips.clone(),
+        ServerAddress::Local => service.vips_among(cluster_vips).to_vec(),
     }
 }
 

@@ -64,11 +64,7 @@ pub fn build_probe(
 
     let check = health_check_for(service, (server.address, server.port));
     let port = service.probe_port(check.and_then(|check| check.port))?;
-    let vips = if service.vips.is_empty() {
-        vips
-    } else {
-        &service.vips
-    };
+    let vips = service.vips_among(vips);
     // A tunnel could carry the other IP version, but the reply must be able to reach this host.
     let vip = vips.iter().find(|vip| vip.is_ipv4() == address.is_ipv4());
 

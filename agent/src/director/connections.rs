@@ -261,7 +261,7 @@ impl<'a> Counter<'a> {
 
 fn has_tcp_endpoint(service: &Service, (vip, port): (IpAddr, u16)) -> bool {
     // The connection maps do not store IPv6 VIPs.
-    let has_vip = vip.is_unspecified() || service.vips.is_empty() || service.vips.contains(&vip);
+    let has_vip = vip.is_unspecified() || service.uses_vip(vip);
     has_vip
         && service.protocols.contains(&onemac_config::Protocol::Tcp)
         && service.ports.iter().any(|range| range.contains(port))

@@ -204,11 +204,7 @@ pub fn for_targets(vips: &[IpAddr], service: &Service, targets: &[Target]) -> Ve
         return Vec::new();
     };
 
-    let vips = if service.vips.is_empty() {
-        vips
-    } else {
-        &service.vips
-    };
+    let vips = service.vips_among(vips);
     let keys = match backends.fwmark {
         Some(mark) => mark_keys(vips, mark),
         None => address_keys(vips, service),

@@ -114,11 +114,7 @@ pub fn plan(
 ) -> Result<Plan> {
     let (service, backends) = find_forwarded_service(config, service)?;
     let name = &service.name;
-    let vips = if service.vips.is_empty() {
-        &config.vips
-    } else {
-        &service.vips
-    };
+    let vips = config.vips_of(service);
 
     let addresses: Vec<IpAddr> = match named {
         Some(named) => vec![named],

@@ -43,13 +43,8 @@ impl ServicePorts {
             return None;
         }
 
-        let vips = if service.vips.is_empty() {
-            &config.vips
-        } else {
-            &service.vips
-        };
         Some(ServicePorts {
-            vips: vips.clone(),
+            vips: config.vips_of(service).to_vec(),
             ports,
             protocols,
         })

@@ -3,6 +3,7 @@
 
 mod backends;
 mod check;
+mod relations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 pub use self::backends::*;
 pub use self::check::*;
+pub use self::relations::CheckTest;
 use crate::keywords::{
     Affinity, AllFailed, Balance, Link, Mode, Partition, Portless, Protocol, Role, Track, Xdp,
 };

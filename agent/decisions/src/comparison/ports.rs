@@ -61,11 +61,7 @@ pub fn compared_ports(config: &ClusterConfig) -> Vec<Port> {
 }
 
 fn is_active_active(config: &ClusterConfig, service: &Service) -> bool {
-    let leader = service
-        .follows
-        .as_ref()
-        .and_then(|name| config.service(name));
-    leader.unwrap_or(service).mode == Mode::Shared
+    config.leader_of(service).mode == Mode::Shared
 }
 
 /// With direct routing, IPVS or another program's forwarding, some hosts may see the replies while
@@ -75,11 +71,7 @@ fn replies_pass_the_owner(service: &Service) -> bool {
 }
 
 fn ports_of(config: &ClusterConfig, service: &Service, protocol: Protocol) -> Vec<Port> {
-    let vips = if service.vips.is_empty() {
-        &config.vips
-    } else {
-        &service.vips
-    };
+    let vips = config.vips_of(service);
     let has_vip = |is_ipv6: &bool| vips.iter().any(|vip| vip.is_ipv6() == *is_ipv6);
 
     let ranges = service.ports.iter().map(|range| range.first..=range.last);

@@ -109,14 +109,10 @@ impl HealthTracker {
         config: &ClusterConfig,
         name: &str,
     ) -> bool {
-        let leader = leader_of(config, name);
-        let is_gateway = config.router && leader == leader_of(config, DEFAULT_SERVICE);
+        let leader = config.leader_name_of(name);
+        let is_gateway = config.router && leader == config.leader_name_of(DEFAULT_SERVICE);
 
-        let mut linked = config
-            .services
-            .iter()
-            .filter(|service| leader_of(config, &service.name) == leader);
-        linked.any(|service| {
+        config.group_of(name).any(|service| {
             let has_lost_link = self.links.lost.contains_key(&service.name);
             let cannot_route =
                 is_gateway && (!service.addresses.is_empty() || self.has_lost_uplink(now, service));
@@ -138,11 +134,4 @@ impl HealthTracker {
 fn restart_delay(delays: &mut PreemptDelays, service: &str, is_usable: bool, now: Time) -> bool {
     delays.record_unhealthy(service);
     is_usable && delays.record_healthy(service, now)
-}
-
-pub(super) fn leader_of<'a>(config: &'a ClusterConfig, service: &'a str) -> &'a str {
-    config
-        .service(service)
-        .and_then(|service| service.follows.as_deref())
-        .unwrap_or(service)
 }

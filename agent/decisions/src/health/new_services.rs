@@ -4,16 +4,14 @@
 //! counts as passing, but the core acquires no slice and the host does not become active until its
 //! first result, which decides without `fall`. New real servers are awaited in the same way.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{Check, CheckKind, ClusterConfig, Mode, Protocol, Service};
+use onemac_config::{Check, CheckKind, CheckTest, ClusterConfig, Mode, Service};
 use onemac_core::node::{ExpectedChecks, Input};
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
 use super::check::CheckState;
-use super::links::leader_of;
 use super::{HealthTracker, check_applies_to_host, healthy_input};
 use crate::core_config::DEFAULT_SERVICE;
 
@@ -31,7 +29,7 @@ pub(crate) fn expected_checks(before: &ClusterConfig, after: &ClusterConfig) -> 
             continue;
         };
 
-        for service in linked_services(after, &checked.name) {
+        for service in after.group_of(&checked.name) {
             let longest = expected.entry(service.name.clone()).or_default();
             *longest = limit.max(*longest);
         }
@@ -52,8 +50,8 @@ impl HealthTracker {
         for service in &after.services {
             if has_new_checks(before, service) {
                 let states = service.check.iter().map(|check| {
-                    let probe = Probe::new(after, service, check);
-                    match self.identical_check(before, &probe) {
+                    let tests = Vec::from_iter(after.tests_of(service, check));
+                    match self.identical_check(before, check, &tests) {
                         Some(state) => state.clone(),
                         None => CheckState::awaited(check, now),
                     }
@@ -84,7 +82,9 @@ impl HealthTracker {
 
     /// Returns whether neither a service nor one that is linked to it is awaited.
     pub(crate) fn has_first_results(&self, config: &ClusterConfig, service: &str) -> bool {
-        !linked_services(config, service).any(|linked| self.is_awaited(&linked.name))
+        !config
+            .group_of(service)
+            .any(|linked| self.is_awaited(&linked.name))
     }
 
     /// Makes the services unhealthy whose real servers have had no result in time, so that another
@@ -105,45 +105,27 @@ impl HealthTracker {
         inputs
     }
 
-    /// Finds the state of a check in `before` that tests the same thing in the same way.
-    fn identical_check(&self, before: &ClusterConfig, probe: &Probe) -> Option<&CheckState> {
+    /// Finds the state of a check in `before` that has these settings and runs these tests.
+    fn identical_check(
+        &self,
+        before: &ClusterConfig,
+        check: &Check,
+        tests: &[CheckTest],
+    ) -> Option<&CheckState> {
         // Such a server is started by the hooks of its own service.
-        if probe.check.active_only {
+        if check.active_only {
             return None;
         }
 
         before.services.iter().find_map(|service| {
+            let old_tests = Vec::from_iter(before.tests_of(service, check));
+            if old_tests != tests {
+                return None;
+            }
+
             let mut states = self.checked.get(&service.name)?.iter();
-            states.find(|state| {
-                state.has_result() && Probe::new(before, service, &state.check) == *probe
-            })
+            states.find(|state| state.has_result() && state.check == *check)
         })
-    }
-}
-
-/// A check with the settings that it takes from its service.
-#[derive(PartialEq)]
-struct Probe<'a> {
-    check: &'a Check,
-    addresses: &'a [IpAddr],
-    port: Option<u16>,
-    protocols: &'a [Protocol],
-}
-
-impl<'a> Probe<'a> {
-    fn new(config: &'a ClusterConfig, service: &'a Service, check: &'a Check) -> Self {
-        Probe {
-            check,
-            addresses: match &service.vips[..] {
-                [] => &config.vips,
-                listed => listed,
-            },
-            port: check.port.or(service.probe_port(None)),
-            protocols: match &service.protocols[..] {
-                [] => &[Protocol::Tcp, Protocol::Udp],
-                listed => listed,
-            },
-        }
     }
 }
 
@@ -186,16 +168,6 @@ fn real_servers_limit(before: &ClusterConfig, service: &Service) -> Option<Durat
         .chain([&default])
         .map(|check| check.interval.max(check.timeout) * u32::from(check.fall) + START_ALLOWANCE)
         .max()
-}
-
-/// Returns a service and those that run on the same hosts because of `follows`.
-fn linked_services<'a>(
-    config: &'a ClusterConfig,
-    service: &'a str,
-) -> impl Iterator<Item = &'a Service> {
-    let leader = leader_of(config, service);
-    let services = config.services.iter();
-    services.filter(move |other| other.follows.as_ref().unwrap_or(&other.name) == leader)
 }
 
 #[cfg(test)]

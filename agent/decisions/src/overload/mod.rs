@@ -17,7 +17,7 @@ mod trial;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use onemac_config::{Check, ClusterConfig, Service};
+use onemac_config::{Check, ClusterConfig};
 use onemac_core::attempt::{Attempt, Ending};
 use onemac_core::node::Node;
 use onemac_core::time::Time;
@@ -203,7 +203,7 @@ impl Overloads {
     /// Returns the service that `service` follows, or else `service` itself.
     pub(crate) fn leader_of<'a>(&'a self, service: &'a str) -> &'a str {
         self.get(service)
-            .map_or(service, |state| leader(&state.server.config))
+            .map_or(service, |state| state.server.config.leader_name())
     }
 
     fn may_leave(&self, now: Time, service: &str, shedding: Shedding) -> bool {
@@ -233,7 +233,7 @@ impl Overloads {
         let wanted = self.leader_of(service);
         self.services
             .values()
-            .filter(move |state| leader(&state.server.config) == wanted)
+            .filter(move |state| state.server.config.leader_name() == wanted)
     }
 }
 
@@ -246,8 +246,4 @@ impl ServiceOverload {
         };
         has_lasted && self.server.fails_without_excuses(index)
     }
-}
-
-fn leader(service: &Service) -> &str {
-    service.follows.as_deref().unwrap_or(&service.name)
 }

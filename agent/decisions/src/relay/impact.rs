@@ -7,7 +7,7 @@ use onemac_config::{ClusterConfig, Protocol};
 use onemac_core::delivery::IpVersion;
 use onemac_core::report::Claims;
 
-use super::services::{default_has_clients, uses_vip};
+use super::services::default_has_clients;
 use crate::core_config::DEFAULT_SERVICE;
 use crate::delivery::relay::{Cause, Outcome};
 use crate::delivery::version_of;
@@ -46,7 +46,7 @@ impl BrokenPath<'_> {
         let Some(service) = config.service(name) else {
             return self.cause != Cause::TcpBlocked;
         };
-        if !uses_vip(service, self.vip) {
+        if !service.uses_vip(self.vip) {
             return false;
         }
 

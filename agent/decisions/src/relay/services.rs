@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use onemac_config::{ClusterConfig, Mode, PortRange, Protocol, Service};
+use onemac_config::{ClusterConfig, Mode, PortRange, Protocol};
 
 use crate::core_config::DEFAULT_SERVICE;
 
@@ -20,7 +20,7 @@ impl DecidingServices {
         let mut all: Vec<String> = config
             .services
             .iter()
-            .filter(|service| service.name != DEFAULT_SERVICE && uses_vip(service, vip))
+            .filter(|service| service.name != DEFAULT_SERVICE && service.uses_vip(vip))
             .map(|service| service.name.clone())
             .collect();
         let mut single = single_services(config, vip);
@@ -50,14 +50,9 @@ fn single_services(config: &ClusterConfig, vip: IpAddr) -> Vec<String> {
     config
         .services
         .iter()
-        .filter(|service| service.mode == Mode::Single && uses_vip(service, vip))
+        .filter(|service| service.mode == Mode::Single && service.uses_vip(vip))
         .map(|service| service.name.clone())
         .collect()
-}
-
-/// Returns whether a service is configured for a VIP.
-pub(super) fn uses_vip(service: &Service, vip: IpAddr) -> bool {
-    service.vips.is_empty() || service.vips.contains(&vip)
 }
 
 /// Returns whether some TCP or UDP port of a VIP belongs to `default`. A router's `default` also has
@@ -71,7 +66,7 @@ fn listed_ports(config: &ClusterConfig, vip: IpAddr, protocol: Protocol) -> Vec<
     config
         .services
         .iter()
-        .filter(|service| uses_vip(service, vip) && service.protocols.contains(&protocol))
+        .filter(|service| service.uses_vip(vip) && service.protocols.contains(&protocol))
         .flat_map(|service| service.ports.iter().copied())
         .collect()
 }

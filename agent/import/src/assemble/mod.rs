@@ -134,11 +134,7 @@ impl VipGroup {
 
     /// Whether the service uses one of these addresses. `vips` lists all VIPs of the cluster.
     fn covers(&self, service: &Service, vips: &[IpAddr]) -> bool {
-        let own = if service.vips.is_empty() {
-            vips
-        } else {
-            &service.vips
-        };
+        let own = service.vips_among(vips);
         own.iter().any(|vip| self.addresses.contains(vip))
     }
 }

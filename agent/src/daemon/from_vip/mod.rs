@@ -128,11 +128,10 @@ fn loses_replies_to_peer(attempt: &Attempt, context: &Context, node: &Node) -> b
 /// Whether a host is configured to serve a share of the clients, as opposed to all or none. A
 /// standby's connections fail with keepalived too, and work once it is active.
 fn shares(config: &ClusterConfig, host: &Host, service: &str) -> bool {
-    let service = config.service(service);
-    let leader = service.and_then(|service| config.service(service.follows.as_deref()?));
-    let Some(service) = leader.or(service) else {
+    let Some(service) = config.service(service) else {
         return host.weight > 0;
     };
+    let service = config.leader_of(service);
 
     let entry = service.hosts.iter().find(|entry| entry.name == host.name);
     let weight = entry.and_then(|entry| entry.weight).unwrap_or(host.weight);

@@ -368,11 +368,10 @@ fn is_forwarded(service: &Service) -> bool {
 
 /// Returns the service with its VIPs spelled out, so that a command knows its IP versions.
 fn with_vips(config: &ClusterConfig, service: &Service) -> Service {
-    let mut service = service.clone();
-    if service.vips.is_empty() {
-        service.vips.clone_from(&config.vips);
+    Service {
+        vips: config.vips_of(service).to_vec(),
+        ..service.clone()
     }
-    service
 }
 
 /// Returns the service that the operator has named, or else the only one with real servers.

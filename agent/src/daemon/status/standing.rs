@@ -60,7 +60,7 @@ pub fn checked_ports(service: &Service) -> Vec<u16> {
         if tests_all_ports || matches!(check.kind, CheckKind::Exec { .. }) {
             return Vec::new();
         }
-        let Some(port) = check.port.or(service.probe_port(None)) else {
+        let Some(port) = service.check_port(check) else {
             return Vec::new();
         };
         checked.insert(port);
@@ -223,9 +223,11 @@ impl Snapshot<'_> {
 
     /// Names the service that keeps `service` off a host.
     fn linked_reason(&self, host: &HostStatus, service: &str) -> String {
-        let leader = self.leader_of(service);
-        let services = setup::services(&self.context.config).into_iter();
-        let linked = services.filter(|other| other != service && self.leader_of(other) == leader);
+        let config = &self.context.config;
+        let leader = config.leader_name_of(service);
+        let services = setup::services(config).into_iter();
+        let linked =
+            services.filter(|other| other != service && config.leader_name_of(other) == leader);
 
         for other in linked {
             let state = match host.report.health_failures.get(&other) {
@@ -241,13 +243,6 @@ impl Snapshot<'_> {
         }
 
         "it moves together with another service".into()
-    }
-
-    /// Returns the service that `service` follows, or else `service` itself.
-    fn leader_of(&self, service: &str) -> String {
-        let configured = self.context.config.service(service);
-        let leader = configured.and_then(|service| service.follows.clone());
-        leader.unwrap_or_else(|| service.into())
     }
 }
 

@@ -114,11 +114,7 @@ fn advice(search: &Search<'_>, service: &Service, is_bad: bool) -> String {
 
 fn closed_ports(search: &Search<'_>, service: &Service, method: Method) -> Vec<Closed> {
     let config = search.site.config;
-    let vips = if service.vips.is_empty() {
-        &config.vips
-    } else {
-        &service.vips
-    };
+    let vips = config.vips_of(service);
 
     let boundaries = search.firewall.port_boundaries();
     let pieces: Vec<PortRange> = port_ranges(service)

@@ -57,8 +57,7 @@ impl Search<'_> {
     }
 
     fn note_bypassed_redirect(&self, report: &mut Report, service: &Service, vip: IpAddr) {
-        let has_vip = service.vips.is_empty() || service.vips.contains(&vip);
-        if !has_vip || !uses_input_chain(service, &self.site.host.name) {
+        if !service.uses_vip(vip) || !uses_input_chain(service, &self.site.host.name) {
             return;
         }
 
@@ -106,6 +105,6 @@ impl Search<'_> {
 fn tcp_port(service: &Service, check: &Check) -> Option<u16> {
     match check.kind {
         CheckKind::Udp { .. } | CheckKind::Dns { .. } | CheckKind::Exec { .. } => None,
-        _ => check.port.or(service.probe_port(None)),
+        _ => service.check_port(check),
     }
 }

@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use onemac_config::ClusterConfig;
 use onemac_import::scripts::analyse;
 
-use super::notes::leader_of;
 use super::{Listener, read};
 use crate::config::setup;
 use crate::doctor::process::{self, Owner};
@@ -72,13 +71,10 @@ fn needs_vip_at_boot(config: &ClusterConfig, listener: &Listener, owner: &Owner)
 /// Whether a role hook of the socket's service, or of a linked one, seems to start the server.
 fn is_started_by_hook(config: &ClusterConfig, listener: &Listener, owner: &Owner) -> bool {
     let name = setup::service_at(config, listener.address, listener.protocol, listener.port);
-    let leader = leader_of(config, name);
     let unit = unit_of(owner);
 
     config
-        .services
-        .iter()
-        .filter(|service| leader_of(config, &service.name) == leader)
+        .group_of(name)
         .flat_map(|service| &service.role_hooks)
         .map(|hook| analyse(&hook.command, Some(find_program)))
         .any(|hook| {

@@ -26,7 +26,7 @@ fn note_unchecked_https(report: &mut Report, site: &Site<'_>, listeners: &[Liste
             .iter()
             .any(|listener| listener.port == HTTPS && listener.accepts(vip));
 
-        let leader = leader_of(config, name);
+        let leader = config.leader_name_of(name);
         if is_local && has_server && !may_check_https(config, leader) {
             report.note(
                 format!("port {HTTPS} is served, but service {leader} does not check it"),
@@ -41,22 +41,11 @@ fn note_unchecked_https(report: &mut Report, site: &Site<'_>, listeners: &[Liste
     }
 }
 
-/// Returns the service that this one follows, or else the service itself.
-pub(super) fn leader_of<'a>(config: &'a ClusterConfig, name: &'a str) -> &'a str {
-    let leader = config
-        .service(name)
-        .and_then(|service| service.follows.as_deref());
-    leader.unwrap_or(name)
-}
-
 /// Whether a service or one of its followers checks port 443, or runs a command that might.
 fn may_check_https(config: &ClusterConfig, leader: &str) -> bool {
-    let services = config.services.iter();
-    let mut linked = services.filter(|service| leader_of(config, &service.name) == leader);
-
-    linked.any(|service| {
+    config.group_of(leader).any(|service| {
         service.check.iter().any(|check| {
-            let port = check.port.or(service.probe_port(None));
+            let port = service.check_port(check);
             port == Some(HTTPS) || matches!(check.kind, CheckKind::Exec { .. })
         })
     })

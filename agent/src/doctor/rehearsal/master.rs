@@ -21,7 +21,7 @@ fn starts_on_first_host(service: &Service) -> bool {
 }
 
 fn check_service(report: &mut Report, site: &Site<'_>, service: &Service, local: &[IpAddr]) {
-    let vips = vips_of(site.config, service);
+    let vips = moving_vips(site.config, service);
     if vips.is_empty() {
         return;
     }
@@ -60,12 +60,8 @@ fn check_service(report: &mut Report, site: &Site<'_>, service: &Service, local:
 }
 
 /// Returns the VIPs whose clients move with this service.
-fn vips_of(config: &ClusterConfig, service: &Service) -> Vec<IpAddr> {
-    let mut vips = if service.vips.is_empty() {
-        config.vips.clone()
-    } else {
-        service.vips.clone()
-    };
+fn moving_vips(config: &ClusterConfig, service: &Service) -> Vec<IpAddr> {
+    let mut vips = config.vips_of(service).to_vec();
 
     // Beside services for each VIP, `default` only gets what is left, such as ping.
     if service.ports.is_empty() && service.role_hooks.is_empty() {

@@ -1,10 +1,8 @@
 //! Predicts a host's health under a new config from the results that it already has.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use onemac_config::{Check, CheckKind, ClusterConfig, Method, Protocol, ServerAddress, Service};
+use onemac_config::{CheckTest, ClusterConfig, Method, ServerAddress, Service};
 use onemac_core::unhealthy::Unhealthy;
 
 use super::Failures;
@@ -13,16 +11,7 @@ use crate::health::check_applies_to_host;
 /// Something that must work for a service to be healthy on a host.
 #[derive(PartialEq, Eq, Hash)]
 enum Requirement<'a> {
-    Check {
-        kind: &'a CheckKind,
-        target: SocketAddr,
-        timeout: Duration,
-        /// Empty unless the check tests each of the service's protocols.
-        protocols: &'a [Protocol],
-        is_role: bool,
-        /// The service, if the result depends on its role and so says nothing about another one.
-        active_for: Option<&'a str>,
-    },
+    Check(CheckTest<'a>),
     Interface(String),
     /// A director tests the real servers of each service separately.
     RealServer {
@@ -172,7 +161,7 @@ fn pool_health_settings(service: &Service) -> Option<impl PartialEq> {
     ))
 }
 
-fn requirements<'a>(config: &ClusterConfig, service: &'a Service) -> Requirements<'a> {
+fn requirements<'a>(config: &'a ClusterConfig, service: &'a Service) -> Requirements<'a> {
     let interfaces = service.required_interfaces().into_iter();
     let mut needs: Requirements<'a> = interfaces.map(Requirement::Interface).collect();
 
@@ -190,29 +179,9 @@ fn requirements<'a>(config: &ClusterConfig, service: &'a Service) -> Requirement
     }
 
     if check_applies_to_host(service) {
-        let vips = match &service.vips[..] {
-            [] => &config.vips,
-            own => own,
-        };
         for check in &service.check {
-            needs.extend(vips.iter().map(|vip| check_at(service, check, *vip)));
+            needs.extend(config.tests_of(service, check).map(Requirement::Check));
         }
     }
     needs
-}
-
-fn check_at<'a>(service: &'a Service, check: &'a Check, vip: IpAddr) -> Requirement<'a> {
-    let port = check.port.or(service.probe_port(None)).unwrap_or(0);
-
-    Requirement::Check {
-        kind: &check.kind,
-        target: SocketAddr::new(vip, port),
-        timeout: check.timeout,
-        protocols: match check.kind {
-            CheckKind::Dns { .. } => &service.protocols,
-            _ => &[],
-        },
-        is_role: check.role,
-        active_for: check.active_only.then_some(&service.name),
-    }
 }

@@ -77,11 +77,7 @@ impl<'a> Classifier<'a> {
 
     fn service_without_ports(&self, headers: &Headers) -> &'a str {
         let service = self.config.services.iter().find(|service| {
-            let vips = if service.vips.is_empty() {
-                &self.config.vips
-            } else {
-                &service.vips
-            };
+            let vips = self.config.vips_of(service);
             let has_protocol = service
                 .portless
                 .iter()

@@ -130,8 +130,8 @@ fn look_up(
 /// Returns the service's VIPs that have the client's IP version.
 fn reachable_vips(config: &ClusterConfig, service: &str, client: IpAddr) -> Vec<IpAddr> {
     let mut vips = match config.service(service) {
-        Some(service) if !service.vips.is_empty() => service.vips.clone(),
-        _ => config.vips.clone(),
+        Some(service) => config.vips_of(service).to_vec(),
+        None => config.vips.clone(),
     };
     vips.retain(|vip| vip.is_ipv4() == client.is_ipv4());
     vips

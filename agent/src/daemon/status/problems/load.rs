@@ -26,11 +26,7 @@ impl Detector<'_> {
         }
 
         let config = self.config;
-        let leader = service
-            .follows
-            .as_ref()
-            .and_then(|name| config.service(name))
-            .unwrap_or(service);
+        let leader = config.leader_of(service);
         Some(LoadFault::Overloaded {
             service: service.name.clone(),
             hosts,
@@ -64,12 +60,9 @@ impl Detector<'_> {
 /// Returns whether a service has shares that can change without breaking connections. Otherwise,
 /// `balance: load` is a config error.
 fn allows_balance(config: &ClusterConfig, leader: &Service) -> bool {
-    let services = config.services.iter();
-    let followers = services.filter(|service| service.follows.as_ref() == Some(&leader.name));
-
     leader.mode == Mode::Shared
         && leader.backends.is_none()
-        && !followers.chain([leader]).any(has_untracked_tcp)
+        && !config.group_of(&leader.name).any(has_untracked_tcp)
 }
 
 fn has_untracked_tcp(service: &Service) -> bool {
