@@ -9,6 +9,7 @@
 //!
 //! - The name of a set, or of a chain that a map points to, must stay. Agents read their state back
 //!   by these names, and a lookup can miss an element that is being replaced.
+//! - A set may be added or removed, unless the previous release reads its state from it.
 //! - A chain that gets another hook or priority needs a new name.
 //! - Rules and comments may change.
 
@@ -69,7 +70,7 @@ pub(crate) use self::routed::TRANSIT;
 pub use self::service_addresses::ServiceAddress;
 pub(crate) use self::slices::lookup_rules::FAST;
 use self::slices::lookup_rules::{FastLookup, SlowLookup, Source, drop_unmapped_slice};
-pub(crate) use self::slices::maps::{CHAINS, SETTLED, SLICES, STATES};
+pub(crate) use self::slices::maps::{CHAINS, SETTLED, STATES};
 use self::slices::remote_connections;
 pub use self::slices::remote_connections::MAX_REMOTE_CONNECTIONS;
 pub(crate) use self::slices::remote_connections::{REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6};

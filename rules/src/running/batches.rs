@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::splitting;
 use crate::{
-    desired::{CHAINS, SETTLED, SLICES, STATES, kind_and_service},
+    desired::{CHAINS, SETTLED, STATES, kind_and_service},
     model::{Chain, ChainEdit, Edit, Family, KeyType, Ruleset, Set, Statement, Table},
     netlink::{Error, Netfilter, TableId, read},
 };
@@ -116,7 +116,7 @@ impl Netfilter {
         let mut by_service: BTreeMap<&str, Vec<Edit>> = BTreeMap::new();
         for map in maps {
             match kind_and_service(&map.name) {
-                (SETTLED | STATES | SLICES, service) => {
+                (SETTLED | STATES, service) => {
                     by_service.entry(service).or_default().push(fill(map));
                 }
                 _ => groups.push(vec![fill(map)]),

@@ -9,11 +9,11 @@ use nix::sys::socket::{
 };
 use onemac_testkit::{Netns, command};
 
-use crate::desired::{self, DesiredState, Service, SliceState, kind_and_service, ruleset};
-use crate::model::{Family, MacAddr, Protocol, Ruleset};
+use crate::desired::{self, DesiredState, Service, SliceState, ruleset};
+use crate::model::{Element, Key, MacAddr, Protocol, Set, Verdict};
 use crate::netlink::Netfilter;
 
-/// The most dual-stack services that 0.9.0 could install there.
+/// The number of dual-stack services that must fit there.
 const SERVICES: u16 = 12;
 
 fn in_container(test: impl FnOnce(&mut Netfilter) + Send) {
@@ -113,21 +113,6 @@ fn assert_slices_are_read_back(netfilter: &mut Netfilter, wanted: &DesiredState)
     }
 }
 
-/// Returns the rules without the maps that 0.9.0 does not have, and without their lookups.
-fn without_new_maps(wanted: &DesiredState) -> Ruleset {
-    let is_new = |set: &str| ["settled", "states", "chains"].contains(&kind_and_service(set).0);
-
-    let mut rules = ruleset(wanted);
-    let netdev = &mut rules.tables[0];
-    netdev.sets.retain(|set| !is_new(&set.name));
-    for chain in &mut netdev.chains {
-        chain
-            .rules
-            .retain(|rule| !rule.statements.iter().filter_map(|it| it.set()).any(is_new));
-    }
-    rules
-}
-
 #[test]
 #[ignore = "needs root"]
 fn large_configs_start_and_move() {
@@ -152,13 +137,15 @@ fn large_configs_start_and_move() {
 
 #[test]
 #[ignore = "needs root"]
-fn upgrade_fills_the_new_maps_before_one_transaction_switches_to_them() {
+fn start_with_more_services_fills_their_maps_before_one_transaction_switches_to_them() {
+    const ADDED: u16 = 3;
+
     for is_relay_mode in [false, true] {
         in_container(|netfilter| {
-            let wanted = with_all_slices(&config(SERVICES, 1024, is_relay_mode), SliceState::Own);
-            netfilter
-                .install_in_batches(&without_new_maps(&wanted))
-                .unwrap();
+            let [former, wanted] = [1, 1 + ADDED].map(|services| {
+                with_all_slices(&config(services, 1024, is_relay_mode), SliceState::Own)
+            });
+            netfilter.install_in_batches(&ruleset(&former)).unwrap();
 
             // An installation from scratch would replace this chain's rules, and so change their handles.
             let leased = || command::run("nft", &["--handle", "list chain netdev onemac leased"]);
@@ -177,7 +164,7 @@ fn upgrade_fills_the_new_maps_before_one_transaction_switches_to_them() {
             assert_eq!(count(libc::NFT_MSG_DELRULE), 0, "rules were removed early");
 
             // Each slice is in `settled` and in `states`.
-            let elements = 2 * wanted.services.len() * wanted.slices as usize;
+            let elements = 2 * usize::from(ADDED) * wanted.slices as usize;
             assert_eq!(count(libc::NFT_MSG_NEWSETELEM), elements);
         });
     }
@@ -185,32 +172,46 @@ fn upgrade_fills_the_new_maps_before_one_transaction_switches_to_them() {
 
 #[test]
 #[ignore = "needs root"]
-fn slices_are_read_back_without_the_map_for_rollbacks() {
+fn maps_that_another_release_has_left_are_deleted_in_place() {
     in_container(|netfilter| {
-        let wanted = with_all_slices(&config(1, 16, false), SliceState::Own);
-        let mut rules = ruleset(&wanted);
-        let sets = &mut rules.tables[0].sets;
-        sets.retain(|set| kind_and_service(&set.name).0 != desired::SLICES);
+        let wanted = with_all_slices(&config(SERVICES, 1024, false), SliceState::Own);
+        let rules = ruleset(&wanted);
+        netfilter.install_in_batches(&rules).unwrap();
+        assert!(netfilter.read_back().unwrap().unwrap().has_sets_of(&rules));
 
-        netfilter.install(&rules).unwrap();
+        let goto = |slice| Element::with_verdict(Key::Slice(slice), Verdict::Goto("leased".into()));
+        let mut with_extra_map = rules.clone();
+        with_extra_map.tables[0].sets.push(Set {
+            name: "extra".into(),
+            elements: (0..wanted.slices).map(goto).collect(),
+            ..rules.tables[0].set("settled").unwrap().clone()
+        });
+        netfilter.install(&with_extra_map).unwrap();
+        assert!(!netfilter.read_back().unwrap().unwrap().has_sets_of(&rules));
         assert_slices_are_read_back(netfilter, &wanted);
+
+        let table = table_handle();
+        netfilter.install_in_batches(&rules).unwrap();
+        assert_eq!(table_handle(), table);
+        assert_eq!(netfilter.verify(&rules).unwrap(), []);
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn slices_are_read_back_after_an_interrupted_upgrade() {
+fn service_of_an_interrupted_reload_is_not_read_back() {
     in_container(|netfilter| {
-        let wanted = with_all_slices(&config(1, 16, false), SliceState::Own);
-        netfilter.install(&without_new_maps(&wanted)).unwrap();
+        let [before, after] =
+            [1, 2].map(|services| with_all_slices(&config(services, 16, false), SliceState::Own));
 
-        let rules = ruleset(&wanted);
-        let states = rules.tables[0].set(&wanted.services[0].states_map());
-        let netdev = netfilter.table_id(Family::Netdev);
-        netfilter
-            .add_empty_sets(netdev, &[states.unwrap()])
-            .unwrap();
-        assert_slices_are_read_back(netfilter, &wanted);
+        let mut rules = ruleset(&before);
+        let added = ruleset(&after).tables[0].set("states_s2").cloned();
+        rules.tables[0].sets.push(added.unwrap());
+        netfilter.install(&rules).unwrap();
+
+        assert_slices_are_read_back(netfilter, &before);
+        let found = netfilter.read_back().unwrap().unwrap().services;
+        assert_eq!(found.get("s2"), None);
     });
 }
 

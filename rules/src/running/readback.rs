@@ -10,9 +10,9 @@ use crate::{
     desired::{
         CHAINS, CONNECTIONS, EGRESS, HOLDERS, HOSTS, LEASE, Lease, MORE_CONNECTIONS4,
         MORE_CONNECTIONS6, RELAYING_HOSTS, RELAYS, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, Route,
-        SLICES, STATES, Service, SliceState, Token, kind_and_service,
+        Service, SliceState, Token, kind_and_service,
     },
-    model::{Family, MacAddr},
+    model::{Family, MacAddr, Ruleset},
     netlink::{Error, Netfilter, Socket, TableId, keys, read},
 };
 
@@ -37,8 +37,8 @@ pub struct ReadBack {
     pub lease: Option<Lease>,
     /// The token that the rules use to recognise renewal frames.
     pub token: Option<Token>,
-    /// Whether the table has the maps that the rules use for slices. That of release 0.9.0 does not.
-    pub has_state_maps: bool,
+    /// The names of the sets and maps in the netdev table.
+    set_names: BTreeSet<String>,
 }
 
 impl Netfilter {
@@ -67,21 +67,15 @@ fn read_back(socket: &mut Socket, table: TableId<'_>) -> Result<Option<ReadBack>
         connections: connection_capacity(&sets),
         lease: None,
         token: None,
-        has_state_maps: sets
-            .iter()
-            .any(|set| kind_and_service(&set.name).0 == CHAINS),
+        set_names: sets.iter().map(|set| set.name.clone()).collect(),
     };
     for set in &sets {
         found.read_set(socket, table, &set.name)?;
 
-        let (kind, service) = kind_and_service(&set.name);
-        if kind == source_of_states(&sets, service) {
-            let states = slices(
-                socket,
-                table,
-                &set.name,
-                &Service::catch_all(service, false),
-            )?;
+        // An interrupted reload can leave `states` half filled, whereas `chains` arrives with the
+        // service's rules.
+        if let (CHAINS, service) = kind_and_service(&set.name) {
+            let states = slices(socket, table, &Service::catch_all(service, false))?;
             found.services.insert(service.to_owned(), states);
         }
     }
@@ -95,6 +89,18 @@ fn read_back(socket: &mut Socket, table: TableId<'_>) -> Result<Option<ReadBack>
 }
 
 impl ReadBack {
+    /// Whether the netdev table has the same sets as in `ruleset`, going by their names. If not, a
+    /// comparison is certain to find a difference.
+    pub fn has_sets_of(&self, ruleset: &Ruleset) -> bool {
+        let tables = ruleset.tables.iter();
+        let netdev = tables.filter(|table| table.family == Family::Netdev);
+        let wanted: BTreeSet<&String> = netdev
+            .flat_map(|table| &table.sets)
+            .map(|set| &set.name)
+            .collect();
+        self.set_names.iter().eq(wanted)
+    }
+
     /// Adds the state that one set holds, if any.
     fn read_set(
         &mut self,
@@ -126,15 +132,6 @@ impl ReadBack {
         }
         Ok(())
     }
-}
-
-/// Returns the kind of map from which to read a service's slices. An interrupted upgrade or reload
-/// can leave `states` half filled, whereas `chains` arrives with the service's rules.
-fn source_of_states(sets: &[read::FoundSet], service: &str) -> &'static str {
-    let has_rules = sets
-        .iter()
-        .any(|set| kind_and_service(&set.name) == (CHAINS, service));
-    if has_rules { STATES } else { SLICES }
 }
 
 fn connection_capacity(sets: &[read::FoundSet]) -> Option<u32> {
@@ -173,27 +170,17 @@ fn macs(
     Ok(entries.collect())
 }
 
-/// Reads all slices of a service that are not foreign, from its map `states` or `slices`.
+/// Reads all slices of a service that are not foreign.
 fn slices(
     socket: &mut Socket,
     table: TableId<'_>,
-    map: &str,
     service: &Service,
 ) -> Result<BTreeMap<u32, SliceState>, Error> {
     let relays = macs(socket, table, &service.relays_map())?;
 
     let mut slices = BTreeMap::new();
-    for (key, element) in read::elements(socket, table, map)? {
-        let Some(slice) = number(&key) else {
-            continue;
-        };
-
-        let relay = relays.get(&slice).copied();
-        let state = match (element.data.as_deref().and_then(mac), element.verdict) {
-            (Some(code), _) => Service::state_of_code(code, relay),
-            (None, Some((_, chain))) => Service::state_of(&chain, relay),
-            (None, None) => SliceState::Foreign,
-        };
+    for (slice, code) in macs(socket, table, &service.states_map())? {
+        let state = Service::state_of_code(code, relays.get(&slice).copied());
         if state != SliceState::Foreign {
             slices.insert(slice, state);
         }

@@ -471,10 +471,10 @@ fn only_large_slice_changes_are_split() {
             netfilter.generation().unwrap() - before
         };
 
-        // A slice that changes has an old and a new element in each of three maps, and a
+        // A slice that changes has an old and a new element in each of two maps, and a
         // transaction has at most 16,384 elements.
         let mut assert_split = |slices: u32, changed_slices: u32| {
-            let fewest = (9 * changed_slices * 6).div_ceil(16_384);
+            let fewest = (9 * changed_slices * 4).div_ceil(16_384);
             let count = transactions(slices);
             assert!(
                 (fewest..2 * fewest).contains(&count),

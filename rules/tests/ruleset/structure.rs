@@ -126,7 +126,7 @@ fn no_rule_looks_up_slices_in_a_map_with_a_goto() {
     }
 }
 
-/// After a rollback, the agent takes over what `slices` says, so the rules must be doing just that.
+/// A starting agent takes over what `states` says, so the fast path must be doing just that.
 #[test]
 fn maps_of_a_service_agree_on_every_slice() {
     for (name, wanted) in examples_in_all_states() {
@@ -134,7 +134,7 @@ fn maps_of_a_service_agree_on_every_slice() {
         for suffix in table
             .sets
             .iter()
-            .filter_map(|set| set.name.strip_prefix("slices"))
+            .filter_map(|set| set.name.strip_prefix("states"))
         {
             let data = |kind: &str, key: &Key| {
                 let map = table.set(&format!("{kind}{suffix}")).unwrap();
@@ -143,16 +143,14 @@ fn maps_of_a_service_agree_on_every_slice() {
             };
 
             for slice in (0..16).map(Key::Slice) {
-                let Some(Data::Verdict(recorded)) = data("slices", &slice) else {
-                    panic!("{name}: no verdict for {slice:?}");
-                };
                 let Some(Data::Mac(code)) = data("states", &slice) else {
                     panic!("{name}: no state for {slice:?}");
                 };
-                let applied = data("chains", &Key::Mac(code));
-                assert_eq!(applied, Some(Data::Verdict(recorded.clone())), "{name}");
+                let Some(Data::Verdict(applied)) = data("chains", &Key::Mac(code)) else {
+                    panic!("{name}: no verdict for {slice:?}");
+                };
 
-                let settled = match recorded.to_nft().trim_end_matches(suffix) {
+                let settled = match applied.to_nft().trim_end_matches(suffix) {
                     "goto leased" => Some(Verdict::Continue),
                     "goto foreign" => Some(Verdict::Return),
                     "drop" => Some(Verdict::Drop),

@@ -40,26 +40,18 @@ fn verification_detects_each_kind_of_tampering() {
                 Some("counter"),
             ),
             (
-                "delete element netdev onemac slices { 4 }; add element netdev onemac slices { 4 \
-                 : goto leased }"
+                "delete element netdev onemac settled { 4 }; add element netdev onemac settled { 64 \
+                 : drop }; delete element netdev onemac settled { 64 }; add element netdev onemac \
+                 settled { 4 : accept }"
                     .into(),
-                format!("{table}, set slices"),
-                Some("elements { 4 : drop }"),
-                Some("elements { 4 : goto leased }"),
-            ),
-            (
-                "delete element netdev onemac slices { 4 }; add element netdev onemac slices { 64 \
-                 : drop }; delete element netdev onemac slices { 64 }; add element netdev onemac \
-                 slices { 4 : accept }"
-                    .into(),
-                format!("{table}, set slices"),
+                format!("{table}, set settled"),
                 Some("elements { 4 : drop }"),
                 Some("elements { 4 : accept }"),
             ),
             (
-                "delete element netdev onemac slices { 3, 4 }".into(),
-                format!("{table}, set slices"),
-                Some("elements { 3 : goto leased, 4 : drop }"),
+                "delete element netdev onemac settled { 3, 4 }".into(),
+                format!("{table}, set settled"),
+                Some("elements { 3 : continue, 4 : drop }"),
                 None,
             ),
             (
@@ -117,12 +109,12 @@ fn verification_detects_each_kind_of_tampering() {
                 None,
             ),
             (
-                "delete element netdev onemac slices { 5 }; add element netdev onemac slices { 5 \
-                 : goto moving }"
+                "delete element netdev onemac chains { 00:00:00:00:00:02 }; add element netdev \
+                 onemac chains { 00:00:00:00:00:02 : goto moving }"
                     .into(),
-                format!("{table}, set slices"),
-                Some("elements { 5 : drop }"),
-                Some("elements { 5 : goto moving }"),
+                format!("{table}, set chains"),
+                Some("elements { 00:00:00:00:00:02 : goto leased }"),
+                Some("elements { 00:00:00:00:00:02 : goto moving }"),
             ),
             (
                 "add element netdev onemac relays { 5 : 02:00:00:00:00:05 }".into(),

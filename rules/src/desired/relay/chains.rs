@@ -20,7 +20,7 @@ use crate::desired::{
 use crate::model::*;
 
 /// Prefix of the chains that distribute a packet before they pass it to the chain of a slice state.
-pub(crate) const VIA: &str = "via-";
+const VIA: &str = "via-";
 /// Chain that sends a packet to the owner of its slice.
 pub(crate) const FOREIGN: &str = "foreign";
 const TO_OWNER: &str = "copy-owner";

@@ -6,10 +6,9 @@
 //! data, and `chains` has one `goto` for each state.
 
 use super::ports::verdicts;
-use crate::desired::relay::chains::VIA;
 use crate::desired::{
     FOREIGN, INCOMING, LEASED, MOVING, Plan, RELAYING, SHARED, SUCCESSOR, Service, SliceState,
-    TAKING, kind_and_service,
+    TAKING,
 };
 use crate::model::*;
 
@@ -19,10 +18,6 @@ pub(crate) const SETTLED: &str = "settled";
 pub(crate) const STATES: &str = "states";
 /// Name prefix of the map from those codes to the chains of the states.
 pub(crate) const CHAINS: &str = "chains";
-/// Name prefix of the map from every slice to its verdict, to which no rule refers. After a
-/// rollback, the starting agent of 0.10.0 reads the states from it, so it changes in the same
-/// transaction as the others.
-pub(crate) const SLICES: &str = "slices";
 
 /// What the rules do with the packets of a slice. The numbers are the codes in the map `states`.
 /// They must stay the same across releases, because a starting agent reads them, and a packet can
@@ -63,10 +58,6 @@ impl Service {
         self.object_name(CHAINS)
     }
 
-    pub(crate) fn slices_map(&self) -> String {
-        self.object_name(SLICES)
-    }
-
     /// Returns a slice's element in `settled`, unless its packets need more than the lease check or
     /// the way to their owner.
     pub(crate) fn settled_element(&self, slice: u32) -> Option<Element> {
@@ -86,11 +77,6 @@ impl Service {
         Element::with_data(Key::Slice(slice), Data::Mac(code))
     }
 
-    /// Returns a slice's element in `slices`.
-    pub(crate) fn slice_element(&self, slice: u32) -> Element {
-        Element::with_verdict(Key::Slice(slice), self.verdict(self.handling(slice)))
-    }
-
     /// Returns the slice state that a code in `states` represents.
     pub(crate) fn state_of_code(code: MacAddr, relay: Option<MacAddr>) -> SliceState {
         let relaying = relay.map_or(SliceState::Foreign, SliceState::Relaying);
@@ -106,21 +92,6 @@ impl Service {
 
         let found = states.iter().find(|(handling, _)| handling.code() == code);
         found.map_or(SliceState::Foreign, |&(_, state)| state)
-    }
-
-    /// Returns the slice state that a verdict in `slices` represents. `chain` is empty if the
-    /// verdict has no target chain.
-    pub(crate) fn state_of(chain: &str, relay: Option<MacAddr>) -> SliceState {
-        match kind_and_service(chain).0.trim_start_matches(VIA) {
-            LEASED => SliceState::Own,
-            SHARED => SliceState::Shared,
-            SUCCESSOR => SliceState::Successor,
-            TAKING => SliceState::Taking,
-            MOVING => SliceState::Moving,
-            INCOMING => SliceState::Incoming,
-            RELAYING => relay.map_or(SliceState::Foreign, SliceState::Relaying),
-            _ => SliceState::Foreign,
-        }
     }
 
     pub(crate) fn handling(&self, slice: u32) -> Handling {
@@ -188,7 +159,7 @@ impl Service {
 
 impl Plan<'_> {
     /// Builds the maps that every service has.
-    pub(crate) fn service_maps(&self, service: &Service) -> [Set; 5] {
+    pub(crate) fn service_maps(&self, service: &Service) -> [Set; 4] {
         [
             self.slice_map(
                 service.settled_map(),
@@ -205,13 +176,6 @@ impl Plan<'_> {
                 |slice| Some(service.state_element(slice)),
             ),
             chains_map(service),
-            self.slice_map(
-                service.slices_map(),
-                DataType::Verdict,
-                "state of each slice: goto leased if this host owns it",
-                "The same states as verdicts, for a rollback. No rule refers to this map.",
-                |slice| Some(service.slice_element(slice)),
-            ),
             self.slice_map(
                 service.relays_map(),
                 DataType::Mac,

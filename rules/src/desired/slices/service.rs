@@ -246,9 +246,6 @@ pub(crate) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
         change.edit(to.states_map(), |service, slice| {
             Some(service.state_element(slice))
         }),
-        change.edit(to.slices_map(), |service, slice| {
-            Some(service.slice_element(slice))
-        }),
         change.edit(to.relays_map(), Service::relay_element),
     ];
     for (index, map) in to.holder_maps().enumerate() {
@@ -303,6 +300,7 @@ impl<'a> ServiceChange<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::desired::slices::maps::Handling;
 
     const B: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xb]);
     const C: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xc]);
@@ -333,17 +331,15 @@ mod tests {
         );
         let keys =
             |elements: &[Element]| elements.iter().map(|e| e.key.to_nft()).collect::<Vec<_>>();
-        let [settled, states, slices, relays] = edits(&from, &to).try_into().unwrap();
+        let [settled, states, relays] = edits(&from, &to).try_into().unwrap();
         assert_eq!(
             (keys(&settled.out), keys(&settled.into)),
             (vec!["2".into()], vec![])
         );
-        for map in [states, slices] {
-            assert_eq!(
-                (keys(&map.out), keys(&map.into)),
-                (vec!["2".into(), "4".into()], vec!["2".into(), "4".into()])
-            );
-        }
+        assert_eq!(
+            (keys(&states.out), keys(&states.into)),
+            (vec!["2".into(), "4".into()], vec!["2".into(), "4".into()])
+        );
         assert_eq!(
             (keys(&relays.out), keys(&relays.into)),
             (vec!["3".into(), "4".into()], vec!["2".into(), "3".into()])
@@ -358,24 +354,23 @@ mod tests {
             false,
             &[(1, Shared), (2, Moving), (3, Taking), (4, Successor)],
         );
-        let verdicts: Vec<String> = (1..5).map(|n| service.slice_element(n).to_nft()).collect();
         assert_eq!(
-            verdicts,
+            [1, 2, 3, 4].map(|slice| service.handling(slice)),
             [
-                "1 : goto leased",
-                "2 : drop",
-                "3 : goto taking",
-                "4 : goto leased"
+                Handling::Own,
+                Handling::Drop,
+                Handling::Taking,
+                Handling::Own
             ]
         );
     }
 
     #[test]
     fn object_names_round_trip_to_service() {
-        for name in ["default", "dns", "a-b", "slices"] {
+        for name in ["default", "dns", "a-b", "states"] {
             assert_eq!(
-                kind_and_service(&Service::catch_all(name, true).slices_map()),
-                ("slices", name)
+                kind_and_service(&Service::catch_all(name, true).states_map()),
+                ("states", name)
             );
         }
     }

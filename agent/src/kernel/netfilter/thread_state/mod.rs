@@ -89,21 +89,17 @@ impl State {
         look_up_interfaces(&mut wanted.addresses);
 
         let previous = if take_over { rules.read_back()? } else { None };
-        let may_match = previous
-            .as_ref()
-            .is_some_and(|previous| previous.lease.is_some() && previous.has_state_maps);
         wanted.token = previous
             .as_ref()
             .and_then(reusable_token)
             .unwrap_or_else(random_token);
-        let leftover = match previous {
+        let leftover = match &previous {
             Some(previous) => adopt_previous_state(&mut wanted, previous),
             None => Leftover::default(),
         };
         let lease_until = leftover.lease_until;
 
-        // Leave the rules untouched if they already match.
-        if !may_match || !rules.verify(&ruleset(&wanted))?.is_empty() {
+        if !is_installed(&mut rules, &wanted, previous.as_ref())? {
             let lease = lease_until.and_then(lease::remaining_lease);
             let ruleset = ruleset(&DesiredState {
                 lease,
@@ -615,6 +611,22 @@ fn reply<T>(done: oneshot::Sender<T>, value: T) {
     let _ = done.send(value);
 }
 
+/// Whether a previous run has left exactly the wanted rules. Nothing renews its lease meanwhile, so
+/// they are compared only if they can match.
+fn is_installed(
+    rules: &mut Rules,
+    wanted: &DesiredState,
+    previous: Option<&ReadBack>,
+) -> std::result::Result<bool, Error> {
+    // Without a lease, the token is a new one.
+    let Some(previous) = previous.filter(|previous| previous.lease.is_some()) else {
+        return Ok(false);
+    };
+
+    let ruleset = ruleset(wanted);
+    Ok(previous.has_sets_of(&ruleset) && rules.verify(&ruleset)?.is_empty())
+}
+
 /// Returns the previous run's token only if its lease is active. Otherwise another process may know
 /// it, for example from a saved ruleset loaded at boot.
 fn reusable_token(previous: &ReadBack) -> Option<Token> {
@@ -624,27 +636,30 @@ fn reusable_token(previous: &ReadBack) -> Option<Token> {
 
 /// Copies the slice states, routes and hosts that a previous run left in the kernel into `wanted`,
 /// and the capacity of its connection maps.
-fn adopt_previous_state(wanted: &mut DesiredState, mut previous: ReadBack) -> Leftover {
-    previous
-        .services
-        .retain(|name, _| wanted.services.iter().any(|service| service.name == *name));
+fn adopt_previous_state(wanted: &mut DesiredState, previous: &ReadBack) -> Leftover {
+    let mut services = previous.services.clone();
+    services.retain(|name, _| wanted.services.iter().any(|service| service.name == *name));
     let leftover = Leftover {
-        services: previous.services.clone(),
+        services,
         lease_until: previous.lease.and_then(lease_expiry),
     };
 
-    wanted.remote_connections = previous.elsewhere;
+    wanted.remote_connections = previous.elsewhere.clone();
     wanted.connections = previous.connections.unwrap_or(wanted.connections);
     if let Some(probes) = &mut wanted.probes {
-        probes.hosts = previous.hosts;
-        probes.relaying = previous.relaying;
+        probes.hosts = previous.hosts.clone();
+        probes.relaying = previous.relaying.clone();
     }
 
     for service in &mut wanted.services {
         let slices = previous.services.get(&service.name);
         service.slices = slices.cloned().unwrap_or_default();
         if let Some(routes) = &mut service.routes {
-            *routes = previous.routes.remove(&service.name).unwrap_or_default();
+            *routes = previous
+                .routes
+                .get(&service.name)
+                .cloned()
+                .unwrap_or_default();
         }
 
         // This agent does not know the previous agent's connection lists or relay targets.
