@@ -1,8 +1,12 @@
 //! Distinguishes this process's nf_tables transactions from those of other processes.
 //!
-//! The kernel increments a generation number for every transaction in a network namespace. Several
-//! connections in this process may commit, each from its own thread. Their transactions are counted
-//! together here, so that no connection mistakes another's commit for an external change.
+//! The kernel increments a generation number for every transaction that changes something in a
+//! network namespace. Several connections in this process may commit, each from its own thread.
+//! Their transactions are counted together here, so that no connection mistakes another's commit
+//! for an external change.
+//!
+//! A transaction that changes nothing must not be counted. It would look like an external change,
+//! or hide one.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -14,7 +18,7 @@ pub struct Commits(Arc<Mutex<Count>>);
 
 #[derive(Default)]
 pub(super) struct Count {
-    /// Number of transactions that this process has committed.
+    /// Number of generations that this process has caused.
     ours: u32,
     /// The expected kernel generation after our last transaction, or `None` if there may be
     /// external changes that we have not seen.
@@ -28,11 +32,24 @@ pub(crate) struct Snapshot {
     ours: u32,
 }
 
+/// What a successful transaction has done to the ruleset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect {
+    NewGeneration,
+    NoChange,
+}
+
 impl Commits {
-    /// Runs `commit` while holding the counter's lock, and counts it if it succeeds.
-    pub(super) fn commit(&self, commit: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+    /// Runs `commit` while holding the counter's lock, and counts it if it changes the ruleset.
+    pub(super) fn commit(
+        &self,
+        commit: impl FnOnce() -> Result<Effect, Error>,
+    ) -> Result<(), Error> {
         let mut count = self.lock();
-        commit()?;
+        if commit()? == Effect::NoChange {
+            return Ok(());
+        }
+
         count.ours = count.ours.wrapping_add(1);
         count.expected = count
             .expected
@@ -87,7 +104,7 @@ mod tests {
             ours: commits.lock().ours,
         };
         // Another of our connections commits while the first one is reading.
-        commits.commit(|| Ok(())).unwrap();
+        commits.commit(|| Ok(Effect::NewGeneration)).unwrap();
         commits.mark_known(Some(begun));
         assert_eq!(commits.lock().expected, Some(11));
         commits
@@ -99,7 +116,7 @@ mod tests {
             "what failed is no transaction"
         );
         commits.mark_known(None);
-        commits.commit(|| Ok(())).unwrap();
+        commits.commit(|| Ok(Effect::NewGeneration)).unwrap();
         assert_eq!(commits.lock().expected, None, "still unknown");
         assert_eq!(advance_generation(u32::MAX, 1), 1);
     }

@@ -359,7 +359,7 @@ impl Netfilter {
         Ok(existing)
     }
 
-    /// Returns the number of transactions committed in this network namespace by any process.
+    /// Returns the number of transactions that have changed the ruleset of this network namespace.
     pub fn generation(&mut self) -> Result<u32, Error> {
         read::generation(&mut self.socket)
     }

@@ -662,7 +662,7 @@ pub(crate) fn each_rule(
     Ok(())
 }
 
-/// Returns the number of transactions committed in the network namespace.
+/// Returns the number of transactions that have changed the ruleset of the network namespace.
 pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
     let mut generation = None;
     let table_id = TableId {

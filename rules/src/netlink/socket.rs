@@ -20,6 +20,7 @@ use onemac_linux::netlink::{self, Message};
 
 use super::{
     Error,
+    commits::Effect,
     error::Object,
     object::TableId,
     transaction::{FinishedTransaction, Scratch},
@@ -32,6 +33,8 @@ const RECEIVE_BYTES: usize = 64 * 1024;
 const RECEIVE_BUFFER: usize = 1024 * 1024;
 /// Maximum number of attempts for a transaction that the kernel wants retried.
 const ATTEMPTS: u32 = 5;
+/// Type of the message that announces a new generation. The upper byte is the subsystem.
+const NEW_GENERATION: i32 = (libc::NFNL_SUBSYS_NFTABLES << 8) | libc::NFT_MSG_NEWGEN;
 
 pub(crate) struct Socket {
     socket: mnl::Socket,
@@ -143,7 +146,7 @@ impl Socket {
         &mut self,
         transaction: &FinishedTransaction,
         what: &str,
-    ) -> Result<(), Error> {
+    ) -> Result<Effect, Error> {
         let mut attempt = 1;
         loop {
             match self.commit_once(transaction, what) {
@@ -160,7 +163,11 @@ impl Socket {
         }
     }
 
-    fn commit_once(&mut self, transaction: &FinishedTransaction, what: &str) -> Result<(), Error> {
+    fn commit_once(
+        &mut self,
+        transaction: &FinishedTransaction,
+        what: &str,
+    ) -> Result<Effect, Error> {
         self.sequence = transaction.sequences().end;
         self.grow_send_buffer(transaction.buffer.len())?;
         self.send(&transaction.buffer, what)?;
@@ -172,8 +179,9 @@ impl Socket {
         &mut self,
         transaction: &FinishedTransaction,
         what: &str,
-    ) -> Result<(), Error> {
+    ) -> Result<Effect, Error> {
         let mut acknowledged = false;
+        let mut has_changed = transaction.always_changes;
         let mut rejected: Vec<(u32, Errno)> = Vec::new();
         let mut lost = false;
         loop {
@@ -186,7 +194,7 @@ impl Socket {
                 match message.status() {
                     Some(Ok(())) => acknowledged |= sequence == transaction.acknowledged,
                     Some(Err(errno)) => rejected.push((sequence, errno)),
-                    None => {}
+                    None => has_changed |= i32::from(message.kind) == NEW_GENERATION,
                 }
             });
 
@@ -200,7 +208,8 @@ impl Socket {
 
         match rejected.iter().min_by_key(|(sequence, _)| *sequence) {
             Some((sequence, errno)) => Err(transaction.error_for(*sequence, *errno)),
-            None if acknowledged => Ok(()),
+            None if acknowledged && has_changed => Ok(Effect::NewGeneration),
+            None if acknowledged => Ok(Effect::NoChange),
             None if lost => Err(Error::RepliesLost { what: what.into() }),
             None => Err(Error::NoReply { what: what.into() }),
         }

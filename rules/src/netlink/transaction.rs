@@ -18,6 +18,14 @@ use crate::model::*;
 /// to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
+/// The messages that either change the ruleset or fail.
+const ALWAYS_CHANGING: [i32; 4] = [
+    libc::NFT_MSG_NEWRULE,
+    libc::NFT_MSG_DELTABLE,
+    libc::NFT_MSG_DELCHAIN,
+    libc::NFT_MSG_DELSET,
+];
+
 /// A transaction under construction. Each message is recorded with its sequence number, because the
 /// kernel uses that number to report which message it rejected.
 pub(crate) struct Transaction {
@@ -25,11 +33,15 @@ pub(crate) struct Transaction {
     scratch: Scratch,
     /// Entry `n` holds the object kind and description of message `first_sequence + n`.
     steps: Vec<(Object, String)>,
+    /// Offset of the first change in the buffer.
+    first: usize,
     /// Offset of the last message in the buffer.
     last: usize,
     first_sequence: u32,
     /// Number of sets created so far. Used to give each set a unique ID.
     sets: u32,
+    /// See [`FinishedTransaction::always_changes`].
+    always_changes: bool,
 }
 
 impl Transaction {
@@ -39,11 +51,14 @@ impl Transaction {
             buffer: Vec::new(),
             scratch: Scratch::new(),
             steps: Vec::new(),
+            first: 0,
             last: 0,
             first_sequence,
             sets: 0,
+            always_changes: false,
         };
         this.batch_delimiter("start an nf_tables transaction", sys::nftnl_batch_begin);
+        this.first = this.buffer.len();
         this
     }
 
@@ -294,6 +309,7 @@ impl Transaction {
         for chunk in raw.chunks(ELEMENTS_PER_MESSAGE) {
             let kind = libc::NFT_MSG_DELSETELEM;
             self.element_message(table_id, set, "remove elements from", kind, 0, chunk)?;
+            self.always_changes = true;
         }
         Ok(())
     }
@@ -327,9 +343,16 @@ impl Transaction {
     ///
     /// Only the last change requests an acknowledgement, because acknowledging every change would
     /// overflow the receive buffer at about 400 messages. Errors are always reported.
+    ///
+    /// If the transaction may change nothing, its first change requests an echo. The kernel then
+    /// also reports the new generation, if there is one. Other transactions do without, because the
+    /// echo has a message for each element or rule that the first change affects.
     pub(crate) fn finish(mut self) -> FinishedTransaction {
         if !self.is_empty() {
             set_flag(&mut self.buffer[self.last..], libc::NLM_F_ACK);
+        }
+        if !self.always_changes {
+            set_flag(&mut self.buffer[self.first..], libc::NLM_F_ECHO);
         }
         let acknowledged = self.next_sequence().wrapping_sub(1);
 
@@ -339,6 +362,7 @@ impl Transaction {
             steps: self.steps,
             first_sequence: self.first_sequence,
             acknowledged,
+            always_changes: self.always_changes,
         }
     }
 
@@ -373,6 +397,7 @@ impl Transaction {
             .start_message(kind, table_id.family_number(), flags, sequence);
         object.write(&mut self.scratch);
         self.push_message(about, what);
+        self.always_changes |= ALWAYS_CHANGING.contains(&kind);
         Ok(())
     }
 
@@ -388,6 +413,9 @@ pub(crate) struct FinishedTransaction {
     pub buffer: Vec<u8>,
     /// Sequence number of the change that is acknowledged if the transaction succeeds.
     pub acknowledged: u32,
+    /// Whether success means that the ruleset has changed. A flush of something empty succeeds
+    /// without a change, and so does adding something that exists.
+    pub always_changes: bool,
     first_sequence: u32,
     steps: Vec<(Object, String)>,
 }

@@ -6,6 +6,7 @@
 )]
 
 mod affinity;
+mod commits;
 mod common;
 mod comparison;
 mod connection_timeouts;

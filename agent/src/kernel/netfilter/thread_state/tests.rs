@@ -115,6 +115,18 @@ fn lease_that_is_revoked_during_an_installation_stays_revoked() {
     assert_eq!(state.rules.lease_left().unwrap(), None);
 }
 
+/// The lease thread begins by ending a lease that does not exist.
+#[test]
+#[ignore = "needs root"]
+fn cold_start_does_not_compare_the_rules_again() {
+    let mut state = opened(wanted());
+    state.lease.flush().unwrap();
+
+    state.check();
+    assert_eq!(state.comparison_due, Time::default(), "they were compared");
+    assert!(!state.shared.has_foreign_commit.load(Ordering::Acquire));
+}
+
 /// Creates the thread's state in a new network namespace.
 fn opened(wanted: DesiredState) -> State {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
