@@ -31,7 +31,6 @@ const TRANSIENT: &[&str] = &["fe80::", "chain connections:"];
 
 /// The elements of these maps depend on which hosts own a slice, or have connections in it.
 const SLICE_MAPS: &[&str] = &[
-    "slices",
     "map settled",
     "map states",
     "map relays",
