@@ -7,16 +7,14 @@ use serde::{Deserialize, Serialize};
 use super::settings::scalar;
 
 /// An entry of `services`. A token carries the position of the variant, and must give the same
-/// file in every release, so a better check needs a new variant at the end.
+/// file in the next release, so a better check needs a new variant at the end. The retired variants
+/// only keep the positions, and a token that has one is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Preset {
-    /// [`Self::Http`] up to release 0.4.0, whose check fails on a 4xx status.
-    StrictHttp,
-    /// [`Self::Dns`] up to release 0.4.0, whose check only connects.
-    DnsPort,
+    RetiredHttp,
+    RetiredDns,
     Tcp(u16),
-    /// [`Self::Web`] of release 0.4.0, whose check fails on a 4xx status.
-    StrictWeb,
+    RetiredWeb,
     /// A web server on port 80 only.
     Http,
     /// A web server on ports 80 and 443.
@@ -31,6 +29,12 @@ pub enum Preset {
     /// A web server for this site on port 443 only.
     HttpsSite(String),
 }
+
+/// The start of a web server's entry, up to its check.
+const WEB_PORTS: &str = concat!(
+    "  - name: web\n    ports: [80, 443]\n",
+    "    # The check requests / on port 80. If it fails, the clients of both ports move.\n",
+);
 
 /// The check of a web server. certbot, for example, makes nginx return 404 unless the request names
 /// a site.
@@ -95,29 +99,30 @@ impl Preset {
         services
     }
 
+    pub fn is_retired(&self) -> bool {
+        matches!(
+            self,
+            Preset::RetiredHttp | Preset::RetiredDns | Preset::RetiredWeb
+        )
+    }
+
     fn name(&self) -> String {
         match self {
-            Preset::StrictHttp
-            | Preset::StrictWeb
-            | Preset::Http
-            | Preset::Web
-            | Preset::Site(_)
-            | Preset::HttpsSite(_) => "web".into(),
-            Preset::DnsPort | Preset::Dns | Preset::DnsZone(_) => "dns".into(),
+            Preset::Http | Preset::Web | Preset::Site(_) | Preset::HttpsSite(_) => "web".into(),
+            Preset::Dns | Preset::DnsZone(_) => "dns".into(),
             Preset::Tcp(port) => format!("tcp-{port}"),
             Preset::DefaultFollows(_) => "default".into(),
+            Preset::RetiredHttp | Preset::RetiredDns | Preset::RetiredWeb => String::new(),
         }
     }
 
     pub fn to_yaml(&self) -> String {
         let http = "  - name: web\n    ports: [80]\n";
-        let web = "  - name: web\n    ports: [80, 443]\n    # The check requests / on port 80. If \
-                   it fails, the clients of both ports move.\n";
         let dns = "  - name: dns\n    ports: [53]\n    protocols: [udp, tcp]\n";
 
         match self {
             Preset::Http => format!("{http}{HTTP_CHECK}"),
-            Preset::Web => format!("{web}{HTTP_CHECK}"),
+            Preset::Web => format!("{WEB_PORTS}{HTTP_CHECK}"),
             Preset::Dns => format!("{dns}{DNS_CHECK}"),
             Preset::DnsZone(zone) => format!(
                 "{dns}    # This fails on a host where the zone is missing or has expired.\n    \
@@ -131,17 +136,17 @@ impl Preset {
                  over.\n  - {{ name: default, follows: {0} }}\n",
                 scalar(leader)
             ),
-            Preset::StrictHttp => format!("{http}    check: {{ type: http }}\n"),
-            Preset::StrictWeb => format!("{web}    check: {{ type: http }}\n"),
-            Preset::DnsPort => format!(
-                "{dns}    # A better check asks for a name that your server knows: {{ type: dns, \
-                 query: example.org }}\n    check: {{ type: tcp }}\n"
-            ),
             Preset::Tcp(port) => {
                 format!("  - name: tcp-{port}\n    ports: [{port}]\n    check: {{ type: tcp }}\n")
             }
+            Preset::RetiredHttp | Preset::RetiredDns | Preset::RetiredWeb => String::new(),
         }
     }
+}
+
+/// Returns the entry that a config without services shows as a comment.
+pub fn example_yaml() -> String {
+    format!("{WEB_PORTS}    check: {{ type: http }}\n")
 }
 
 /// Replaces the services on ports 80 and 443 with one that checks the site.

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::preset::Preset;
+use super::preset::{self, Preset};
 
 /// Everything that each host needs in order to write the same config file. The join token carries
 /// it, so a change to the fields of these types needs a new token prefix.
@@ -18,11 +18,10 @@ pub struct Settings {
     pub gossip_port: u16,
     pub hosts: Vec<Member>,
     pub services: Vec<Preset>,
-    /// The link mode. It is `None` in a token of release 0.3.0, whose config files do not mention
-    /// it.
+    /// The link mode. `init` always sets it, but the token encodes it as an option.
     pub link: Option<String>,
-    /// The lease for a host on Wi-Fi. The token has it separately, so that all other tokens keep
-    /// the format that earlier releases can read.
+    /// The lease for a host on Wi-Fi. A token that has one has a prefix of its own, and the lease
+    /// at its end.
     #[serde(skip)]
     pub wifi_lease_s: Option<u64>,
 }
@@ -106,17 +105,13 @@ impl Settings {
 
     /// Returns the `services` section, or a commented-out example if there are no services.
     fn services_yaml(&self) -> String {
-        let (prefix, services) = match &self.services[..] {
-            [] if self.link.is_none() => ("# ", &[Preset::StrictHttp][..]),
-            [] => ("# ", &[Preset::StrictWeb][..]),
-            services => ("", services),
-        };
+        if self.services.is_empty() {
+            let example = format!("services:\n{}", preset::example_yaml());
+            return example.lines().map(|line| format!("# {line}\n")).collect();
+        }
 
-        let services: String = services.iter().map(Preset::to_yaml).collect();
+        let services: String = self.services.iter().map(Preset::to_yaml).collect();
         format!("services:\n{services}")
-            .lines()
-            .map(|line| format!("{prefix}{line}\n"))
-            .collect()
     }
 }
 
@@ -259,7 +254,6 @@ mod tests {
                 .iter()
                 .all(|name| config.service(name).is_some())
         );
-        assert!(config.ineffective_keys().is_empty());
         assert!(
             parse(&Settings {
                 services: Vec::new(),

@@ -23,9 +23,8 @@ services:
   # All other ports and protocols move with web, so the whole address fails over.
   - { name: default, follows: web }
   - name: web
-    ports: [80, 443]
+    ports: [443]
     check:
       # This fails on a host where the site is broken, or its certificate is missing or has expired.
       # Add `path` to request another page than /, and `ca` for a private certificate authority.
       - { type: https, port: 443, host: www.example.org, status: [200-399, 401, 403], interval: 2s, timeout: 2s }
-      - { type: tcp, port: 80 }
