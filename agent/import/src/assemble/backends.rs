@@ -1,6 +1,6 @@
 //! Converts the real servers of a virtual service.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -292,11 +292,15 @@ fn resolve_director_servers(
 /// Returns the forwarding method that most servers use, preferring the first one on a tie.
 fn majority_method(servers: &[RealServer]) -> (Method, Tunnel) {
     let methods = servers.iter().map(|server| (server.method, server.tunnel));
+    let mut counts: HashMap<_, usize> = HashMap::new();
+    for method in methods.clone() {
+        *counts.entry(method).or_default() += 1;
+    }
+
     // Iterate in reverse, because `max_by_key` returns the last element on a tie.
     methods
-        .clone()
         .rev()
-        .max_by_key(|method| methods.clone().filter(|other| other == method).count())
+        .max_by_key(|method| counts[method])
         .unwrap_or((Method::Nat, Tunnel::Ipip))
 }
 

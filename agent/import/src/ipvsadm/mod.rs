@@ -6,13 +6,15 @@
 //! A line that ipvsadm would reject is skipped with a note.
 
 mod arguments;
+mod ordered;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::{Method, Protocol};
 
+use self::ordered::OrderedMap;
 use crate::assemble::{Source, assemble};
 use crate::given_hosts::{self, GivenHost};
 use crate::global_settings::GlobalSettings;
@@ -79,7 +81,7 @@ pub fn ipvsadm_cluster(text: &str, hosts: &[GivenHost]) -> Result<Imported, Impo
         return Err(ImportErrors(lost));
     }
 
-    let services: Vec<VirtualService> = services.into_values().collect();
+    let services: Vec<VirtualService> = services.into_values().map(Entry::finish).collect();
     let vips: Vec<_> = services
         .iter()
         .filter_map(|service| service.target.address())
@@ -174,7 +176,7 @@ fn is_program(path: &str, name: &str) -> bool {
 
 #[derive(Default)]
 struct Table {
-    services: Services,
+    services: OrderedMap<Target, Entry>,
     /// The skipped virtual services, as named in the file. Their real servers are skipped too.
     refused: HashSet<String>,
     globals: GlobalSettings,
@@ -183,37 +185,19 @@ struct Table {
     other_command_lines: Vec<usize>,
 }
 
-/// The virtual services in file order.
-#[derive(Default)]
-struct Services {
-    all: Vec<Option<VirtualService>>,
-    indices: HashMap<Target, usize>,
+/// A virtual service whose real servers may still change.
+struct Entry {
+    service: VirtualService,
+    /// The real servers by address and port.
+    servers: OrderedMap<(IpAddr, Option<u16>), RealServer>,
 }
 
-impl Services {
-    fn get(&mut self, target: Target) -> Option<&mut VirtualService> {
-        self.indices
-            .get(&target)
-            .and_then(|index| self.all.get_mut(*index)?.as_mut())
-    }
-
-    fn add(&mut self, service: VirtualService) {
-        self.indices.insert(service.target, self.all.len());
-        self.all.push(Some(service));
-    }
-
-    fn remove(&mut self, target: Target) {
-        if let Some(index) = self.indices.remove(&target) {
-            self.all[index] = None;
+impl Entry {
+    fn finish(self) -> VirtualService {
+        VirtualService {
+            servers: self.servers.into_values().collect(),
+            ..self.service
         }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.indices.is_empty()
-    }
-
-    fn into_values(self) -> impl Iterator<Item = VirtualService> {
-        self.all.into_iter().flatten()
     }
 }
 
@@ -267,7 +251,7 @@ impl Table {
                 self.existing_service(target)?;
                 self.services.remove(target);
             }
-            Command::Clear => self.services = Services::default(),
+            Command::Clear => self.services = OrderedMap::default(),
             Command::AddServer | Command::EditServer => self.set_server(line_number, arguments)?,
             Command::DeleteServer => self.delete_server(line_number, arguments)?,
             Command::SetTimeouts => self.set_timeouts(line_number, arguments)?,
@@ -284,11 +268,8 @@ impl Table {
         let edited = service(line_number, arguments)?;
         self.note_persistence_engine(line_number, arguments);
 
-        let old = self.existing_service(edited.target)?;
-        *old = VirtualService {
-            servers: std::mem::take(&mut old.servers),
-            ..edited
-        };
+        let entry = self.existing_service(edited.target)?;
+        entry.service = edited;
         Ok(())
     }
 
@@ -301,18 +282,16 @@ impl Table {
         }
 
         let servers = &mut self.existing_service(target)?.servers;
-        let index = servers
-            .iter()
-            .position(|other| same_endpoint(other, &server));
-        match (index, arguments.command) {
+        let endpoint = (server.address, server.port);
+        match (servers.get(endpoint), arguments.command) {
             (Some(_), Command::AddServer) => {
                 return Err("this real server was already added".into());
             }
             (None, Command::EditServer) => {
                 return Err("there is no such real server to edit".into());
             }
-            (Some(index), _) => servers[index] = server,
-            (None, _) => servers.push(server),
+            (Some(existing), _) => *existing = server,
+            (None, _) => servers.add(endpoint, server),
         }
         Ok(())
     }
@@ -322,10 +301,8 @@ impl Table {
         let server = server(line_number, arguments)?;
 
         let servers = &mut self.existing_service(target)?.servers;
-        let index = servers
-            .iter()
-            .position(|other| same_endpoint(other, &server));
-        servers.remove(index.ok_or("there is no such real server to delete")?);
+        let removed = servers.remove((server.address, server.port));
+        removed.ok_or("there is no such real server to delete")?;
         Ok(())
     }
 
@@ -365,7 +342,7 @@ impl Table {
 
         let service = service(line_number, arguments)?;
         if let Some(first) = self.services.get(service.target) {
-            let first = first.line;
+            let first = first.service.line;
             self.lost.push(Note::new(
                 line_number,
                 format_args!("this virtual service is already defined on line {first}"),
@@ -374,11 +351,13 @@ impl Table {
         }
 
         self.note_persistence_engine(line_number, arguments);
-        self.services.add(service);
+        let servers = OrderedMap::default();
+        self.services
+            .add(service.target, Entry { service, servers });
         Ok(())
     }
 
-    fn existing_service(&mut self, target: Target) -> Result<&mut VirtualService, String> {
+    fn existing_service(&mut self, target: Target) -> Result<&mut Entry, String> {
         self.services
             .get(target)
             .ok_or_else(|| "the virtual service has not been added (-A) on an earlier line".into())
@@ -393,10 +372,6 @@ impl Table {
             self.lost.push(Note::new(line_number, what));
         }
     }
-}
-
-fn same_endpoint(one: &RealServer, other: &RealServer) -> bool {
-    (one.address, one.port) == (other.address, other.port)
 }
 
 fn target(arguments: &Arguments) -> Result<Target, String> {

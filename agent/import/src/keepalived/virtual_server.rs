@@ -20,6 +20,19 @@ use crate::notes::Note;
 /// The default persistence timeout (`IPVS_SVC_PERSISTENT_TIMEOUT`).
 const PERSISTENCE: Duration = Duration::from_secs(360);
 
+/// The settings of a virtual server that apply to its real servers and their checks.
+const INHERITED: [&str; 9] = [
+    "connect_timeout",
+    "delay_before_retry",
+    "delay_loop",
+    "inhibit_on_failure",
+    "lb_kind",
+    "lvs_method",
+    "retry",
+    "virtualhost",
+    "weight",
+];
+
 impl Reader<'_> {
     /// Reads a `virtual_server` block, and adds a service to `self.source` for each address and
     /// port or firewall mark that it applies to.
@@ -38,16 +51,17 @@ impl Reader<'_> {
         let mut service = self.settings(block);
         service.marked = protocol.unwrap_or(service.marked);
 
+        let defaults = inherited_settings(block);
         let mut checks = Vec::new();
         for real in block.all("real_server") {
-            if let Some(server) = self.real_server(real, block) {
-                checks.push((server, self.check(real, block, &server)));
+            if let Some(server) = self.real_server(real, &defaults) {
+                checks.push((server, self.check(real, &defaults, &server)));
                 service.servers.push(server);
             }
         }
         // Without checks, the setting has no effect, so it keeps onemac's default.
         let is_unchecked = checks.iter().all(|(_, check)| check.is_none());
-        service.inhibit_on_failure = is_unchecked || inhibits_on_failure(block);
+        service.inhibit_on_failure = is_unchecked || inhibits_on_failure(block, &defaults);
 
         let targets = self.targets(block, protocol);
         let server_count = targets.len().saturating_mul(service.servers.len().max(1));
@@ -253,11 +267,22 @@ impl Reader<'_> {
     }
 }
 
+/// Returns a virtual server with only its [`INHERITED`] settings. Each real server looks them up,
+/// and searching the whole block every time would take quadratic time.
+fn inherited_settings(block: &Statement) -> Statement {
+    let settings = INHERITED.iter().filter_map(|keyword| block.get(keyword));
+    Statement {
+        line: block.line,
+        words: block.words.clone(),
+        block: settings.cloned().collect(),
+    }
+}
+
 /// Whether any real server of a virtual server has or inherits `inhibit_on_failure`.
-fn inhibits_on_failure(block: &Statement) -> bool {
+fn inhibits_on_failure(block: &Statement, defaults: &Statement) -> bool {
     block.all("real_server").any(|real| {
         real.get("inhibit_on_failure")
-            .or(block.get("inhibit_on_failure"))
+            .or(defaults.get("inhibit_on_failure"))
             .is_some_and(|on| !is_off(on))
     })
 }

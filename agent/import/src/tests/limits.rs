@@ -39,3 +39,53 @@ fn refuses_oversized_input() {
     }
     assert!(faults(ipvsadm, &"\n".repeat(200_001)).contains("more than 200000 lines"));
 }
+
+/// Returns the CPU time of this thread in clock ticks, which other load does not inflate.
+fn cpu_ticks() -> u64 {
+    const USER_TIME_AFTER_NAME: usize = 11;
+
+    let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+    let (_, fields) = stat.rsplit_once(") ").unwrap();
+    let ticks = fields.split(' ').nth(USER_TIME_AFTER_NAME).unwrap();
+    ticks.parse().unwrap()
+}
+
+/// Returns the address of the real server with this number.
+fn server_address(number: u16) -> String {
+    let [high, low] = number.to_be_bytes();
+    format!("10.{high}.{low}.1")
+}
+
+/// `import` gets the number of real servers of one virtual server.
+fn assert_linear(import: impl Fn(u16)) {
+    let [small, large] = [2_000, 32_000].map(|servers| {
+        let before = cpu_ticks();
+        import(servers);
+        cpu_ticks() - before + 1
+    });
+
+    // Linear growth gives a factor of 16, and quadratic growth one of 256.
+    assert!(large < 48 * small, "{small} and {large} ticks");
+}
+
+#[test]
+fn keepalived_time_is_linear_in_the_real_servers() {
+    assert_linear(|servers| {
+        let mut text = "virtual_server 192.0.2.80 80 {\nprotocol TCP\n".to_owned();
+        for address in (0..servers).map(server_address) {
+            text += &format!("real_server {address} 80 {{\nTCP_CHECK {{\n}}\n}}\n");
+        }
+        keepalived(&(text + "}\n")).unwrap();
+    });
+}
+
+#[test]
+fn ipvsadm_time_is_linear_in_the_real_servers() {
+    assert_linear(|servers| {
+        let mut text = "-A -t 192.0.2.80:80\n".to_owned();
+        for address in (0..servers).map(server_address) {
+            text += &format!("-a -t 192.0.2.80:80 -r {address}\n");
+        }
+        ipvsadm(&text).unwrap();
+    });
+}
