@@ -51,7 +51,10 @@ pub fn import(source: &Import) -> Result<()> {
     let imported = match source {
         Import::Ipvsadm { file, hosts } => {
             // `false`, because this format has no `include` lines to expand.
-            ipvsadm_cluster(&input.read(file, false)?, &hosts.given())
+            ipvsadm_cluster(
+                &input.read(file, false).map_err(printable_error)?,
+                &hosts.given(),
+            )
         }
         Import::Keepalived {
             file,
@@ -63,7 +66,7 @@ pub fn import(source: &Import) -> Result<()> {
             hosts,
         } => {
             let paths: Vec<&PathBuf> = std::iter::once(file).chain(peers).collect();
-            let texts = read_node_files(&mut input, &paths)?;
+            let texts = read_node_files(&mut input, &paths).map_err(printable_error)?;
             let config_directories: Vec<Option<PathBuf>> = paths
                 .iter()
                 .map(|path| copied_directory(&std::path::absolute(path).ok()?))
@@ -95,7 +98,7 @@ pub fn import(source: &Import) -> Result<()> {
         }
     }
     for note in &input.doubtful_includes {
-        eprintln!("review: {note}");
+        eprintln!("review: {}", printable(note));
     }
 
     ensure_no_differences(imported.lost.len() + imported.unknown.len())
@@ -148,7 +151,7 @@ fn ensure_no_differences(differences: usize) -> Result<()> {
 fn format_notes(input: &Input, notes: &[Note]) -> Vec<String> {
     let mut lines = Vec::new();
     for note in notes.iter().take(MAX_NOTES) {
-        let mut text = input.format_note(note);
+        let mut text = printable(&input.format_note(note));
         if let Some((end, _)) = text.char_indices().nth(MAX_NOTE_LENGTH) {
             text.replace_range(end.., "…");
         }
@@ -160,6 +163,23 @@ fn format_notes(input: &Input, notes: &[Note]) -> Vec<String> {
         lines.push(format!("{omitted} more notes are not shown"));
     }
     lines
+}
+
+/// Escapes what a terminal would act on instead of showing, in text that quotes the input.
+fn printable(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        match character {
+            '\\' | '\'' | '"' => escaped.push(character),
+            _ => escaped.extend(character.escape_debug()),
+        }
+    }
+    escaped
+}
+
+/// An error from reading the input may quote an `include` line.
+fn printable_error(error: Failure) -> Failure {
+    Failure::usage(printable(&error.to_string()))
 }
 
 /// Rejects a file that is given twice, because it would look like two nodes with equal priorities.
