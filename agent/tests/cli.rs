@@ -97,16 +97,20 @@ fn check_accepts_valid_config_and_reports_all_errors() {
     assert!(run_err(2, &["check", &dir.file("none.yaml")]).contains("none.yaml"));
 }
 
-/// Checks the example from design.md, which uses every config key.
 #[test]
-fn example_with_every_key_is_valid() {
-    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/tests/contract.yaml");
-    let out = onemac(&["check", example.to_str().unwrap()]);
-    let notes = String::from_utf8_lossy(&out.stderr);
-    assert!(
-        out.status.success() && notes.contains("services[3].backends.servers[1].port"),
-        "{notes}"
+fn check_refuses_keys_without_effect_as_run_does() {
+    let file = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/config/tests/broken/330-keys-without-effect.yaml"
     );
+    let dir = Dir::new();
+
+    let refusal = run_err(2, &["check", file]);
+    let errors = refusal.lines().filter(|line| line.starts_with(file));
+    assert_eq!(errors.count(), 4, "{refusal}");
+
+    let log = run_err(2, &["run", "--config", file, "--run-dir", &dir.file("run")]);
+    assert!(log.contains(&refusal), "{log}");
 }
 
 #[test]
@@ -486,6 +490,33 @@ fn import_produces_valid_config_and_reports_omissions() {
 }
 
 /// Returns the shell completions for these words, where the last word is the one being typed.
+#[test]
+fn import_escapes_control_characters_of_its_input() {
+    let dir = Dir::new();
+    let marker = "x\u{1b}c\u{9b}\u{202e}\u{7}";
+    let server =
+        "virtual_server 192.0.2.80 80 {\n protocol TCP\n real_server 192.0.2.21 80 {\n}\n}";
+    let looping = format!("include {}\n", dir.file(marker));
+    dir.write(marker, &looping, 0o644);
+
+    for (program, text) in [
+        ("keepalived", format!("{marker}\n{server}\n")),
+        ("keepalived", server.replace("TCP", marker)),
+        ("keepalived", format!("virtual_server {marker} 80 {{\n}}\n")),
+        ("keepalived", format!("include {marker}-*\n{server}\n")),
+        ("keepalived", looping),
+        ("ipvsadm", format!("-A -t {marker}:80\n")),
+    ] {
+        let output = onemac(&["import", program, &dir.write("input", &text, 0o644)]);
+        let notes = String::from_utf8(output.stderr).unwrap();
+        assert!(notes.contains(r"x\u{1b}c"), "{text:?}: {notes:?}");
+
+        let printed = notes + &String::from_utf8(output.stdout).unwrap();
+        let is_raw = |c: char| (c.is_control() && c != '\n') || c == '\u{202e}';
+        assert!(!printed.contains(is_raw), "{text:?}: {printed:?}");
+    }
+}
+
 fn complete(words: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_onemac"));
     command
@@ -584,14 +615,10 @@ fn help_manual_and_completions_cover_every_command() {
 }
 
 #[test]
-fn examples_can_be_planned_unless_unsupported() {
+fn examples_can_be_planned() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
     let yaml = |dir: &Path| -> Vec<PathBuf> {
-        // The directory may not exist if it has no examples left.
-        let entries = fs::read_dir(dir)
-            .into_iter()
-            .flatten()
-            .map(|e| e.unwrap().path());
+        let entries = fs::read_dir(dir).unwrap().map(|e| e.unwrap().path());
         entries
             .filter(|p| p.extension().is_some_and(|e| e == "yaml"))
             .collect()
@@ -604,11 +631,6 @@ fn examples_can_be_planned_unless_unsupported() {
         for host in names.as_array().unwrap() {
             run_ok(&["plan", &file, "--host", host.as_str().unwrap()]);
         }
-    }
-    for file in yaml(&examples.join("later")) {
-        let file = file.display().to_string();
-        run_err(2, &["check", &file]);
-        run_err(2, &["plan", &file, "--host", &first_host(&file)]);
     }
 }
 

@@ -16,14 +16,28 @@ use crate::problem::{Pos, Sink};
 use crate::tree::{Node, Value};
 
 /// A combination of settings to report.
-pub(crate) struct Rule {
+struct Rule {
     /// Returns the paths of the offending keys.
-    pub(crate) keys: fn(&ClusterConfig) -> Vec<String>,
+    keys: fn(&ClusterConfig) -> Vec<String>,
     /// Text of the form `reason; advice`.
-    pub(crate) message: &'static str,
+    message: &'static str,
 }
 
 const TABLE: &[Rule] = &[
+    Rule {
+        keys: |config| {
+            backend_keys(config, "gateway", |_, backends| {
+                backends.method != Method::Nat && backends.gateway.is_some()
+            })
+        },
+        message: "a gateway only has an effect with `method: nat`; use that method, or remove the \
+                  key",
+    },
+    Rule {
+        keys: ports_without_nat,
+        message: "only `method: nat` can change the destination port; use that method, or remove \
+                  the key",
+    },
     Rule {
         keys: |config| {
             hosts_as_servers(config, |backends| {
@@ -473,19 +487,14 @@ impl ClusterConfig {
     /// returned by [`crate::parse`].
     #[must_use]
     pub fn contradictions(&self) -> Vec<(String, &'static str)> {
-        apply_rules(self, TABLE)
-    }
-}
-
-/// Applies the rules in `table` and returns each matching key with its message.
-pub(crate) fn apply_rules(config: &ClusterConfig, table: &[Rule]) -> Vec<(String, &'static str)> {
-    let mut found = Vec::new();
-    for rule in table {
-        for key in (rule.keys)(config) {
-            found.push((key, rule.message));
+        let mut found = Vec::new();
+        for rule in TABLE {
+            for key in (rule.keys)(self) {
+                found.push((key, rule.message));
+            }
         }
+        found
     }
-    found
 }
 
 /// Returns the position to report for a key: that of its value if it is a scalar, that of the key
@@ -671,7 +680,7 @@ fn port_count(service: &Service) -> usize {
 }
 
 /// Returns the path of `key` under `backends` for each service that matches `uses`.
-pub(crate) fn backend_keys(
+fn backend_keys(
     config: &ClusterConfig,
     key: &str,
     uses: impl Fn(&Service, &Backends) -> bool,
@@ -720,6 +729,29 @@ fn hosts_as_servers(
 
 fn is_host(config: &ClusterConfig, address: ServerAddress) -> bool {
     matches!(address, ServerAddress::Ip(ip) if config.is_host(ip))
+}
+
+/// Finds the ports of real servers and sorry servers that the service's method would ignore.
+fn ports_without_nat(config: &ClusterConfig) -> Vec<String> {
+    let mut keys = Vec::new();
+    for (i, service) in config.services.iter().enumerate() {
+        let Some(backends) = &service.backends else {
+            continue;
+        };
+        if backends.method == Method::Nat {
+            continue;
+        }
+
+        for (j, server) in backends.servers.iter().enumerate() {
+            if server.port.is_some() {
+                keys.push(format!("services[{i}].backends.servers[{j}].port"));
+            }
+        }
+        if backends.sorry.is_some_and(|sorry| sorry.port.is_some()) {
+            keys.push(format!("services[{i}].backends.sorry.port"));
+        }
+    }
+    keys
 }
 
 /// Finds servers whose explicit port equals the default port of another entry with the same

@@ -34,7 +34,6 @@ mod decode;
 mod duration;
 mod fields;
 mod foreign_keys;
-mod ineffective_keys;
 mod invisible;
 mod ipvs_offer;
 mod json_schema;
@@ -59,7 +58,6 @@ pub use bytes::BytePattern;
 pub use companions::Companion;
 pub use decode::decode;
 pub use duration::parse_argument as parse_duration;
-pub use ineffective_keys::IneffectiveKey;
 pub use json_schema::json_schema;
 pub use keywords::{
     Affinity, AllFailed, Balance, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless,

@@ -459,8 +459,8 @@ fn status_range(range: &RangeInclusive<u16>) -> String {
     }
 }
 
-/// Formats the values of a key that takes one or a list. A single one is not wrapped in a list, to
-/// match older versions.
+/// Formats the values of a key that takes one or a list. A single one is not wrapped in a list. That
+/// must not change, because hosts compare the printed form.
 fn one_or_more<T>(values: &[T], format: fn(&T) -> String) -> Option<String> {
     match values {
         [] => None,

@@ -1,5 +1,4 @@
-//! Tests of valid configs: the specification's example, the shipped examples, and YAML syntax
-//! variants.
+//! Tests of valid configs: a commented example, the shipped examples, and YAML syntax variants.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -93,9 +92,8 @@ fn single_mode_accepts_host_weights() {
     );
 }
 
-/// Parses the specification's example verbatim.
 #[test]
-fn parses_spec_example() {
+fn parses_commented_example() {
     let dns = Service {
         name: "dns".into(),
         ports: vec![PortRange::single(53)],
@@ -142,6 +140,13 @@ fn parses_spec_example() {
         backends: Some(contract_backends()),
         ..Service::default()
     };
+    let host = |name: &str, gossip: &str| Host {
+        name: name.into(),
+        gossip: gossip.parse().unwrap(),
+        interface: "eth0".into(),
+        weight: 1,
+        accept_apply: true,
+    };
     let expected = ClusterConfig {
         cluster: "ns-ams".into(),
         secret_file: "secret.key".into(),
@@ -160,13 +165,10 @@ fn parses_spec_example() {
             reset_after: ms(5000),
             stop_timeout: None,
         },
-        hosts: vec![Host {
-            name: "ns1".into(),
-            gossip: "192.0.2.11:7946".parse().unwrap(),
-            interface: "eth0".into(),
-            weight: 1,
-            accept_apply: true,
-        }],
+        hosts: vec![
+            host("ns1", "192.0.2.11:7946"),
+            host("ns2", "192.0.2.12:7946"),
+        ],
         metrics: Some(Metrics {
             listen: "127.0.0.1:9946".parse().unwrap(),
         }),
@@ -193,7 +195,7 @@ fn contract_backends() -> Backends {
     };
     let at = |address| server(ServerAddress::Ip(ip(address)));
     Backends {
-        method: Method::Direct,
+        method: Method::Nat,
         tunnel: Tunnel::Ipip,
         engine: Engine::Auto,
         scheduler: Scheduler::Mh,
@@ -231,21 +233,6 @@ fn contract_backends() -> Backends {
     }
 }
 
-/// The example parses, but these keys prevent an agent from running with it.
-#[test]
-fn spec_example_reports_ineffective_keys() {
-    let not_yet = accept(include_str!("contract.yaml")).ineffective_keys();
-    let keys: Vec<&str> = not_yet.iter().map(|not_yet| not_yet.key.as_str()).collect();
-    for key in [
-        "services[0].hosts[1]",
-        "services[3].backends.gateway",
-        "services[3].backends.servers[1].port",
-    ] {
-        assert!(keys.contains(&key), "{keys:?}");
-    }
-    assert_eq!(keys.len(), 3, "{keys:?}");
-}
-
 #[test]
 fn omitted_keys_use_documented_defaults() {
     let explicit = "\
@@ -269,10 +256,8 @@ fn examples(folder: &str) -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../../examples")
         .join(folder);
-    // The folder may not exist if there are no unsupported examples left.
     let mut files: Vec<PathBuf> = fs::read_dir(folder)
-        .into_iter()
-        .flatten()
+        .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| {
             path.extension()
@@ -289,7 +274,6 @@ fn shipped_examples_are_valid() {
     assert!(files.len() >= 10, "{files:?}");
     for file in files {
         let config = accept(&fs::read_to_string(&file).unwrap());
-        assert_eq!(config.ineffective_keys(), [], "{}", file.display());
         assert_eq!(accept(&config.to_yaml()), config, "{}", file.display());
     }
 }
@@ -308,56 +292,6 @@ fn printed_form_is_stable_with_all_keys() {
 fn printed_form_is_stable() {
     let text = include_str!("printed.yaml");
     assert_eq!(accept(text).to_yaml(), text);
-}
-
-#[test]
-fn future_examples_parse_and_are_marked_unsupported() {
-    let files = examples("later");
-    for file in files {
-        let text = fs::read_to_string(&file).unwrap();
-        assert!(text.starts_with("# Not yet"), "{}", file.display());
-        let config = accept(&text);
-        assert!(
-            !config.ineffective_keys().is_empty(),
-            "{} runs: move it up",
-            file.display()
-        );
-        assert_eq!(accept(&config.to_yaml()), config, "{}", file.display());
-    }
-}
-
-#[test]
-fn reports_ineffective_keys() {
-    let text = "\
-cluster: all
-secret_file: secret.key
-vips: [192.0.2.53, 192.0.2.54]
-hosts: [{ name: ns1, gossip: \"192.0.2.11:7946\", interface: eth0 }]
-services:
-  - { name: one, ports: [2], mode: single, preempt: true, hosts: [ns2], all_failed: silent, check: { type: tcp } }
-  - name: far
-    ports: [3]
-    backends:
-      method: tunnel
-      gateway: { address: 192.0.2.1, interface: eth0 }
-      sorry: { address: local, port: 4 }
-      servers: [{ address: 192.0.2.21 }, { address: 192.0.2.22, port: 4 }]
-";
-    let not_yet = accept(text).ineffective_keys();
-    let keys: Vec<&str> = not_yet.iter().map(|not_yet| not_yet.key.as_str()).collect();
-    assert_eq!(
-        keys,
-        [
-            "services[0].hosts[0]",
-            "services[1].backends.gateway",
-            "services[1].backends.servers[1].port",
-            "services[1].backends.sorry.port",
-        ]
-    );
-    assert!(
-        not_yet.iter().all(|not_yet| not_yet.why.contains("; ")),
-        "each says what to do instead"
-    );
 }
 
 #[test]

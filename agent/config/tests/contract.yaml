@@ -15,6 +15,7 @@ hosts:
     gossip: 192.0.2.11:7946
     interface: eth0
     weight: 1                       # 0..100, default 1
+  - { name: ns2, gossip: "192.0.2.12:7946", interface: eth0 }
 metrics: { listen: "127.0.0.1:9946" }   # optional: Prometheus text and the read-only page
 xdp: off                            # off | auto | native | generic
 on_event: [/usr/local/sbin/page-me] # optional: argv, one event as JSON on its standard input
@@ -40,7 +41,7 @@ services:                           # optional; without it one service "default"
   - name: mail
     ports: [25]
     backends:                       # director mode
-      method: direct                # nat | direct | tunnel
+      method: nat                   # nat | direct | tunnel
       engine: auto                  # ipvs | nft | auto
       scheduler: mh                 # rr wrr lc wlc lblc lblcr dh sh mh sed nq fo ovf
       flags: [sh-port]              # the scheduler's and service's, as ipvsadm names them

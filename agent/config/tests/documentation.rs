@@ -106,8 +106,7 @@ fn documented_examples_are_valid() {
                 )),
                 _ => with(&block),
             };
-            let config = parse(page, &text).unwrap_or_else(|problems| panic!("{problems}"));
-            assert_eq!(config.ineffective_keys(), []);
+            parse(page, &text).unwrap_or_else(|problems| panic!("{problems}"));
             found += 1;
         }
     }

@@ -9,7 +9,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// The specification's example, used as a base for mutations.
+/// A valid config, used as a base for mutations.
 const CONTRACT: &str = include_str!("contract.yaml");
 
 proptest! {

@@ -9,7 +9,7 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
 use super::{DEFAULT_CONFIG, examples};
-use crate::config::setup::read_config;
+use crate::config::setup::load_config;
 use crate::control::messages::Status;
 use crate::control::{DEFAULT_RUN_DIR, client};
 use crate::observe::conditions::Code;
@@ -95,7 +95,7 @@ fn names() -> Names {
 }
 
 fn names_from_file(file: &Path) -> Option<Names> {
-    let config = read_config(file).ok()?;
+    let config = load_config(file).ok()?;
 
     let hosts = config.hosts.into_iter().map(|host| host.name);
     let services = config.services.into_iter().map(|service| service.name);

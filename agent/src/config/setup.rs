@@ -28,34 +28,14 @@ use crate::util::error::{Failure, Result};
 /// Maximum size of a config file. The largest possible configuration is a few hundred KiB.
 const CONFIG_MAX: u64 = 16 << 20;
 
-/// Reads and validates the configuration in `file`. Every command except `check` uses this, so they
-/// all accept the same files.
+/// Reads and validates the configuration in `file`. Every command uses this, so `check` accepts
+/// the same files as `run`.
 pub fn load_config(file: &Path) -> Result<ClusterConfig> {
     load_config_text(file, &read_text(file)?)
 }
 
 /// Validates `text` as [`load_config`] would if `file` contained it.
 pub fn load_config_text(file: &Path, text: &str) -> Result<ClusterConfig> {
-    let config = parse(file, text)?;
-
-    let problems: Vec<String> = config
-        .ineffective_keys()
-        .iter()
-        .map(|key| format!("{}: {key}", file.display()))
-        .collect();
-    if !problems.is_empty() {
-        return Err(Failure::File(problems.join("\n")));
-    }
-    Ok(config)
-}
-
-/// Reads and validates a configuration for `check`, which also accepts and reports keys that the
-/// agent does not support yet.
-pub fn read_config(file: &Path) -> Result<ClusterConfig> {
-    parse(file, &read_text(file)?)
-}
-
-fn parse(file: &Path, text: &str) -> Result<ClusterConfig> {
     let config = onemac_config::parse(&file.display().to_string(), text)
         .map_err(|e| Failure::File(e.to_string()))?;
     instance::check_ipvs_allowed(&config)?;
@@ -410,7 +390,7 @@ mod tests {
         let file = File::create(&path).unwrap();
         // The file is sparse, so it uses no disk space, but reading it would take 1 GiB of memory.
         file.set_len(1 << 30).unwrap();
-        let refused = read_config(&path).unwrap_err().to_string();
+        let refused = load_config(&path).unwrap_err().to_string();
         file.set_len(3).unwrap();
         let whole = read_at_most(&path, 3).unwrap();
         let longer = read_at_most(&path, 2).is_err();

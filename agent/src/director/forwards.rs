@@ -358,7 +358,7 @@ mod tests {
         let servers = "method: direct, servers: [{ address: 192.0.2.11 }, { address: 192.0.2.12 \
                        }, { address: 192.0.2.21 }]";
         let config = example::forwarding(servers);
-        assert!(hosts_are_real_servers(&config) && config.ineffective_keys().is_empty());
+        assert!(hosts_are_real_servers(&config));
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);
         let known = ["192.0.2.11", "192.0.2.12", "192.0.2.21"]
             .map(|a| (a.parse().unwrap(), mac))

@@ -66,7 +66,7 @@ fn back_up(
     durable::replace_like(&backup, contents, file)
         .map_err(|error| Refusal::Failed(describe_error(&backup, &error)))?;
 
-    if setup::read_config(&backup).is_ok_and(|config| config == *loaded) {
+    if setup::load_config(&backup).is_ok_and(|config| config == *loaded) {
         return Ok(None);
     }
     Ok(Some(format!(

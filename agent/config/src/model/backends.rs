@@ -28,8 +28,7 @@ pub struct Backends {
     /// unique among services. If `None`, there is one virtual service per address, protocol and
     /// port.
     pub fwmark: Option<u32>,
-    /// The VIP through which the servers route their replies. Only `nat` uses it, and with any
-    /// other method [`crate::ClusterConfig::ineffective_keys`] reports it.
+    /// The VIP through which the servers route their replies. Only valid with [`Method::Nat`].
     pub gateway: Option<Gateway>,
     /// With [`Method::Nat`], whether servers see the director's address instead of the client's.
     pub snat: bool,
@@ -175,8 +174,7 @@ pub struct Server {
     pub name: Option<String>,
     /// Address of the server.
     pub address: ServerAddress,
-    /// The server's port, if it differs from the service's. Only `nat` rewrites ports, and with any
-    /// other method [`crate::ClusterConfig::ineffective_keys`] reports it.
+    /// The server's port, if it differs from the service's. Only valid with [`Method::Nat`].
     pub port: Option<u16>,
     /// The server's share relative to the other servers, 0 to 65,535. A server with weight 0 gets
     /// no new connections.

@@ -466,9 +466,7 @@ impl RoleHook {
 /// A host that may serve a service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServiceHost {
-    /// The host's name as spelled in the top-level `hosts`. A single-host config may name a host
-    /// that will be added later. [`ClusterConfig::ineffective_keys`] reports that, so an agent
-    /// never runs with such a config.
+    /// The host's name as spelled in the top-level `hosts`.
     pub name: String,
     /// The host's weight for this service, 0 to 100, or `None` to use the host's own weight. With
     /// [`Mode::Single`], it only matters whether the weight is 0.

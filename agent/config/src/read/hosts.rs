@@ -12,8 +12,8 @@ use crate::read::name;
 use crate::schema;
 use crate::slot::{Located, Slot, looks_like_a_name};
 
-/// The ports that configs usually have: the one in generated configs, and the one in the examples
-/// of 0.2.0.
+/// The ports that configs usually have: the one in generated configs, and the port that other
+/// gossip software uses.
 const USUAL_PORTS: [u16; 2] = [GOSSIP_PORT, 7946];
 
 /// The parsed hosts, along with the data needed to validate other sections.

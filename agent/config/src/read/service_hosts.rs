@@ -7,7 +7,6 @@ use crate::model::ServiceHost;
 use crate::nearest::{find_normalized, find_within_distance};
 use crate::problem::Sink;
 use crate::read::hosts::Hosts;
-use crate::read::name;
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
@@ -97,15 +96,9 @@ fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
         return Some(name.clone());
     }
 
-    // A single-host config is a starting point, so its services may name hosts that will be added
-    // later. `Config::ineffective_keys` reports those.
-    if hosts.count <= 1 {
-        return name::host(slot, sink);
-    }
-
-    // If a top-level host has an invalid name, that has already been reported, and this reference
-    // may well be correct.
-    if hosts.names.len() == hosts.count {
+    // If the top-level `hosts` is missing or has an invalid name, that has already been reported,
+    // and this reference may well be correct.
+    if hosts.count > 0 && hosts.names.len() == hosts.count {
         let names = hosts.names.iter().map(String::as_str);
         let suggestion = find_normalized(text, names.clone())
             .or_else(|| find_within_distance(text, usize::MAX, names));

@@ -108,6 +108,12 @@ pub fn backends(vips: Vec<IpAddr>) -> BoxedStrategy<Backends> {
                     .filter(|server| usable(&server.address))
                     .collect();
                 servers.first_mut()?.weight |= 1;
+                let is_nat = method == Method::Nat;
+                for server in &mut servers {
+                    server.port = server.port.filter(|_| is_nat);
+                }
+                let sorry = sorry.filter(|sorry| is_nat || sorry.port.is_none());
+                let gateway = gateway.filter(|_| is_nat);
                 let hashes = matches!(scheduler, Scheduler::Sh | Scheduler::Mh);
                 Some(Backends {
                     method,

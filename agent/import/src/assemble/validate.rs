@@ -39,28 +39,13 @@ struct Rejection {
 
 fn first_rejection(config: &ConfigText) -> Option<Rejection> {
     let yaml = config.text_for_validation();
-    let parsed = match parse("the imported config", &yaml) {
-        Ok(parsed) => parsed,
-        Err(problems) => {
-            let first = problems.iter().next().map(|problem| Rejection {
-                part: config.part(&yaml, problem.line),
-                why: describe(problem),
-            });
-            return Some(first.unwrap_or_default());
-        }
-    };
+    let problems = parse("the imported config", &yaml).err()?;
 
-    // The key has the form `services[INDEX].NAME`.
-    let without_effect = parsed.ineffective_keys().into_iter().next()?;
-    let index = without_effect
-        .key
-        .split(['[', ']'])
-        .nth(1)
-        .and_then(|index| index.parse().ok());
-    Some(Rejection {
-        part: index.map(Part::Service),
-        why: without_effect.to_string(),
-    })
+    let first = problems.iter().next().map(|problem| Rejection {
+        part: config.part(&yaml, problem.line),
+        why: describe(problem),
+    });
+    Some(first.unwrap_or_default())
 }
 
 /// Omits the position, because the operator never sees this intermediate config.

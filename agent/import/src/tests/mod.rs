@@ -53,7 +53,6 @@ fn read(
     let Imported { yaml, lost, .. } =
         read(text).unwrap_or_else(|faults| panic!("{}\n{text}", faults.at("f")));
     let config = parse(&yaml);
-    assert_eq!(config.ineffective_keys(), []);
     (
         config,
         lost.iter()

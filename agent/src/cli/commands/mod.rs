@@ -228,7 +228,7 @@ fn print_metrics(run_dir: &Path) -> Result<()> {
 }
 
 fn check(file: &Path) -> Result<()> {
-    let config = setup::read_config(file)?;
+    let config = setup::load_config(file)?;
 
     let cluster = &config.cluster;
     let hosts = pluralize(config.hosts.len() as u64, "host");
@@ -245,10 +245,6 @@ fn check(file: &Path) -> Result<()> {
 }
 
 fn print_config_notes(config: &ClusterConfig) {
-    for key in config.ineffective_keys() {
-        eprintln!("note: `run` and `plan` will reject {key}");
-    }
-
     for note in config.missing_return_paths() {
         eprintln!("note: {note}");
     }
@@ -380,14 +376,6 @@ fn describe_removed(cleaned: kernel::Cleaned) -> Vec<String> {
 
 /// Points out what the cleanup may not have undone.
 fn print_cleanup_notes(cleaned: &kernel::Cleaned, run_dir: &Path) {
-    if cleaned.device && !cleaned.rules {
-        eprintln!(
-            "note: the nftables rules had been flushed. If the agent was older than 0.3.0, the \
-             switch may have learned the cluster MAC on this host's port; in that case, clear the \
-             entry on the switch, or the VIP may be unreachable for several minutes"
-        );
-    }
-
     let found_leftovers = cleaned.device || cleaned.rules;
     if found_leftovers && cleaned.settings.is_empty() && !other_instances_exist() {
         eprintln!(

@@ -91,7 +91,7 @@ fn versions(status: &Result<Status>) -> String {
 /// Prints the config file, and the active configuration if it differs. Teaches `masker` their
 /// sensitive values.
 fn configurations(file: &Path, run_dir: &Path, masker: &mut Masker) -> Vec<Section> {
-    let in_file = setup::read_config(file);
+    let in_file = setup::load_config(file);
     let text = match &in_file {
         Ok(config) => masker.learn(config),
         Err(why) => format!("The file is left out, because only a valid one can be masked.\n{why}"),
@@ -106,7 +106,7 @@ fn configurations(file: &Path, run_dir: &Path, masker: &mut Masker) -> Vec<Secti
 
     // The log may reach back to before the last `onemac apply`.
     let former = format!("{}.former", file.display());
-    if let Ok(config) = setup::read_config(Path::new(&former)) {
+    if let Ok(config) = setup::load_config(Path::new(&former)) {
         masker.learn(&config);
     }
     sections
