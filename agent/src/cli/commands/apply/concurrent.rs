@@ -1,8 +1,7 @@
 //! Lets `onemac apply` cope with another change that is made at the same time.
 //!
-//! An agent refuses a second file while the first is being distributed ([`Contention`]). Agents up
-//! to release 0.5.0 do not, and neither does a reload, so the command also watches what becomes
-//! active.
+//! An agent refuses a second file while the first is being distributed ([`Contention`]). A
+//! reload is not refused, so the command also watches what becomes active.
 
 use std::path::Path;
 use std::thread::sleep;

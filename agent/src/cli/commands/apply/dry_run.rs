@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use super::{concurrent, load, preview, print_changes, recipients};
+use super::{concurrent, ensure_distributable, load, preview, print_changes, recipients};
 use crate::cli::commands::{admin, inspect};
 use crate::util::error::Result;
 use crate::util::names::join_with_and;
 
 /// Prints the changes, the notes and every refusal, and fails if there is a refusal.
 pub fn dry_run(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
-    let (_, config) = load(file)?;
+    let (text, config) = load(file)?;
     let status = inspect::status(run_dir)?;
     let active = concurrent::active(run_dir)?;
 
@@ -21,6 +21,9 @@ pub fn dry_run(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     print_changes(run_dir, &preview);
 
     let mut refusals = preview.firm_refusals();
+    if let Err(too_large) = ensure_distributable(file, &text) {
+        refusals.push(too_large.to_string());
+    }
     if !force {
         refusals.extend(preview.safety_refusals());
         if let Err(conflict) = admin::ensure_added_vips_unused(&status, &config) {

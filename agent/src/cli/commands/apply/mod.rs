@@ -39,6 +39,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let active = concurrent::active(run_dir);
 
     let (text, config) = load(file)?;
+    ensure_distributable(file, &text)?;
     let status: Status = query(run_dir, "/status")?;
 
     let active = active?;
@@ -61,10 +62,14 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     Ok(())
 }
 
-/// Returns the text of a file that can be distributed, and its configuration.
+/// Returns the text of a file, and its configuration.
 fn load(file: &Path) -> Result<(String, ClusterConfig)> {
     let text = setup::read_text(file)?;
     let config = setup::load_config_text(file, &text)?;
+    Ok((text, config))
+}
+
+fn ensure_distributable(file: &Path, text: &str) -> Result<()> {
     if text.len() > MAX_CONFIG_BYTES {
         return Err(failed!(
             "{} is too large to distribute (over {MAX_CONFIG_BYTES} bytes); copy it to every host \
@@ -72,8 +77,7 @@ fn load(file: &Path) -> Result<(String, ClusterConfig)> {
             file.display()
         ));
     }
-
-    Ok((text, config))
+    Ok(())
 }
 
 fn preview<'a>(
@@ -111,7 +115,6 @@ fn describe_effects(run_dir: &Path, active: &ClusterConfig, new: &ClusterConfig)
     let why = match query::<Option<Running>>(run_dir, "/running") {
         Ok(Some(running)) => return Forecast::new(&running, active, new).describe(),
         Ok(None) => "this host has not joined the cluster".into(),
-        Err(Failure::Usage(_)) => "the agent is of an older release; run `onemac restart`".into(),
         Err(error) => error.to_string(),
     };
     vec![format!(

@@ -104,3 +104,30 @@ fn refusal_blames_neither_an_unchanged_file_nor_a_standby() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+#[ignore = "needs root"]
+fn dry_run_summarises_a_file_that_is_too_large_to_send() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    host.start_agent()?;
+    lab.wait_settled()?;
+
+    let file = lab.dir().join("large.yaml").display().to_string();
+    let service = "services: [{ name: mail, ports: [25] }]";
+    let padding = "# padding\n".repeat(6_000);
+    fs::write(&file, format!("{}\n{service}\n{padding}", lab.config()))?;
+
+    let dry_run = host.onemac(&["apply", "--dry-run", &file])?;
+    ensure!(
+        dry_run.stdout.contains("added services: mail"),
+        "{dry_run:?}"
+    );
+    ensure!(dry_run.stdout.contains("too large"), "{dry_run:?}");
+    ensure!(dry_run.code == 1, "{dry_run:?}");
+
+    let applied = host.onemac(&["apply", &file])?;
+    ensure!(applied.stderr.contains("too large"), "{applied:?}");
+    ensure!(applied.code == 1, "{applied:?}");
+    Ok(())
+}
