@@ -7,6 +7,7 @@
 pub mod check;
 pub mod client;
 pub mod config_drift;
+mod connections;
 pub mod messages;
 pub mod public;
 pub mod server;

@@ -19,7 +19,9 @@ use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-use super::{DEADLINE_HEADER, create_run_dir, public, public_socket_path, socket_path};
+use super::{
+    DEADLINE_HEADER, connections, create_run_dir, public, public_socket_path, socket_path,
+};
 use crate::control::messages::{
     BackendRequest, CommandRequest, CommandResponse, Owner, Slices, Status,
 };
@@ -95,12 +97,7 @@ pub fn open(run_dir: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequ
         public::serve(listener, requests.clone())
     })?;
     listen(socket_path(run_dir), 0o600, move |listener| {
-        let server = axum::serve(listener, router.clone());
-        async {
-            if let Err(error) = server.await {
-                tracing::error!("the control socket server stopped: {error}");
-            }
-        }
+        connections::serve(listener, router.clone(), connections::LIMITS)
     })?;
     Ok(inbox)
 }

@@ -3,6 +3,7 @@
 mod admin;
 mod apply;
 mod commands;
+mod control_socket;
 mod doctor;
 mod monitoring;
 mod on_call;
