@@ -10,16 +10,13 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use super::{Event, Kind, Level, MAX_EVENTS, append_bounded};
+use super::{Event, Kind, MAX_EVENTS, append_bounded};
 use crate::util::error::Result;
 use crate::util::files;
 use crate::util::panics::restart_on_panic;
 use crate::util::runtime::thread;
-
-/// The last kind that release 0.6.0 knows. It discards a file that has any later one.
-const LAST_COMPATIBLE_KIND: Kind = Kind::WarningResolved;
 
 /// Reads the saved events, oldest first. Entries that cannot be read are skipped.
 pub fn load(run_dir: &Path) -> Vec<Event> {
@@ -98,7 +95,7 @@ fn serve(file: &Path, events: &mut VecDeque<Arc<Event>>, requests: &Receiver<Req
 }
 
 fn write(file: &Path, events: &VecDeque<Arc<Event>>) -> io::Result<()> {
-    let saved: Vec<SavedEvent> = events.iter().map(|event| SavedEvent::of(event)).collect();
+    let saved: Vec<&Event> = events.iter().map(Arc::as_ref).collect();
     files::write(file, &saved)
 }
 
@@ -106,31 +103,15 @@ fn path(run_dir: &Path) -> PathBuf {
     run_dir.join("events.json")
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct SavedEvent {
-    /// The event, with a kind that release 0.6.0 knows.
     #[serde(flatten)]
     event: Event,
-    /// The event's own kind, if it had to be replaced.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Files up to release 0.11.0 have some kinds here, and a stand-in in `event`.
     actual_kind: Option<String>,
 }
 
 impl SavedEvent {
-    fn of(event: &Event) -> Self {
-        let mut event = event.clone();
-        let mut actual_kind = None;
-
-        if event.kind > LAST_COMPATIBLE_KIND {
-            actual_kind = Some(event.kind.name());
-            event.kind = match event.level {
-                Level::Warning => Kind::Warning,
-                Level::Info => Kind::Operator,
-            };
-        }
-        SavedEvent { event, actual_kind }
-    }
-
     fn restore(mut self) -> Event {
         if let Some(name) = &self.actual_kind
             && let Ok(kind) = Kind::from_str(name, false)
@@ -148,11 +129,6 @@ mod tests {
     use super::super::{Events, NewEvent};
     use super::*;
 
-    const KINDS_OF_0_6: &str = "started restarted host_alive host_gone host_leaving host_left \
-        host_stays operator slices_moved service_ill service_well service_active service_standby \
-        server_ill server_well unreached reached holds_back lease_lapsed stalled rejoins repaired \
-        kernel_refused definition warning warning_over";
-
     fn save_every_kind(run_dir: &Path) -> Vec<Event> {
         let events = Events::open(run_dir, "c", "a").unwrap();
         for kind in Kind::value_variants() {
@@ -163,16 +139,27 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_is_restored_and_readable_by_the_last_release() {
+    fn every_kind_is_saved_under_its_name_and_restored() {
         let dir = tempfile::tempdir().unwrap();
         let events = save_every_kind(dir.path());
         assert_eq!(load(dir.path()), events);
 
-        let entries: Vec<Value> = files::read(&path(dir.path())).unwrap();
-        for entry in entries {
-            let is_known = KINDS_OF_0_6.split(' ').any(|kind| entry["kind"] == kind);
-            assert!(is_known, "{entry}");
+        let entries: Vec<Event> = files::read(&path(dir.path())).unwrap();
+        assert_eq!(entries, events);
+    }
+
+    #[test]
+    fn actual_kind_replaces_its_stand_in() {
+        let dir = tempfile::tempdir().unwrap();
+        let events = save_every_kind(dir.path());
+
+        let mut entries: Vec<Value> = files::read(&path(dir.path())).unwrap();
+        for entry in &mut entries {
+            entry["actual_kind"] = entry["kind"].take();
+            entry["kind"] = "warning".into();
         }
+        files::write(&path(dir.path()), &entries).unwrap();
+        assert_eq!(load(dir.path()), events);
     }
 
     #[test]
