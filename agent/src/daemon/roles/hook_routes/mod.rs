@@ -77,7 +77,6 @@ impl HookRoutes {
     ) -> Option<ManualRoute> {
         let current = list()?;
         let hooks: BTreeSet<String> = active_hooks(service).map(digest).collect();
-        let is_inherited = before.is_none() && !self.services.contains_key(&service.name);
         let record = self.services.entry(service.name.clone()).or_default();
 
         // A hook that a reload has removed may have added any of the routes.
@@ -102,14 +101,10 @@ impl HookRoutes {
         }
         record.attribute_routes(service);
 
-        // A route that a hook names counts even if it existed before. Releases up to 0.5.0 kept no
-        // record, so after an upgrade the routes on the service's interfaces count too.
+        // A route that a hook names counts even if it existed before.
         for route in current.routes {
-            let is_named = active_hooks(service).any(|hook| names_route(&hook.command, &route));
-            if is_named {
+            if active_hooks(service).any(|hook| names_route(&hook.command, &route)) {
                 record.named.insert(route.clone());
-            }
-            if is_named || (is_inherited && uses_address_interface(service, &route)) {
                 record.routes.insert(route);
             }
         }
@@ -219,9 +214,4 @@ fn names_route(command: &[String], route: &ManualRoute) -> bool {
     let has_metric =
         [0, 1024].contains(&route.metric) || words.contains(&route.metric.to_string().as_str());
     words.contains(&"route") && has_destination && has_metric
-}
-
-fn uses_address_interface(service: &Service, route: &ManualRoute) -> bool {
-    let mut interfaces = service.addresses.iter().map(|entry| &entry.interface);
-    interfaces.any(|name| route.interface.as_ref() == Some(name))
 }
