@@ -68,17 +68,13 @@ groups:
           summary: "Split brain in {{ $labels.cluster }}: two hosts serve the same clients of {{ $labels.service }}"
           description: "The hosts cannot reach each other, and both sides are serving. Repair the network between their gossip addresses."
 
-      # The second half covers agents up to release 0.4.0, which export no codes.
       - alert: OnemacClientsLoseAnswers
-        expr: |
-          max by (cluster, code) (onemac_active_warnings{urgent="true", code!="service-overloaded"}) > 0
-          or on (cluster)
-          max by (cluster) (onemac_faults{urgent="true", kind!="overloaded"}) > 0
+        expr: max by (cluster, code) (onemac_active_warnings{urgent="true", code!="service-overloaded"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "A fault is affecting clients of {{ $labels.cluster }}{{ with $labels.code }}: {{ . }}{{ end }}"
-          description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it.{{ with $labels.code }} See `onemac explain {{ . }}`.{{ end }}"
+          summary: "A fault is affecting clients of {{ $labels.cluster }}: {{ $labels.code }}"
+          description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it. See `onemac explain {{ $labels.code }}`."
 
       # The agents have already waited for a minute.
       - alert: OnemacOverloaded
@@ -152,9 +148,9 @@ groups:
           description: "New connections are dropped once it is full. Raise net.netfilter.nf_conntrack_max. See `onemac explain conntrack-full`."
 
       - alert: OnemacWarnings
-        expr: onemac_active_warnings > 0 or on (cluster, instance) onemac_warnings > 0
+        expr: onemac_active_warnings > 0
         for: 10m
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.instance }} has {{ with $labels.code }}the warning {{ . }}{{ else }}{{ $value }} warnings{{ end }}"
+          summary: "{{ $labels.instance }} has the warning {{ $labels.code }}"
           description: "`onemac status` lists the warnings and says how to fix each one."

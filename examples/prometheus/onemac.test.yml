@@ -94,33 +94,6 @@ tests:
               summary: "The lease of ns1 expired, so the host stopped serving for a moment"
               description: "The host stalled or could not reach its peers. Check its log and `onemac events`. See `onemac explain lease-expired`."
 
-  - name: an agent that exports no codes has a fault
-    interval: 15s
-    input_series:
-      - series: 'onemac_faults{cluster="ns-ams", instance="ns1", kind="shared address taken", urgent="true"}'
-        values: "_ _ 1x18"
-      - series: 'onemac_faults{cluster="ns-ams", instance="ns1", kind="definition", urgent="false"}'
-        values: "1x20"
-      - series: 'onemac_warnings{cluster="ns-ams", instance="ns1"}'
-        values: "1 1 2x50"
-    alert_rule_test:
-      - eval_time: 45s
-        alertname: OnemacClientsLoseAnswers
-      - eval_time: 2m
-        alertname: OnemacClientsLoseAnswers
-        exp_alerts:
-          - exp_labels: { severity: critical, cluster: ns-ams }
-            exp_annotations:
-              summary: "A fault is affecting clients of ns-ams"
-              description: "Clients get no response or a wrong one. `onemac status` on the hosts shows the fault and how to fix it."
-      - eval_time: 11m
-        alertname: OnemacWarnings
-        exp_alerts:
-          - exp_labels: { severity: info, cluster: ns-ams, instance: ns1 }
-            exp_annotations:
-              summary: "ns1 has 2 warnings"
-              description: "`onemac status` lists the warnings and says how to fix each one."
-
   - name: hosts disagree, a service is unhealthy, and conntrack is nearly full
     interval: 15s
     input_series:
@@ -312,11 +285,7 @@ tests:
   - name: the server has failed on every host
     interval: 1m
     input_series:
-      - series: 'onemac_faults{cluster="ns-ams", instance="ns1", kind="ill", urgent="true"}'
-        values: "2x12"
       - series: 'onemac_active_warnings{cluster="ns-ams", instance="ns1", code="service-unhealthy", urgent="true"}'
-        values: "2x12"
-      - series: 'onemac_warnings{cluster="ns-ams", instance="ns1"}'
         values: "2x12"
     alert_rule_test:
       - eval_time: 2m
@@ -342,8 +311,6 @@ tests:
       - series: 'onemac_active_warnings{cluster="ns-ams", instance="ns1", code="service-overloaded", urgent="false"}'
         values: "1 1 stale"
       - series: 'onemac_active_warnings{cluster="ns-ams", instance="ns1", code="service-overloaded", urgent="true"}'
-        values: "_ _ 1x6"
-      - series: 'onemac_faults{cluster="ns-ams", instance="ns1", kind="overloaded", urgent="true"}'
         values: "_ _ 1x6"
     alert_rule_test:
       - eval_time: 1m

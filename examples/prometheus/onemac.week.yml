@@ -25,8 +25,6 @@ tests:
         values: "500x2016"
       - series: 'onemac_conntrack_entries_limit{cluster="ns-ams", instance="ns1"}'
         values: "1000x2016"
-      - series: 'onemac_warnings{cluster="ns-ams", instance="ns1"}'
-        values: "0x2016"
     promql_expr_test:
       - expr: count_over_time(ALERTS[7d])
         eval_time: 7d
