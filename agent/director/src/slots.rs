@@ -227,7 +227,7 @@ mod tests {
         }
     }
 
-    /// Directors of release 0.2.0 hash the address and port, and must choose the same servers
+    /// The hash must not change, because directors of two releases must choose the same servers
     /// during an upgrade.
     #[test]
     fn unlinked_services_hash_the_port() {

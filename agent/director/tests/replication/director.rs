@@ -9,7 +9,7 @@ use onemac_director::replication::briefing::{Briefing, Standing};
 use onemac_director::replication::{CLOCK_OFFSET, Limits, Message, Peer, Reading, Replica};
 
 use crate::kernel::{CAPACITY, Kernel, SERVICE, Slots};
-use crate::old_release::{self, Exception, OldAgent};
+use crate::unacknowledged::{self, Exception, UnacknowledgedAgent};
 
 const READING_INTERVAL: Duration = Duration::from_secs(2);
 const JOINING: Duration = Duration::from_secs(1);
@@ -19,30 +19,30 @@ pub const LIMITS: Limits = Limits {
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Release {
+pub enum Design {
     Current,
-    /// Release 0.7.0.
-    Old,
+    /// The control, whose reports have no times and no acknowledgements.
+    Unacknowledged,
 }
 
-/// What a director sends. Each release ignores the other's.
+/// What a director sends. Each design ignores the other's.
 pub enum Payload {
     Current(Message),
-    Old(Vec<Exception>),
+    Unacknowledged(Vec<Exception>),
 }
 
 enum Agent {
     Current(Box<Replica>, Briefing),
-    Old(OldAgent),
+    Unacknowledged(UnacknowledgedAgent),
 }
 
 impl Agent {
-    fn start(release: Release, now: Time) -> Self {
-        match release {
-            Release::Current => {
+    fn start(design: Design, now: Time) -> Self {
+        match design {
+            Design::Current => {
                 Agent::Current(Box::new(Replica::new(now, LIMITS)), Briefing::default())
             }
-            Release::Old => Agent::Old(OldAgent::default()),
+            Design::Unacknowledged => Agent::Unacknowledged(UnacknowledgedAgent::default()),
         }
     }
 }
@@ -51,7 +51,7 @@ pub struct Director {
     /// Its own clock, which restarts at every boot.
     pub now: Time,
     pub kernel: Kernel,
-    pub release: Release,
+    pub design: Design,
     /// When it was connected to the network, if it is.
     pub connected_at: Option<Time>,
     pub is_drained: bool,
@@ -62,29 +62,29 @@ pub struct Director {
 }
 
 impl Director {
-    pub fn boot(release: Release, persistence: Option<Duration>, incarnation: u64) -> Self {
+    pub fn boot(design: Design, persistence: Option<Duration>, incarnation: u64) -> Self {
         let now = Time::default() + CLOCK_OFFSET;
         Director {
             now,
             kernel: Kernel::new(persistence),
-            release,
+            design,
             connected_at: Some(now),
             is_drained: false,
             incarnation,
-            agent: Agent::start(release, now),
+            agent: Agent::start(design, now),
             reading_due: now,
             slots_changed_at: None,
         }
     }
 
     /// Replaces the agent, but keeps the kernel's maps, the slices and the incarnation.
-    pub fn restart(&mut self, release: Release) {
-        self.release = release;
-        self.agent = Agent::start(release, self.now);
+    pub fn restart(&mut self, design: Design) {
+        self.design = design;
+        self.agent = Agent::start(design, self.now);
         self.reading_due = self.now;
         self.slots_changed_at = None;
-        if let Agent::Old(old) = &mut self.agent {
-            old.waits_until = Some(self.now);
+        if let Agent::Unacknowledged(agent) = &mut self.agent {
+            agent.waits_until = Some(self.now);
         }
     }
 
@@ -106,14 +106,14 @@ impl Director {
         Peer {
             incarnation: self.incarnation,
             state,
-            replicates: self.release == Release::Current,
+            replicates: self.design == Design::Current,
         }
     }
 
     pub fn is_waiting(&self) -> bool {
         match &self.agent {
             Agent::Current(_, briefing) => briefing.is_waiting(SERVICE),
-            Agent::Old(old) => old.waits_until > Some(self.now),
+            Agent::Unacknowledged(agent) => agent.waits_until > Some(self.now),
         }
     }
 
@@ -137,8 +137,8 @@ impl Director {
                     replica.request_briefing(self.now, self.now);
                 }
             }
-            Agent::Old(old) => {
-                if old.set_peers(self.now, peers) {
+            Agent::Unacknowledged(agent) => {
+                if agent.set_peers(self.now, peers) {
                     self.reading_due = self.now;
                 }
             }
@@ -150,10 +150,11 @@ impl Director {
             (Agent::Current(replica, _), Payload::Current(message)) => {
                 replica.receive(self.now, from, message)
             }
-            (Agent::Old(_), Payload::Old(report)) => {
-                old_release::import(&mut self.kernel, self.now, report)
+            (Agent::Unacknowledged(_), Payload::Unacknowledged(report)) => {
+                unacknowledged::import(&mut self.kernel, self.now, report)
             }
-            (Agent::Current(..), Payload::Old(_)) | (Agent::Old(_), Payload::Current(_)) => {}
+            (Agent::Current(..), Payload::Unacknowledged(_))
+            | (Agent::Unacknowledged(_), Payload::Current(_)) => {}
         }
     }
 
@@ -163,10 +164,12 @@ impl Director {
         let reading = self.read_if_due().filter(|_| !kernel_fails);
         let (replica, briefing) = match &mut self.agent {
             Agent::Current(replica, briefing) => (replica, briefing),
-            Agent::Old(old) => {
-                let reports = reading.iter().flat_map(|reading| old.report(now, reading));
+            Agent::Unacknowledged(agent) => {
+                let reports = reading
+                    .iter()
+                    .flat_map(|reading| agent.report(now, reading));
                 return reports
-                    .map(|(to, report)| (to, Payload::Old(report)))
+                    .map(|(to, report)| (to, Payload::Unacknowledged(report)))
                     .collect();
             }
         };

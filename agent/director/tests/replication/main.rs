@@ -4,8 +4,8 @@
 mod director;
 mod kernel;
 mod nat;
-mod old_release;
 mod promises;
 mod random;
 mod scenarios;
+mod unacknowledged;
 mod world;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use onemac_testkit::Rng;
 
-use crate::director::Release;
+use crate::director::Design;
 use crate::kernel::{CAPACITY, Client, SERVERS, Socket};
 use crate::promises::REPORT_TIME;
 use crate::world::World;
@@ -42,11 +42,11 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, release: Release) -> Self {
+    fn new(seed: u64, design: Design) -> Self {
         let mut rng = Rng::new(!seed);
-        let releases = vec![release; 2 + rng.below(3)];
+        let designs = vec![design; 2 + rng.below(3)];
         let persistence = [None, None, Some(40), Some(1800)][rng.below(4)];
-        let mut world = World::new(seed, &releases, persistence.map(Duration::from_secs));
+        let mut world = World::new(seed, &designs, persistence.map(Duration::from_secs));
         world.loss_percent = [0, 2, 10][rng.below(3)];
 
         let sockets =
@@ -135,7 +135,7 @@ impl Run {
             Event::Unplug => world.unplug(index),
             Event::Restart => {
                 let director = &mut world.directors[index];
-                director.restart(director.release);
+                director.restart(director.design);
                 world.promises.record_restart();
             }
             Event::ToggleDrain => world.directors[index].is_drained ^= true,
@@ -171,7 +171,7 @@ fn clients_keep_their_servers() {
     let mut failures = Vec::new();
     let mut checked_moves = 0;
     for seed in first..first + seeds {
-        let mut run = Run::new(seed, Release::Current);
+        let mut run = Run::new(seed, Design::Current);
         run.world.is_traced = seeds == 1;
         let promises = run.finish().promises;
         checked_moves += promises.checked_moves as u64;
@@ -191,7 +191,7 @@ fn clients_keep_their_servers() {
 }
 
 #[test]
-fn old_release_fails() {
-    let mut runs = (0..8).map(|seed| Run::new(seed, Release::Old).finish());
+fn unacknowledged_reports_fail() {
+    let mut runs = (0..8).map(|seed| Run::new(seed, Design::Unacknowledged).finish());
     assert!(runs.any(|world| !world.promises.violations.is_empty()));
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use onemac_director::replication::IDLE_TIMEOUT;
 use onemac_director::replication::briefing::MAX_WAIT;
 
+use crate::director::Design::{Current, Unacknowledged};
 use crate::director::LIMITS;
-use crate::director::Release::{Current, Old};
 use crate::kernel::{CAPACITY, Client, Socket};
 use crate::promises::REPORT_TIME;
 use crate::world::{CATCHING_UP, STEP, World};
@@ -66,10 +66,10 @@ impl World {
     }
 }
 
-/// Runs a scenario, with the old release as the control that must fail.
+/// Runs a scenario, with unacknowledged reports as the control that must fail.
 fn assert_cured(persistence: Option<Duration>, scenario: impl Fn(&mut World)) {
     for count in [2, 4] {
-        let mut control = World::new(0, &vec![Old; count], persistence);
+        let mut control = World::new(0, &vec![Unacknowledged; count], persistence);
         scenario(&mut control);
         assert!(
             !control.promises.violations.is_empty(),
@@ -174,7 +174,7 @@ fn ipv6_exceptions_outlast_a_restart() {
         world.open_all();
         world.deploy();
         for director in &mut world.directors {
-            director.restart(director.release);
+            director.restart(director.design);
         }
 
         world.unplug(0);
@@ -236,8 +236,8 @@ fn half_closed_connections_survive_several_moves() {
 
 #[test]
 fn records_of_a_lost_director_outlast_restarts() {
-    for (release, restarted) in [(Current, 1), (Current, 2), (Old, 2)] {
-        let mut world = World::new(0, &[release; 3], Some(30 * MINUTE));
+    for (design, restarted) in [(Current, 1), (Current, 2), (Unacknowledged, 2)] {
+        let mut world = World::new(0, &[design; 3], Some(30 * MINUTE));
         world.open_all();
         world.deploy();
         world.unplug(2);
@@ -254,7 +254,7 @@ fn records_of_a_lost_director_outlast_restarts() {
 
 #[test]
 fn peer_gets_all_records_once_it_is_known_to_replicate() {
-    let mut world = World::new(0, &[Current, Old, Current], Some(30 * MINUTE));
+    let mut world = World::new(0, &[Current, Unacknowledged, Current], Some(30 * MINUTE));
     world.directors[1].is_drained = true;
     world.step();
     world.open_all();

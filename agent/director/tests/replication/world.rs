@@ -8,7 +8,7 @@ use onemac_director::replication::briefing::Standing;
 use onemac_director::replication::{IDLE_TIMEOUT, SHORT_TIMEOUT};
 use onemac_testkit::Rng;
 
-use crate::director::{Director, Payload, Release};
+use crate::director::{Design, Director, Payload};
 use crate::kernel::{Client, Packet, Slots, Socket};
 use crate::promises::{Promises, Use};
 
@@ -41,10 +41,10 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(seed: u64, releases: &[Release], persistence: Option<Duration>) -> Self {
-        let directors = releases
+    pub fn new(seed: u64, designs: &[Design], persistence: Option<Duration>) -> Self {
+        let directors = designs
             .iter()
-            .map(|release| Director::boot(*release, persistence, 0));
+            .map(|design| Director::boot(*design, persistence, 0));
         let mut world = World {
             rng: Rng::new(seed),
             now: Time::default(),
@@ -115,7 +115,7 @@ impl World {
     /// Brings an unplugged director back with an empty kernel.
     pub fn boot(&mut self, index: usize) {
         let director = &mut self.directors[index];
-        *director = Director::boot(director.release, self.persistence, director.incarnation + 1);
+        *director = Director::boot(director.design, self.persistence, director.incarnation + 1);
     }
 
     pub fn open(&mut self, socket @ (client, port): Socket) {

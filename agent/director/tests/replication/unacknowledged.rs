@@ -1,5 +1,5 @@
-//! A model of release 0.7.0, as proof that the scenarios can fail. Its reports list exceptions
-//! without times, and are not acknowledged.
+//! A simpler design of replication, as proof that the scenarios can fail. Its reports list
+//! exceptions without times, and are not acknowledged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,14 +33,14 @@ struct Reported {
 }
 
 #[derive(Default)]
-pub struct OldAgent {
+pub struct UnacknowledgedAgent {
     reported: BTreeMap<Exception, Reported>,
     peers: BTreeMap<String, Peer>,
     /// It waits only once per process.
     pub waits_until: Option<Time>,
 }
 
-impl OldAgent {
+impl UnacknowledgedAgent {
     /// Returns whether the peers have changed.
     pub fn set_peers(&mut self, now: Time, peers: BTreeMap<String, Peer>) -> bool {
         if peers == self.peers {
