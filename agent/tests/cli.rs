@@ -503,7 +503,10 @@ fn import_escapes_control_characters_of_its_input() {
         ("keepalived", format!("{marker}\n{server}\n")),
         ("keepalived", server.replace("TCP", marker)),
         ("keepalived", format!("virtual_server {marker} 80 {{\n}}\n")),
-        ("keepalived", format!("include {marker}-*\n{server}\n")),
+        (
+            "keepalived",
+            format!("include {marker}-missing\n{server}\n"),
+        ),
         ("keepalived", looping),
         ("ipvsadm", format!("-A -t {marker}:80\n")),
     ] {
