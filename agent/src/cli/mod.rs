@@ -451,10 +451,13 @@ pub enum Command {
         run_dir: RunDir,
     },
     /// Replay a recording and print each decision with the input that caused it.
+    ///
+    /// Every recording opens and prints its inputs, whichever release made it. The decisions are
+    /// computed again, so only the release that made the recording promises the same ones.
     Replay {
         /// A file written by `onemac run --record`.
         file: PathBuf,
-        /// Also print routine inputs, such as heartbeats and lease renewals.
+        /// Print every input, including routine ones such as heartbeats and lease renewals.
         #[arg(long)]
         all: bool,
     },
