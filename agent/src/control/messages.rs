@@ -17,8 +17,7 @@ pub use crate::observe::status::*;
 /// Returns the text that `onemac --version` prints after the binary name.
 ///
 /// Before `onemac restart`, the running agent reads the new binary's version to check that it can
-/// take over. Release 0.2 looks for `(protocol 7)` anywhere in the text, while release 0.1 expects
-/// it at the end.
+/// take over. It looks for `(protocol 7)`, so those words must stay.
 pub fn version_text() -> String {
     let release = env!("CARGO_PKG_VERSION");
     let xdp = if onemac_xdp::BUILT {
@@ -27,10 +26,7 @@ pub fn version_text() -> String {
         ", built without XDP"
     };
 
-    format!(
-        "{release}{xdp}, cluster protocol {PROTOCOL_VERSION}, compatible with the older wire \
-         format (protocol {VERSION})"
-    )
+    format!("{release}{xdp}, cluster protocol {PROTOCOL_VERSION}, wire format (protocol {VERSION})")
 }
 
 /// Returns whether a binary with this `--version` text can communicate with the other hosts in the
@@ -96,7 +92,7 @@ pub struct Slice {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn released_agents_accept_the_version_text() {
-        assert!(super::version_text().ends_with("(protocol 7)"));
+    fn previous_release_accepts_the_version_text() {
+        assert!(super::version_text().contains("(protocol 7)"));
     }
 }

@@ -37,7 +37,7 @@ fn watch(kind: SignalKind) -> Result<Signal> {
 }
 
 /// Detects that systemd is stopping the agent in order to start it again. The unit's
-/// `RestartKillSignal` is SIGINT, because older agents handle that like SIGTERM.
+/// `RestartKillSignal` is SIGINT, which otherwise has the same effect as SIGTERM.
 #[derive(Default)]
 pub struct RestartWatch {
     interrupts: Option<Signal>,

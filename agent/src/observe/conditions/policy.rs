@@ -67,7 +67,7 @@ impl Condition {
             || matches!(self, Self::Probe(ProbeFault::DroppedOnHost { .. }))
     }
 
-    /// Returns the `kind` in the status and the metrics, which predates codes.
+    /// Returns the `kind` in the status and the metrics, which is coarser than the code.
     pub fn kind(&self) -> &'static str {
         let code = self.code();
         match self {

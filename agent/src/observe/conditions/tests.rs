@@ -29,7 +29,7 @@ fn codes_are_unique_and_kebab_case() {
 }
 
 #[test]
-fn kind_and_subject_keep_the_values_of_release_0_2() {
+fn kind_and_subject_keep_their_documented_values() {
     let down = Condition::HostDown {
         host: "b".into(),
         silent_s: 3,
@@ -97,7 +97,7 @@ fn unhealthy_service_is_critical_unless_clients_fail_over() {
 }
 
 #[test]
-fn local_warnings_keep_the_kinds_of_release_0_2() {
+fn local_warnings_keep_their_documented_kinds() {
     let (error, interface) = (String::new, || "eth0".to_owned());
     let lost = |is_ipv6| ClientFault::ReturnPathLost {
         is_ipv6,
@@ -192,7 +192,7 @@ fn firewall_warning_lists_the_blocked_services() {
     );
 }
 
-/// Hosts running release 0.2.0 send and compare exactly these strings.
+/// These strings are part of the reports, and the previous release compares them.
 #[test]
 fn health_reasons_keep_their_wire_format() {
     assert_eq!(
