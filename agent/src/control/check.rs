@@ -31,8 +31,8 @@ pub struct CheckResult {
     pub is_serving: bool,
     /// What this host is serving, or why it is not.
     pub line: String,
-    /// The verdict on the whole cluster. `None` if the result came from an older agent.
-    pub plugin: Option<PluginOutput>,
+    /// The verdict on the whole cluster.
+    pub plugin: PluginOutput,
 }
 
 impl CheckResult {
@@ -41,7 +41,7 @@ impl CheckResult {
         CheckResult {
             is_serving: verdict.is_ok(),
             line: verdict.unwrap_or_else(|line| line),
-            plugin: Some(plugin),
+            plugin,
         }
     }
 }
@@ -152,13 +152,11 @@ fn ensure_active_member(status: &Status, what: &str) -> std::result::Result<(), 
 
 fn why_not_serving(standing: &ServiceEligibility, errors: Errors) -> Option<&str> {
     match (errors, standing.check) {
-        (Errors::Hidden, Some(CheckState::Failing)) => {
+        (Errors::Hidden, CheckState::Failing) => {
             Some("unhealthy (`onemac status` shows the error to root)")
         }
-        (Errors::Hidden, Some(CheckState::NotPrimary)) => {
-            Some("standby (its role check does not pass)")
-        }
-        (Errors::Hidden, Some(CheckState::NoEndpoint)) => Some("no local endpoint"),
+        (Errors::Hidden, CheckState::NotPrimary) => Some("standby (its role check does not pass)"),
+        (Errors::Hidden, CheckState::NoEndpoint) => Some("no local endpoint"),
         _ => standing.why.as_deref(),
     }
 }
@@ -182,7 +180,7 @@ mod tests {
             status.hosts[0]
                 .services
                 .values_mut()
-                .for_each(|standing| standing.check = Some(check));
+                .for_each(|standing| standing.check = check);
             let json = |errors| serde_json::to_string(&CheckResults::new(&status, errors)).unwrap();
             assert!(
                 json(Errors::Shown).contains("SERVFAIL")
@@ -197,7 +195,8 @@ mod tests {
             "lease_ms": 500, "expiry_ms": 870, "problems": [], "incarnation": 1, "run": 1, "definition": "d",
             "staged": null, "moving": [], "slices": 1024, "mac": "", "vips": [],
             "hosts": [{"name": "a", "state": "serving", "alive": true, "weight": 1, "heard_ms": 0, "slices": {},
-                "services": {"dns": {"eligible": true, "healthy": false, "why": "unhealthy: SERVFAIL"}}}],
+                "services": {"dns": {"eligible": true, "healthy": false, "why": "unhealthy: SERVFAIL",
+                    "check": "failing", "moving": 0}}}],
             "services": [
                 {"name": "dns", "owned": 0, "moving": 0, "healthy": false},
                 {"name": "web", "owned": 512, "moving": 0, "healthy": true}],

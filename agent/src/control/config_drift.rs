@@ -11,22 +11,13 @@ use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{Status, Warning};
 use crate::observe::conditions::{Condition, FileChange};
-use crate::storage::active_config;
 use crate::util::error::Result;
 
 /// Returns the configuration of the agent that uses this run directory.
 pub async fn active_config(run_dir: &Path) -> Result<ClusterConfig> {
-    match client::get::<String>(run_dir, "/config").await {
-        Ok(text) => onemac_config::parse("the active configuration", &text)
-            .map_err(|why| failed!("{why}\nThe agent may run a newer release than this binary.")),
-        // Agents up to release 0.3.0 only leave a copy in the run directory.
-        Err(error) => active_config::load(run_dir).ok_or_else(|| {
-            failed!(
-                "cannot get the active configuration from the agent; if you have upgraded, run \
-                 `onemac restart`. {error}"
-            )
-        }),
-    }
+    let text: String = client::get(run_dir, "/config").await?;
+    onemac_config::parse("the active configuration", &text)
+        .map_err(|why| failed!("{why}\nThe agent may run a newer release than this binary."))
 }
 
 /// Returns a note if the agent's config file has changed since the agent loaded it.

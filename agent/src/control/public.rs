@@ -78,11 +78,6 @@ async fn read_reply(run_dir: &Path) -> Result<Bytes> {
 async fn connect(path: &Path, run_dir: &Path) -> Result<UnixStream> {
     let stream = UnixStream::connect(path).await;
     stream.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => failed!(
-            "{} does not exist, probably because the agent runs an older release; run this \
-             command as root",
-            path.display()
-        ),
         ErrorKind::PermissionDenied => {
             let mode = fs::metadata(run_dir).ok().map(|metadata| metadata.mode());
             failed!(

@@ -450,7 +450,7 @@ fn reduced_shares(status: &Status) -> Samples {
 
 fn host_service_health(status: &Status) -> Samples {
     per_host_and_service(status, |state| {
-        Some(state.healthy || state.check == Some(CheckState::NoEndpoint))
+        Some(state.healthy || state.check == CheckState::NoEndpoint)
     })
 }
 

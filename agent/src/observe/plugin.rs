@@ -25,7 +25,7 @@ impl PluginOutput {
         let Verdict { level, mut text } = Verdict::of(status);
 
         let codes = status.warnings.iter().map(|warning| warning.code.as_str());
-        let codes: BTreeSet<&str> = codes.filter(|code| !code.is_empty()).collect();
+        let codes: BTreeSet<&str> = codes.collect();
         if !codes.is_empty() {
             text += &format!(" [{}]", Vec::from_iter(codes).join(", "));
         }

@@ -20,7 +20,7 @@ const SENTENCES: usize = 3;
 /// A group of warnings with the same code and advice.
 #[derive(Debug, PartialEq, Eq)]
 pub struct WarningGroup {
-    /// The condition code, or empty if the agent's release predates codes.
+    /// The condition code.
     pub code: String,
     /// One sentence for each cause.
     pub what: Vec<String>,
@@ -37,11 +37,7 @@ impl WarningGroup {
 }
 
 pub fn with_code(what: &str, code: &str) -> String {
-    if code.is_empty() {
-        what.into()
-    } else {
-        format!("{what} [{code}]")
-    }
+    format!("{what} [{code}]")
 }
 
 /// The state of some services or hosts, and the part of the reason that they have in common.

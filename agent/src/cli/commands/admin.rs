@@ -295,11 +295,10 @@ fn describe_remaining(
         return Some(format!("closing the remaining connections on {name}"));
     }
 
-    // These slices have a new owner, but may still have connections on the host. An older agent
-    // reports only the total for all services.
+    // These slices have a new owner, but may still have connections on the host.
     let moving_slices = service
-        .and_then(|service| host.services.get(service)?.moving)
-        .unwrap_or(host.moving);
+        .and_then(|service| host.services.get(service))
+        .map_or(host.moving, |state| state.moving);
     if moving_slices == 0 && host.still_relaying {
         return Some(format!(
             "waiting for VIP traffic to stop arriving at {name}; if it goes on, clear the \

@@ -347,7 +347,7 @@ mod tests {
             .iter_mut()
             .flat_map(|host| host.services.values_mut())
         {
-            (standing.healthy, standing.check) = (false, Some(CheckState::Failing));
+            (standing.healthy, standing.check) = (false, CheckState::Failing);
         }
         let page = html(&status, &History::default(), None, &[]);
         assert!(

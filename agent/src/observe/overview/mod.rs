@@ -93,13 +93,7 @@ impl Standing {
             return None;
         }
 
-        // An older agent does not say whether a healthy service has a check.
-        let fallback = if state.is_none_or(|state| state.healthy) {
-            CheckState::Unchecked
-        } else {
-            CheckState::Failing
-        };
-        let check = state.and_then(|state| state.check).unwrap_or(fallback);
+        let check = state.map_or(CheckState::Unchecked, |state| state.check);
         let slices = host.slices.get(&service.name).copied().unwrap_or(0);
 
         let role = if slices > 0 {

@@ -61,13 +61,12 @@ impl Subject {
 /// An entry of `problems` in the status, describing a cluster-wide condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// Stable code (see `onemac explain`). Empty if the agent's release predates codes.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    /// Stable code (see `onemac explain`).
     pub code: String,
     pub what: String,
     /// Advice for the operator.
     pub advice: String,
-    /// Older, coarser classification. Empty for rare problems.
+    /// A coarser classification than the code. Empty for rare problems.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
     /// Whether clients get no replies or duplicate replies while the problem persists.
@@ -90,7 +89,6 @@ pub struct Problem {
 /// advice is serialised as `do`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
-    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub code: String,
     pub what: String,
     #[serde(rename = "do")]

@@ -349,12 +349,11 @@ pub struct ServiceEligibility {
     /// The reason why the host gets no clients of the service, if there is one.
     #[serde(default)]
     pub excluded: Option<Exclusion>,
-    /// The result of the health checks. `None` if the response came from an older agent.
-    #[serde(default)]
-    pub check: Option<CheckState>,
+    /// The result of the health checks.
+    pub check: CheckState,
     /// Number of the service's slices that have been handed over but may still have connections on
-    /// the host. `None` if the response came from an older agent.
-    pub moving: Option<u32>,
+    /// the host.
+    pub moving: u32,
     /// Set while `slow_start` or `balance: load` gives the host only a part of its weight.
     #[serde(default)]
     pub reduced_share: Option<ReducedShare>,
@@ -446,7 +445,7 @@ pub fn example() -> Status {
     let host = |name: &str| {
         serde_json::json!({
             "name": name, "state": "serving", "alive": true, "weight": 1, "heard_ms": 70, "slices": { "dns": 512 },
-            "services": { "dns": { "eligible": true, "healthy": true, "why": null, "check": "passing" } },
+            "services": { "dns": { "eligible": true, "healthy": true, "why": null, "check": "passing", "moving": 0 } },
         })
     };
     let status = serde_json::json!({

@@ -30,11 +30,7 @@ pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
 pub fn nagios(run_dir: &Path, service: Option<&str>) -> Result<()> {
     let reported = read(run_dir).and_then(|results| Ok(results.get(service)?.plugin.clone()));
     let output = match reported {
-        Ok(Some(output)) => output,
-        Ok(None) => PluginOutput::error(
-            Level::Unknown,
-            "the agent runs an older release; run `onemac restart` as root",
-        ),
+        Ok(output) => output,
         // If every agent is stopped or hung, nothing else reports the outage.
         Err(why @ (Failure::NoAgent(_) | Failure::Unconfirmed(_))) => {
             PluginOutput::error(Level::Critical, why)

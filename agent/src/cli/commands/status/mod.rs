@@ -137,9 +137,7 @@ fn warning_lines(status: &Status) -> Vec<String> {
         lines.push(format!("  -> {}", group.remedy));
     }
 
-    if let Some(first) = groups.first()
-        && !first.code.is_empty()
-    {
+    if let Some(first) = groups.first() {
         lines.push(format!("For details, run: onemac explain {}", first.code));
     }
     lines

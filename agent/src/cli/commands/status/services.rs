@@ -115,7 +115,7 @@ fn name_with_ports(service: &Service) -> String {
         [] if service.name == DEFAULT_SERVICE => {
             format!("{} (all other traffic)", service.name)
         }
-        // An older agent does not list the ports.
+        // The agent lists no ports for a service that is not in its configuration.
         [] => service.name.clone(),
         ports => format!(
             "{} ({}{vips}{checked})",

@@ -28,7 +28,7 @@ fn exclude(status: &mut Status, host: usize, why: Exclusion, check: CheckState) 
     status.hosts[host].slices.insert("dns".into(), 0);
     status.hosts[1 - host].slices.insert("dns".into(), 1024);
     let standing = status.hosts[host].services.get_mut("dns").unwrap();
-    (standing.excluded, standing.check) = (Some(why), Some(check));
+    (standing.excluded, standing.check) = (Some(why), check);
 }
 
 fn lose_b(status: &mut Status, state: State) {
@@ -58,7 +58,7 @@ fn set_checks(status: &mut Status, check: CheckState) {
         .hosts
         .iter_mut()
         .flat_map(|host| host.services.values_mut())
-        .for_each(|it| it.check = Some(check));
+        .for_each(|it| it.check = check);
 }
 
 fn verdict(change: impl FnOnce(&mut Status)) -> String {

@@ -61,7 +61,7 @@ pub fn switchover(run_dir: &Path, host: &str, service: Option<&str>) -> Result<(
 fn report_remaining_connections(status: &Status, plan: &Plan, drain_timeout: Duration) {
     for host in &status.hosts {
         let service = host.services.get(&plan.service);
-        let moving = service.and_then(|service| service.moving).unwrap_or(0);
+        let moving = service.map_or(0, |service| service.moving);
         if moving == 0 || host.connections == 0 {
             continue;
         }

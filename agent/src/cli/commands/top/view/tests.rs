@@ -32,7 +32,7 @@ fn status(edit: impl FnOnce(&mut Value)) -> Status {
 }
 
 fn set_warning(status: &mut Value, what: &str, advice: &str) {
-    status["warnings"] = json!([{ "what": what, "do": advice }]);
+    status["warnings"] = json!([{ "code": "host-down", "what": what, "do": advice }]);
 }
 
 fn screen(board: &Board, width: u16, height: u16) -> Vec<String> {
@@ -66,8 +66,7 @@ fn assert_shows(board: &Board, words: &[&str]) -> String {
 fn reduced_share_has_its_reason() {
     let status = status(|status| {
         let share = json!({ "percent": 42, "reason": "load" });
-        status["hosts"][1]["services"]["default"] =
-            json!({ "eligible": true, "healthy": true, "reduced_share": share });
+        status["hosts"][1]["services"]["default"] = json!({ "eligible": true, "healthy": true, "check": "unchecked", "moving": 0, "reduced_share": share });
     });
     assert_shows(&Board::new(status, false), &["overload 42 %"]);
 }
@@ -75,8 +74,7 @@ fn reduced_share_has_its_reason() {
 #[test]
 fn hammered_host_stands_out() {
     let status = status(|status| {
-        status["hosts"][1]["services"]["default"] =
-            json!({ "eligible": true, "healthy": true, "overload": { "loss_percent": 62 } });
+        status["hosts"][1]["services"]["default"] = json!({ "eligible": true, "healthy": true, "check": "unchecked", "moving": 0, "overload": { "loss_percent": 62 } });
     });
     let mut board = Board::new(status, false);
     board.history = History::example(&[("ns1", &[0.0, 9.0]), ("ns2", &[9.0, 830.0])]);
