@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use jiff::fmt::friendly::SpanParser;
+
 /// The reason why a duration could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ParseDurationError {
@@ -24,27 +26,6 @@ pub(crate) enum ParseDurationError {
 
 const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// Common alternative spellings of units, each with the accepted spelling.
-const OTHER_UNITS: [(&str, &str); 17] = [
-    ("msec", "ms"),
-    ("msecs", "ms"),
-    ("millis", "ms"),
-    ("millisecond", "ms"),
-    ("milliseconds", "ms"),
-    ("sec", "s"),
-    ("secs", "s"),
-    ("second", "s"),
-    ("seconds", "s"),
-    ("min", "m"),
-    ("mins", "m"),
-    ("minute", "m"),
-    ("minutes", "m"),
-    ("hr", "h"),
-    ("hrs", "h"),
-    ("hour", "h"),
-    ("hours", "h"),
-];
-
 /// Parses a duration on the command line, where a number without a unit means seconds.
 ///
 /// # Errors
@@ -59,49 +40,43 @@ pub fn parse_argument(text: &str) -> Result<Duration, &'static str> {
 
 /// Parses a duration.
 pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
-    let split = text
-        .find(|c: char| !c.is_ascii_digit() && c != '.')
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
-
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.is_empty() || fraction.contains('.') || number.ends_with('.') {
-        return Err(ParseDurationError::NoNumber);
+    let duration = read(text).ok_or_else(|| explain(text))?;
+    if !duration.subsec_nanos().is_multiple_of(1_000_000) {
+        return Err(ParseDurationError::TooFine);
     }
-
-    if unit.is_empty() {
-        return Err(ParseDurationError::NoUnit);
-    }
-    let Some((_, unit_ms)) = UNITS.iter().find(|(name, _)| *name == unit) else {
-        return Err(ParseDurationError::Unit {
-            right: suggest_unit(number, unit),
-        });
-    };
-
-    from_decimal(whole, fraction, *unit_ms)
+    Ok(duration)
 }
 
-/// Converts the digits before and after the decimal point. Their number is limited so that the
-/// arithmetic cannot overflow.
-fn from_decimal(whole: &str, fraction: &str, unit_ms: u64) -> Result<Duration, ParseDurationError> {
-    if whole.len() > 12 {
-        return Ok(Duration::MAX);
+/// `humantime` would not do here, because it refuses fractions such as `0.001h`.
+fn read(text: &str) -> Option<Duration> {
+    // The parser takes a comma for a decimal point, so `1,000s` would be one second.
+    if text.contains(',') {
+        return None;
     }
-    if fraction.len() > 9 {
-        return Err(ParseDurationError::TooFine);
-    }
+    SpanParser::new().parse_unsigned_duration(text).ok()
+}
 
-    let digits: u128 = format!("{whole}{fraction}")
-        .parse()
-        .map_err(|_| ParseDurationError::NoNumber)?;
-    let scale = 10_u128.pow(u32::try_from(fraction.len()).unwrap_or(0));
-    let scaled = digits * u128::from(unit_ms);
-    if !scaled.is_multiple_of(scale) {
-        return Err(ParseDurationError::TooFine);
-    }
+/// Returns what is wrong with a text that is not a duration.
+fn explain(text: &str) -> ParseDurationError {
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let number = &text[..text.len() - unit.len()];
 
-    let ms = u64::try_from(scaled / scale).unwrap_or(u64::MAX);
-    Ok(Duration::from_millis(ms))
+    if read(&format!("{number}s")).is_none() {
+        ParseDurationError::NoNumber
+    } else if unit.is_empty() {
+        ParseDurationError::NoUnit
+    } else {
+        let right = days_as_hours(number, unit);
+        ParseDurationError::Unit { right }
+    }
+}
+
+fn days_as_hours(number: &str, unit: &str) -> Option<String> {
+    if !matches!(unit.trim(), "d" | "day" | "days") {
+        return None;
+    }
+    let hours = number.parse::<u16>().ok()?.checked_mul(24)?;
+    Some(format!("{hours}h"))
 }
 
 /// Appends each unit to a bare number and returns the resulting durations that `fits` accepts.
@@ -112,24 +87,6 @@ pub(crate) fn with_units(number: &str, fits: impl Fn(Duration) -> bool) -> Vec<S
         .map(|(unit, _)| format!("{number}{unit}"))
         .filter(|text| parse(text).is_ok_and(&fits))
         .collect()
-}
-
-fn suggest_unit(number: &str, unit: &str) -> Option<String> {
-    let bare = unit.trim().to_ascii_lowercase();
-    if matches!(bare.as_str(), "d" | "day" | "days") {
-        let hours = number.parse::<u16>().ok()?.checked_mul(24)?;
-        return Some(format!("{hours}h"));
-    }
-
-    let known = UNITS
-        .iter()
-        .map(|(name, _)| *name)
-        .find(|name| *name == bare);
-    let corrected = OTHER_UNITS
-        .iter()
-        .find(|(other, _)| *other == bare)
-        .map(|(_, right)| *right);
-    known.or(corrected).map(|right| format!("{number}{right}"))
 }
 
 /// Formats a duration in the largest unit that divides it evenly. The result round-trips through
@@ -165,32 +122,50 @@ mod tests {
             ("0s", 0),
             ("0.5m", 30_000),
             ("0.001s", 1),
+            ("0.001h", 3_600),
+            ("1.000000000ms", 1),
+            ("000000000005s", 5_000),
+            ("100 ms", 100),
+            ("5min", 300_000),
+            ("1h30m", 5_400_000),
         ] {
             assert_eq!(parse(text), Ok(Duration::from_millis(ms)), "{text}");
         }
     }
 
     #[test]
-    fn huge_durations_saturate() {
-        assert_eq!(parse("9999999999999s"), Ok(Duration::MAX));
+    fn fractions_are_exact() {
+        for (unit, unit_ms) in UNITS {
+            for digits in 0..200_000 {
+                let text = format!("{}.{:05}{unit}", digits / 100_000, digits % 100_000);
+                let expected = match digits * unit_ms {
+                    scaled if scaled % 100_000 == 0 => Ok(Duration::from_millis(scaled / 100_000)),
+                    _ => Err(ParseDurationError::TooFine),
+                };
+                assert_eq!(parse(&text), expected, "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn huge_durations_do_not_wrap_around() {
         assert!(parse("999999999999h").unwrap() > Duration::from_secs(1 << 40));
+        assert!(parse("9999999999999999999h").is_err());
     }
 
     #[test]
     fn reports_why_a_duration_is_invalid() {
-        let unit = |right: &str| ParseDurationError::Unit {
-            right: Some(right.to_owned()),
+        let unit = |right: Option<&str>| ParseDurationError::Unit {
+            right: right.map(str::to_owned),
         };
         for (text, why) in [
             ("100", ParseDurationError::NoUnit),
             ("1.5", ParseDurationError::NoUnit),
-            ("100 ms", unit("100ms")),
-            ("5min", unit("5m")),
-            ("2S", unit("2s")),
-            ("3d", unit("72h")),
-            ("3us", ParseDurationError::Unit { right: None }),
+            ("3d", unit(Some("72h"))),
+            ("5M", unit(None)),
+            ("1,000s", unit(None)),
+            ("3us", ParseDurationError::TooFine),
             ("0.5ms", ParseDurationError::TooFine),
-            ("0.0000000001h", ParseDurationError::TooFine),
             ("", ParseDurationError::NoNumber),
             ("ms", ParseDurationError::NoNumber),
             ("-1s", ParseDurationError::NoNumber),
