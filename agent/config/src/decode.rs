@@ -1,4 +1,7 @@
-//! Converts the bytes of a file to text.
+//! Converts the bytes of a config file to text.
+//!
+//! `encoding_rs` would do this in one call, but a stored file must keep loading. A Unix tool that
+//! appends a newline to UTF-16 adds a single byte, which that crate turns into U+FFFD.
 
 use std::string::FromUtf8Error;
 
@@ -19,12 +22,11 @@ pub fn decode(file_name: &str, bytes: Vec<u8>) -> Result<String, Problems> {
 }
 
 fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> String {
-    let units = bytes
+    let units: Vec<u16> = bytes
         .chunks(2)
-        .map(|pair| to_unit([pair[0], pair.get(1).copied().unwrap_or_default()]));
-    char::decode_utf16(units)
-        .map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))
-        .collect()
+        .map(|pair| to_unit([pair[0], pair.get(1).copied().unwrap_or_default()]))
+        .collect();
+    String::from_utf16_lossy(&units)
 }
 
 fn invalid_utf8(file_name: &str, error: &FromUtf8Error) -> Problems {
@@ -49,6 +51,12 @@ fn invalid_utf8(file_name: &str, error: &FromUtf8Error) -> Problems {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn utf16_may_end_with_a_newline_of_one_byte() {
+        let bytes = b"\xff\xfea\0\n".to_vec();
+        assert_eq!(decode("f", bytes).as_deref(), Ok("\u{feff}a\n"));
+    }
 
     #[test]
     fn decodes_utf8_and_utf16_and_locates_invalid_bytes() {
