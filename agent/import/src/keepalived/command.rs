@@ -337,14 +337,10 @@ pub(super) fn shell_join(words: &[String]) -> String {
         .join(" ")
 }
 
-pub(super) fn quoted(text: &str) -> String {
-    let is_plain = text
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "/-_.:=,@%+".contains(c));
-    if !text.is_empty() && is_plain {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', "'\\''"))
+fn quoted(text: &str) -> String {
+    // NUL is the only error. It is left to the validation of the imported config.
+    let quoter = shlex::Quoter::new().allow_nul(true);
+    quoter.quote(text).unwrap_or_default().into_owned()
 }
 
 /// Rewrites a command that names a specific server so that it works for any server. A service has a

@@ -122,7 +122,9 @@ impl Input {
         self.bytes_read += read.map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
 
         ensure_size(file, self.bytes_read)?;
-        let text = decode(bytes);
+
+        // Invalid bytes are tolerated, because comments are often in another encoding.
+        let (text, _, _) = encoding_rs::UTF_8.decode(&bytes);
         if has_bare_cr_line_ends(&text) {
             return Err(usage!(
                 "nothing was imported: the lines of {} end in a bare carriage return (CR), so it \
@@ -130,7 +132,7 @@ impl Input {
                 file.display()
             ));
         }
-        Ok(text)
+        Ok(text.into_owned())
     }
 
     /// Records that the next lines come from `file`, starting at `file_line`.
@@ -304,15 +306,6 @@ fn ensure_size(file: &Path, bytes: usize) -> Result<()> {
     ))
 }
 
-/// Decodes UTF-8, or UTF-16 as saved by some editors. Comments in other encodings are tolerated.
-fn decode(bytes: Vec<u8>) -> String {
-    let text = match onemac_config::decode("", bytes.clone()) {
-        Ok(text) => text,
-        Err(_) => String::from_utf8_lossy(&bytes).into_owned(),
-    };
-    text.trim_start_matches('\u{feff}').to_owned()
-}
-
 fn has_bare_cr_line_ends(text: &str) -> bool {
     let bare_count: usize = text
         .lines()
@@ -455,6 +448,21 @@ mod tests {
             text.map(|text| text.replace(&format!("{}/", directory.path().display()), "")),
             input,
         )
+    }
+
+    #[test]
+    fn reads_utf16_and_comments_in_other_encodings() {
+        let utf16 = "\u{feff}vrrp\n".encode_utf16().flat_map(u16::to_le_bytes);
+        for (bytes, expected) in [
+            (utf16.collect(), "vrrp\n"),
+            (b"\xef\xbb\xbfvrrp\n".to_vec(), "vrrp\n"),
+            (b"vrrp # caf\xe9\n".to_vec(), "vrrp # caf\u{fffd}\n"),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&file, bytes).unwrap();
+
+            assert_eq!(Input::default().read(file.path(), true).unwrap(), expected);
+        }
     }
 
     #[test]
