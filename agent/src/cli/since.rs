@@ -1,24 +1,31 @@
 //! Parses the value of `onemac events --since`.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use crate::util::time_zone::TimeZone;
-
-const DAY: Duration = Duration::from_secs(24 * 3600);
+use jiff::Timestamp;
+use jiff::civil::Date;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::TimeZone;
 
 /// Parses an age, a time of day, or a date with an optional time. Times are in UTC, unless they end
 /// with `local` or an offset.
 pub fn parse(text: &str) -> Result<SystemTime, &'static str> {
-    resolve(text.trim(), SystemTime::now(), TimeZone::LOCAL).ok_or(
+    resolve(text.trim(), SystemTime::now(), &TimeZone::system()).ok_or(
         "expected an age such as 30m, 2h or 1d, a time in UTC such as 03:00, \"yesterday 03:00\" or \
          \"2027-01-31 03:00\", or a local time such as \"03:00 local\"",
     )
 }
 
 /// Says how the value was understood, for an operator who may have meant the local time.
-pub fn describe(since: SystemTime, local: TimeZone) -> String {
-    let utc = format_time(since);
-    let local = format_time(local.wall_time(since));
+pub fn describe(since: SystemTime) -> String {
+    describe_in(since, &TimeZone::system())
+}
+
+fn describe_in(since: SystemTime, local: &TimeZone) -> String {
+    // An age of over ten thousand years is shown as 1970.
+    let since = Timestamp::try_from(since).unwrap_or_default();
+    let utc = format_time(since, &TimeZone::UTC);
+    let local = format_time(since, local);
     if local == utc {
         return format!("events since {utc} UTC");
     }
@@ -29,64 +36,58 @@ pub fn describe(since: SystemTime, local: TimeZone) -> String {
     )
 }
 
-fn format_time(time: SystemTime) -> String {
-    // humantime can format only the years from 1970 to 9999.
-    let last = SystemTime::UNIX_EPOCH + Duration::from_secs(253_402_300_799);
-    let time = time.clamp(SystemTime::UNIX_EPOCH, last);
-
-    let timestamp = humantime::format_rfc3339_seconds(time).to_string();
-    timestamp.trim_end_matches('Z').replace('T', " ")
+fn format_time(instant: Timestamp, zone: &TimeZone) -> String {
+    let shown = zone.to_datetime(instant);
+    format!("{} {:.0}", shown.date(), shown.time())
 }
 
-fn resolve(text: &str, now: SystemTime, local: TimeZone) -> Option<SystemTime> {
+fn resolve(text: &str, now: SystemTime, local: &TimeZone) -> Option<SystemTime> {
     if let Ok(age) = humantime::parse_duration(text.trim_end_matches(" ago")) {
         return now.checked_sub(age);
     }
 
     let (text, zone) = match text.rsplit_once(' ') {
-        Some((time, "local")) => (time, local),
+        Some((time, "local")) => (time, local.clone()),
         Some((time, "UTC" | "utc")) => (time, TimeZone::UTC),
         _ => (text, TimeZone::UTC),
     };
-    let wall_time = resolve_wall_time(text, zone.wall_time(now))?;
-    Some(zone.instant(wall_time))
+    let instant = resolve_in(text, now.try_into().ok()?, &zone)?;
+    instant.try_into().ok()
 }
 
-fn resolve_wall_time(text: &str, now: SystemTime) -> Option<SystemTime> {
-    let timestamp = format_time(now);
-    let (today, _) = timestamp.split_once(' ')?;
+fn resolve_in(text: &str, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+    let today = zone.to_datetime(now).date();
+    let yesterday = today.yesterday().ok()?;
 
     match text.split_once(['T', ' ']).unwrap_or((text, "00:00")) {
-        ("today", time) => instant(today, time),
-        ("yesterday", time) => Some(instant(today, time)? - DAY),
-        (date, time) if !date.contains(':') => instant(date, time),
+        ("today", time) => instant(today, time, zone),
+        ("yesterday", time) => instant(yesterday, time, zone),
+        (date, time) if !date.contains(':') => instant(date.parse().ok()?, time, zone),
         _ => {
-            let time = instant(today, text)?;
-            [time + DAY, time, time - DAY, time - 2 * DAY]
+            // A time of day means its latest occurrence, which an offset can move by a day.
+            let tomorrow = today.tomorrow().ok()?;
+            [tomorrow, today, yesterday, yesterday.yesterday().ok()?]
                 .into_iter()
-                .find(|time| *time <= now)
+                .filter_map(|date| instant(date, text, zone))
+                .find(|instant| *instant <= now)
         }
     }
 }
 
-/// Combines a date with a time, whose seconds and offset from UTC are optional.
-fn instant(date: &str, time: &str) -> Option<SystemTime> {
-    if let Some((local, offset)) = time.split_once('+') {
-        return Some(instant(date, local)? - parse_offset(offset)?);
-    }
-    if let Some((local, offset)) = time.split_once('-') {
-        return Some(instant(date, local)? + parse_offset(offset)?);
+/// Combines a date with a time. An offset from UTC after the time overrides `zone`.
+fn instant(date: Date, time: &str, zone: &TimeZone) -> Option<Timestamp> {
+    let (hour, rest) = time.split_once(':')?;
+    let text = format!("{date}T{hour:0>2}:{rest}");
+    let pieces = Pieces::parse(&text).ok()?;
+    if pieces.time_zone_annotation().is_some() {
+        return None;
     }
 
-    let (hour, rest) = time.trim_end_matches('Z').split_once(':')?;
-    let hour: u8 = hour.parse().ok()?;
-    let seconds = if rest.contains(':') { "" } else { ":00" };
-    humantime::parse_rfc3339(&format!("{date}T{hour:02}:{rest}{seconds}Z")).ok()
-}
-
-fn parse_offset(text: &str) -> Option<Duration> {
-    let time = instant("1970-01-01", text)?;
-    time.duration_since(SystemTime::UNIX_EPOCH).ok()
+    let zone = match pieces.to_numeric_offset() {
+        Some(offset) => TimeZone::fixed(offset),
+        None => zone.clone(),
+    };
+    zone.to_timestamp(date.to_datetime(pieces.time()?)).ok()
 }
 
 #[cfg(test)]
@@ -94,14 +95,13 @@ mod tests {
     use super::*;
 
     /// Its clocks go forward from UTC-11 to UTC-10 during the month.
-    const ZONE: TimeZone = TimeZone(|time| {
-        let change = instant("2027-01-15", "13:00").unwrap();
-        3600 * if time < change { -11 } else { -10 }
-    });
+    fn zone() -> TimeZone {
+        TimeZone::posix("STD11DST,J15,J300").unwrap()
+    }
 
     fn resolved(text: &str) -> Option<String> {
         let now = humantime::parse_rfc3339("2027-01-31T09:00:00Z").unwrap();
-        resolve(text, now, ZONE).map(|time| humantime::format_rfc3339(time).to_string())
+        resolve(text, now, &zone()).map(|time| humantime::format_rfc3339(time).to_string())
     }
 
     #[test]
@@ -130,19 +130,28 @@ mod tests {
 
     #[test]
     fn description_offers_the_local_time_where_it_differs() {
-        let since = instant("2027-01-31", "03:00").unwrap();
+        let since = parse("2027-01-31 03:00").unwrap();
 
         assert_eq!(
-            describe(since, TimeZone::UTC),
+            describe_in(since, &TimeZone::UTC),
             "events since 2027-01-31 03:00:00 UTC"
         );
-        assert!(describe(since, ZONE).contains("2027-01-30 17:00:00 local time"));
-        assert!(describe(parse("100y").unwrap(), ZONE).contains("1970"));
+        assert!(describe_in(since, &zone()).contains("2027-01-30 17:00:00 local time"));
+        assert!(describe(parse("20000y").unwrap()).contains("1970"));
     }
 
     #[test]
     fn rejects_anything_else() {
-        for text in ["", "5", "soon", "25:00", "2027-13-01", "03:00+x", "é:é"] {
+        for text in [
+            "",
+            "5",
+            "soon",
+            "25:00",
+            "2027-13-01",
+            "03:00+x",
+            "03:00[Asia/Tokyo]",
+            "é:é",
+        ] {
             assert_eq!(resolved(text), None, "{text}");
         }
     }

@@ -19,4 +19,3 @@ pub mod panics;
 pub mod priority;
 pub mod random;
 pub mod runtime;
-pub mod time_zone;
