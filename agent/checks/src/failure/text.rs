@@ -1,8 +1,8 @@
 //! The wording of a [`Cause`].
 //!
-//! No decision depends on it. But it reaches peers and the journal as plain text, where this and
-//! earlier releases find secrets by the words before them: "does not contain", "instead of",
-//! "replied", and those that introduce a command's output. These must not change.
+//! No decision depends on it. But it reaches peers and the journal as plain text, where other
+//! hosts find secrets by the words before them: "does not contain", "instead of", "replied", and
+//! those that introduce a command's output. These must not change.
 
 use std::fmt::{self, Display, Formatter};
 use std::os::unix::process::ExitStatusExt;
