@@ -3,6 +3,7 @@
 //! Client packets never pass through this crate. The kernel filters them, using the ruleset that
 //! [`onemac_rules`] describes. `docs/internals/architecture.md` has a map of the modules.
 
+#![forbid(unsafe_code)]
 #![cfg_attr(
     not(test),
     warn(

@@ -1,11 +1,13 @@
 //! The `onemac` binary. It parses the command line, runs the command and prints any error.
 
+#![forbid(unsafe_code)]
+
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::FromArgMatches;
-use nix::sys::signal::{SIGPIPE, SigHandler, signal};
 use onemac::cli::{Cli, commands, complete, matches};
+use onemac_linux::sys::{Sigpipe, set_sigpipe};
 
 fn main() -> ExitCode {
     complete::handle_request();
@@ -13,10 +15,7 @@ fn main() -> ExitCode {
 
     // Exit quietly, as other tools do, if the reader closes the pipe early
     // (`onemac slices | head`).
-    //
-    // SAFETY: no other thread exists yet, and restoring the default action for SIGPIPE installs no
-    // handler.
-    let _ = unsafe { signal(SIGPIPE, SigHandler::SigDfl) };
+    set_sigpipe(Sigpipe::Exit);
 
     let Err(failure) = commands::execute(cli.command) else {
         return ExitCode::SUCCESS;

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use onemac_config::{Role, RoleHook};
+use onemac_linux::sys::{Watched, set_cloexec_on_all_files};
 use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process_group, pidfd_open};
-use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncReadExt, Interest};
+use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
 
@@ -21,9 +21,7 @@ use crate::argument_mask::ArgumentMask;
 use crate::deadline::Deadline;
 use crate::failure::{Cause, CommandError, Failure, MAX_EXCERPT_LEN, Note, Step, excerpt, io_text};
 use crate::hook_log::HookLog;
-use crate::launch::{
-    Launch, USER, command_environment, command_path, set_cloexec_on_all_files, unsplit_command,
-};
+use crate::launch::{Launch, USER, command_environment, command_path, unsplit_command};
 use crate::sandbox::{Sandbox, scripts_are_unrestricted};
 use crate::spare_reader::SpareReader;
 use crate::stop_jobs;
@@ -101,7 +99,8 @@ pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result
 pub(crate) struct Running {
     child: Child,
     group: Pid,
-    pidfd: AsyncFd<OwnedFd>,
+    /// Becomes readable when the process exits.
+    pidfd: Watched<OwnedFd>,
     reaped: bool,
 }
 
@@ -326,14 +325,6 @@ fn spawn(mut command: Command, input: CommandInput<'_>) -> io::Result<(Running, 
     Ok((Running::new(child)?, output))
 }
 
-/// Registers a pidfd with the runtime. It becomes readable when the process exits.
-fn register_pidfd(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` always refers to the same descriptor, which stays open until it is
-    // dropped.
-    let registered = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) };
-    registered.map_err(io::Error::from)
-}
-
 enum ProcessEvent {
     /// The number of bytes of output, which is 0 once the pipe is closed.
     Wrote(usize),
@@ -375,7 +366,7 @@ impl Running {
         let group = Pid::from_child(&child);
         let pidfd = pidfd_open(group, PidfdFlags::empty())
             .map_err(io::Error::from)
-            .and_then(register_pidfd);
+            .and_then(Watched::new);
 
         match pidfd {
             Ok(pidfd) => Ok(Running {
@@ -415,7 +406,7 @@ impl Drop for Running {
             return;
         }
 
-        let pidfd = self.pidfd.get_ref().try_clone().and_then(register_pidfd);
+        let pidfd = self.pidfd.file().try_clone().and_then(Watched::new);
         if let (Ok(pidfd), Ok(runtime)) = (pidfd, Handle::try_current()) {
             let group = self.group;
             runtime.spawn(async move {

@@ -7,7 +7,6 @@
 use std::path::Path;
 use std::{env, fs};
 
-use nix::libc;
 use onemac_config::program_name;
 use rustix::process::{getegid, geteuid};
 
@@ -185,21 +184,6 @@ fn is_unsplit(entry: &str) -> bool {
     };
     let exists_in = |directory: &str| Path::new(directory).join(entry).exists();
     !is_path && !command_path(None).split(':').any(exists_in)
-}
-
-/// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not
-/// set that flag on their netlink sockets. The call fails on kernels before 5.11, where a command
-/// may therefore inherit them.
-pub(crate) fn set_cloexec_on_all_files() {
-    // SAFETY: the call takes no pointer, and with this flag it closes nothing.
-    let _ = unsafe {
-        libc::syscall(
-            libc::SYS_close_range,
-            3,
-            u32::MAX,
-            libc::CLOSE_RANGE_CLOEXEC,
-        )
-    };
 }
 
 /// Returns the account to switch to, or `None` to keep the agent's own.

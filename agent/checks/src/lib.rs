@@ -12,6 +12,7 @@
 //! and `/etc/passwd`), worker threads for a second runtime, and `fork`, which would hold the memory
 //! locks of the whole process.
 
+#![forbid(unsafe_code)]
 #![cfg_attr(
     not(test),
     warn(
@@ -51,8 +52,9 @@ pub use failure::Failure;
 pub use launch::{
     Account, Launch, command_environment, command_path, look_up_user, unsplit_command,
 };
+pub use onemac_linux::sys::drop_realtime_priority;
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
-pub use runner::{Job, Outcome, Runner, drop_realtime_priority};
+pub use runner::{Job, Outcome, Runner};
 pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};
 pub use sockets::{Overflow, OverflowMeter, ServicePorts};
 

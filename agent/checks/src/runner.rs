@@ -14,10 +14,10 @@ use std::thread;
 use std::time::Duration;
 
 use fastrand::Rng;
-use nix::libc;
 use onemac_config::{Check, ClusterConfig, Mode, Service};
 use onemac_core::attempt::Attempt;
 use onemac_core::time::Time;
+use onemac_linux::sys::drop_realtime_priority;
 use tokio::runtime;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TrySendError;
@@ -259,20 +259,6 @@ impl SharedResources {
 /// Returns the delay between two attempts, including jitter.
 fn jittered(interval: Duration, random: &mut Rng) -> Duration {
     interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * random.f64())
-}
-
-/// Drops the real-time priority that this thread has inherited.
-///
-/// # Errors
-/// Returns an error if the kernel rejects the change.
-pub fn drop_realtime_priority() -> io::Result<()> {
-    let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to
-    // them.
-    match unsafe { libc::sched_setscheduler(0, libc::SCHED_OTHER, &raw const parameters) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
 }
 
 #[cfg(test)]

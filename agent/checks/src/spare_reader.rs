@@ -10,9 +10,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
+use onemac_linux::sys::set_cloexec_on_all_files;
 use tokio::net::unix::pipe::Receiver;
 
-use crate::launch::{command_path, set_cloexec_on_all_files};
+use crate::launch::command_path;
 
 /// Waits for the end of its standard input, and then discards the data of the pipe that it got as
 /// descriptor 1. It detaches itself, because a restarted agent would not know that it has a child

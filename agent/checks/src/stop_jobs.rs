@@ -10,6 +10,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use onemac_linux::processes;
 use rustix::process::{Pid, getpgid};
 
 use crate::deadline::Deadline;
@@ -76,8 +77,7 @@ async fn unblock_unit(name: &str) -> Result<(), Failure> {
 
 /// Returns the command line of each process in a group, with NUL between the arguments.
 fn command_lines(group: Pid) -> Vec<String> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let pids = processes::ids().filter_map(Pid::from_raw);
     let members = pids.filter(|pid| getpgid(Some(*pid)) == Ok(group));
     members
         .filter_map(|pid| {

@@ -1,6 +1,6 @@
 //! Kernel interfaces that several crates use. Nothing here knows about clusters or services.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 #![cfg_attr(
     not(test),
     warn(
@@ -12,6 +12,10 @@
 )]
 
 pub mod bpf;
+pub mod net_counters;
 pub mod netlink;
+pub mod processes;
 pub mod release;
 pub mod sock_diag;
+#[allow(unsafe_code, reason = "the one module that wraps such calls")]
+pub mod sys;

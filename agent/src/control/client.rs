@@ -10,8 +10,8 @@ use hyper::http::request::Builder;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use nix::errno::Errno;
-use nix::sys::signal::{SigHandler, Signal, signal};
 use nix::unistd::{AccessFlags, access};
+use onemac_linux::sys::{Sigpipe, set_sigpipe};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
@@ -60,21 +60,20 @@ pub(super) fn no_agent(socket: &Path, error: &std::io::Error) -> Failure {
 
 /// Guard that ignores SIGPIPE, so that a write returns an error if the agent closes the connection
 /// (for example on restart). Otherwise the signal would kill the command silently.
-struct IgnoreSigpipeGuard(Option<SigHandler>);
+struct IgnoreSigpipeGuard {
+    former: Sigpipe,
+}
 
 impl IgnoreSigpipeGuard {
     fn new() -> Self {
-        // SAFETY: ignoring SIGPIPE does not install a handler.
-        Self(unsafe { signal(Signal::SIGPIPE, SigHandler::SigIgn) }.ok())
+        let former = set_sigpipe(Sigpipe::Ignore);
+        Self { former }
     }
 }
 
 impl Drop for IgnoreSigpipeGuard {
     fn drop(&mut self) {
-        if let Some(former) = self.0 {
-            // SAFETY: this restores the previously installed signal action.
-            let _ = unsafe { signal(Signal::SIGPIPE, former) };
-        }
+        set_sigpipe(self.former);
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use nix::libc;
 use onemac_linux::release::Release;
+use onemac_linux::sys;
 
 use super::Report;
 use crate::config::secret::Secrets;
@@ -130,7 +130,7 @@ fn explain_failed_trial(release: Release, is_unprivileged: bool) -> (&'static st
 
 fn check_priority(report: &mut Report, agent: Option<&Status>) {
     let is_real_time = match agent {
-        Some(status) => has_real_time_priority(status.process.pid),
+        Some(status) => sys::has_realtime_priority(status.process.pid).ok(),
         None => Some(can_raise_priority()),
     };
 
@@ -146,18 +146,6 @@ fn check_priority(report: &mut Report, agent: Option<&Status>) {
     }
 }
 
-/// Returns `None` if the scheduling policy of the process cannot be read.
-fn has_real_time_priority(pid: u32) -> Option<bool> {
-    // SAFETY: the call takes no pointers and only reads the scheduling policy of a process.
-    let policy = unsafe { libc::sched_getscheduler(pid as libc::pid_t) };
-    if policy < 0 {
-        return None;
-    }
-
-    let policy = policy & !libc::SCHED_RESET_ON_FORK;
-    Some(matches!(policy, libc::SCHED_RR | libc::SCHED_FIFO))
-}
-
 fn can_raise_priority() -> bool {
     // Use a temporary thread so that the raised priority does not outlive the check.
     let thread = std::thread::spawn(|| priority::raise().is_ok());
@@ -167,16 +155,9 @@ fn can_raise_priority() -> bool {
 /// Checks that the clock is synchronised. Hosts do not compare clocks, but the kernel uses this
 /// clock to expire the lease, so it must not jump.
 fn check_clock(report: &mut Report) {
-    // SAFETY: `timex` contains only integers, so all zeros is a valid value. It requests no clock
-    // adjustment.
-    let is_synchronised = unsafe {
-        let mut clock: libc::timex = std::mem::zeroed();
-        libc::adjtimex(&raw mut clock) >= 0 && clock.status & libc::STA_UNSYNC == 0
-    };
-
     let why = "the hosts' clocks need not agree, but a clock that jumps forward stops this host \
                from serving for a moment";
-    if is_synchronised {
+    if sys::is_clock_synchronised() {
         report.good("the clock is synchronised", why);
     } else {
         report.note(

@@ -5,6 +5,7 @@ use std::fs;
 use std::os::fd::OwnedFd;
 
 use nix::sys::socket::{getsockopt, sockopt};
+use onemac_linux::processes;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 /// A process that owns a socket.
@@ -24,10 +25,7 @@ pub struct Owner {
 /// Returns the owners of these sockets, keyed by inode. Only root can see other users' processes.
 pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
     let mut owners = BTreeMap::new();
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-
-    for pid in pids {
+    for pid in processes::ids() {
         let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
             continue;
         };

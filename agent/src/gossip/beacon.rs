@@ -6,14 +6,12 @@
 //! over their clients. [`onemac_decisions::frames`] encodes and decodes the frames.
 
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::time::Time;
 use onemac_decisions::frames::ETHERTYPE;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use onemac_linux::sys::Watched;
 
 use crate::kernel::frames::socket::PacketSocket;
 
@@ -32,7 +30,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(1);
 pub struct Beacon {
     socket: Arc<PacketSocket>,
     /// The socket's reactor registration while the event loop is waiting for a frame.
-    waiting: Option<AsyncFd<Readable>>,
+    waiting: Option<Watched<PacketSocket>>,
     /// Time of the next scheduled read. Until then, incoming frames do not wake the event loop.
     paused_until: Option<Time>,
     /// Whether the socket has failed.
@@ -90,12 +88,8 @@ impl Beacon {
 
     async fn readable(&mut self) -> io::Result<()> {
         if self.waiting.is_none() {
-            let readable = Readable(Arc::clone(&self.socket));
-            // SAFETY: `Readable` keeps the socket alive and never replaces it, so the descriptor
-            // stays open and unchanged for as long as it is registered.
-            let waiting = unsafe { AsyncFd::register_with_interest(readable, Interest::READABLE) };
             // Frames that are already queued also trigger readiness.
-            self.waiting = Some(waiting.map_err(io::Error::from)?);
+            self.waiting = Some(Watched::new(Arc::clone(&self.socket))?);
         }
 
         if let Some(waiting) = &self.waiting {
@@ -130,15 +124,6 @@ impl Beacon {
     fn mark_failed(&mut self, error: &io::Error) {
         tracing::warn!("layer 2 heartbeats on the VIP interface have stopped: {error}");
         self.failed = true;
-    }
-}
-
-/// Wrapper that lets the shared socket be polled for readability.
-struct Readable(Arc<PacketSocket>);
-
-impl AsRawFd for Readable {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
     }
 }
 

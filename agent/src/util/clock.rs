@@ -1,34 +1,22 @@
 //! Access to the monotonic and wall clocks. No other agent module reads them directly.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::time::Duration;
 
-use nix::libc;
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{
     ClockId as TimerClock, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags,
 };
 use nix::time::{ClockId, clock_gettime};
 use onemac_core::time::Time;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
-
-/// Wrapper that lets a timer's file descriptor be polled.
-struct Timer(TimerFd);
-
-impl AsRawFd for Timer {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_fd().as_raw_fd()
-    }
-}
+use onemac_linux::sys::{Watched, thread_cpu_clock};
 
 /// A kernel timer on the protocol clock.
 ///
 /// The runtime's own timers cause an extra wakeup for any deadline that is more than about 60 ms
 /// away.
 pub struct Alarm {
-    timer: AsyncFd<Timer>,
+    timer: Watched<TimerFd>,
     armed_for: Option<Time>,
 }
 
@@ -37,11 +25,8 @@ impl Alarm {
     pub fn new() -> io::Result<Self> {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
         let timer = TimerFd::new(TimerClock::CLOCK_BOOTTIME, flags)?;
-        // SAFETY: `Timer` owns the descriptor and never replaces it, so it stays open and unchanged
-        // for as long as it is registered.
-        let timer = unsafe { AsyncFd::register_with_interest(Timer(timer), Interest::READABLE) };
         Ok(Alarm {
-            timer: timer.map_err(io::Error::from)?,
+            timer: Watched::new(timer)?,
             armed_for: None,
         })
     }
@@ -66,7 +51,7 @@ impl Alarm {
     /// Rearms the timer, which also clears any earlier expiry.
     fn arm(&mut self, until: Time) -> nix::Result<()> {
         let expiration = Expiration::OneShot(TimeSpec::from(Duration::from_nanos(until.0)));
-        let Timer(timer) = self.timer.get_ref();
+        let timer = self.timer.file();
         timer.set(expiration, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
         self.armed_for = Some(until);
         Ok(())
@@ -80,10 +65,7 @@ pub struct ThreadClock(Option<ClockId>);
 impl ThreadClock {
     /// Returns the calling thread's clock.
     pub fn current() -> Self {
-        let mut id = 0;
-        // SAFETY: the calling thread is alive, and `id` outlives the call.
-        let error = unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut id) };
-        ThreadClock((error == 0).then_some(ClockId::from_raw(id)))
+        ThreadClock(thread_cpu_clock())
     }
 
     /// Returns the CPU time that the thread has used so far, or zero once it has ended.

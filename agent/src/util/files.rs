@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use onemac_linux::processes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +93,7 @@ impl Origin {
 /// Returns whether a network namespace still exists, meaning that it has a process or a name. Its
 /// settings disappear with it, for example when a container is killed and restarted.
 fn namespace_exists(namespace: &str) -> bool {
-    entries("/proc").any(|process| may_be_in_namespace(&process, namespace))
+    processes::directories().any(|process| may_be_in_namespace(&process, namespace))
         || entries("/run/netns").any(|file| names_namespace(&file, namespace))
 }
 

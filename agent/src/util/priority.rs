@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use nix::libc;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::time::{ClockId, clock_gettime};
+use onemac_linux::sys::{drop_realtime_priority, set_realtime_priority};
 
 /// The lowest real-time priority, which is above all normal processes and below all other real-time
 /// ones.
@@ -19,7 +19,7 @@ const RUNAWAY_US: u64 = 10_000_000;
 /// Requests round-robin real-time scheduling for this thread and any threads it spawns. The agent
 /// also works without it.
 pub fn raise() -> std::io::Result<()> {
-    schedule(PRIORITY)
+    set_realtime_priority(PRIORITY)
 }
 
 /// Makes the kernel end the agent with SIGKILL if one of its real-time threads runs away. The host
@@ -40,7 +40,7 @@ pub fn is_near_cpu_limit() -> bool {
 /// has little work, and must not wait behind a thread that has a lot to read.
 pub fn raise_above_other_threads() {
     // This fails if the agent was also denied real-time priority.
-    let _ = schedule(PRIORITY + 1);
+    let _ = set_realtime_priority(PRIORITY + 1);
 }
 
 /// Runs `work` on a thread with normal priority and waits for it. Without a spare thread, it runs
@@ -51,7 +51,7 @@ pub fn without_realtime<T: Send>(work: impl Fn() -> T + Sync) -> T {
         let spawned = std::thread::Builder::new()
             .stack_size(128 << 10)
             .spawn_scoped(scope, || {
-                let _ = onemac_checks::drop_realtime_priority();
+                let _ = drop_realtime_priority();
                 work()
             });
 
@@ -64,17 +64,6 @@ pub fn without_realtime<T: Send>(work: impl Fn() -> T + Sync) -> T {
     })
 }
 
-fn schedule(priority: i32) -> std::io::Result<()> {
-    let parameters = libc::sched_param {
-        sched_priority: priority,
-    };
-    // SAFETY: `parameters` is initialised and outlives the call, which does not retain the pointer.
-    match unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &raw const parameters) } {
-        0 => Ok(()),
-        _ => Err(std::io::Error::last_os_error()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -82,12 +71,10 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn only_the_given_work_loses_realtime_priority() {
-        // SAFETY: the call has no pointer arguments.
-        let policy = || unsafe { libc::sched_getscheduler(0) };
-        schedule(PRIORITY).unwrap();
-        assert_eq!(
-            (without_realtime(policy), policy()),
-            (libc::SCHED_OTHER, libc::SCHED_RR)
-        );
+        let is_realtime = || onemac_linux::sys::has_realtime_priority(0).unwrap();
+        raise().unwrap();
+
+        assert!(!without_realtime(is_realtime));
+        assert!(is_realtime());
     }
 }

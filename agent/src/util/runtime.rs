@@ -4,6 +4,8 @@
 
 use std::thread::Thread;
 
+use onemac_linux::sys::drop_realtime_priority;
+
 use crate::util::error::Result;
 use crate::util::panics;
 
@@ -19,7 +21,7 @@ pub fn runtime() -> Result<tokio::runtime::Runtime> {
 /// Spawns a detached thread with normal priority, which cannot take the CPU from lease renewal.
 pub fn thread(name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<Thread> {
     realtime_thread(name, move || {
-        if let Err(error) = onemac_checks::drop_realtime_priority() {
+        if let Err(error) = drop_realtime_priority() {
             tracing::warn!("cannot lower the priority of the thread `{name}`: {error}");
         }
         run();

@@ -1,6 +1,5 @@
 //! Finds the sockets of a service's server on this host. These calls block.
 
-mod counters;
 mod overflows;
 #[cfg(test)]
 mod tests;

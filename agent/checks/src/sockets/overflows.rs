@@ -10,15 +10,16 @@
 //!   stray segment, a handshake that a reset or an ICMP error ends, a missing route, a wrong MD5
 //!   signature or TTL, and a SYN flood while SYN cookies are off.
 //!
-//! The namespace's [`counters`] tell why, but not where. So a drop counts only if both agree.
+//! The namespace's [`net_counters`] tell why, but not where. So a drop counts only if both agree.
 
 use std::collections::HashMap;
 use std::io;
 
 use onemac_config::Protocol;
+use onemac_linux::net_counters;
 use onemac_linux::sock_diag::SocketInfo;
 
-use super::{ServicePorts, counters, has_long_queue, is_half_full, listeners};
+use super::{ServicePorts, has_long_queue, is_half_full, listeners};
 
 /// What a service has lost between two readings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,9 +63,9 @@ impl OverflowMeter {
     pub fn read(&mut self) -> io::Result<()> {
         // Overflows during the listing are left out. They might be missing from their own socket's
         // drops, and would then be blamed on another socket.
-        let counter_before = counters::overflows(self.protocol)?;
+        let counter_before = namespace_overflows(self.protocol)?;
         let sockets = listeners(self.protocol)?;
-        let counter_after = counters::overflows(self.protocol)?;
+        let counter_after = namespace_overflows(self.protocol)?;
 
         self.new_overflows = counter_before.saturating_sub(self.overflow_counter);
         self.new_drops = drops_between(&self.sockets, &sockets);
@@ -101,6 +102,14 @@ impl OverflowMeter {
             packets,
             has_backlog: packets > 0 && sockets.iter().any(has_long_queue),
         })
+    }
+}
+
+/// Returns the number of packets that any socket of this namespace has dropped at a full queue.
+fn namespace_overflows(protocol: Protocol) -> io::Result<u64> {
+    match protocol {
+        Protocol::Tcp => net_counters::tcp("ListenOverflows"),
+        Protocol::Udp => net_counters::udp_overflows(),
     }
 }
 

@@ -2,14 +2,12 @@
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::process::Command;
 use std::time::Duration;
 
-use nix::libc;
 use nix::sched::{CloneFlags, unshare};
 use nix::time::ClockId;
-use onemac_linux::bpf;
+use onemac_linux::{bpf, sys};
 use socket2::SockRef;
 
 use super::*;
@@ -76,7 +74,7 @@ fn deferred_accept_counts_only_once_the_queue_is_full() {
     for loopback in LOOPBACKS {
         let listener = TcpListener::bind(loopback).unwrap();
         let address = listener.local_addr().unwrap();
-        defer_accept(&listener);
+        sys::defer_accept(&listener, 30).unwrap();
 
         let meter = measure(Protocol::Tcp, || {
             for _ in 0..2 * LONG_QUEUE_CONNECTIONS {
@@ -199,19 +197,4 @@ fn send_burst(address: SocketAddr) {
 /// Returns the number of datagrams that were waiting.
 fn drain(socket: &UdpSocket) -> u64 {
     std::iter::from_fn(|| socket.recv(&mut [0; 16]).ok()).count() as u64
-}
-
-fn defer_accept(listener: &TcpListener) {
-    let seconds: libc::c_int = 30;
-    // SAFETY: the socket is open, and the option takes an int, which outlives the call.
-    let result = unsafe {
-        libc::setsockopt(
-            listener.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_DEFER_ACCEPT,
-            (&raw const seconds).cast(),
-            size_of_val(&seconds) as libc::socklen_t,
-        )
-    };
-    assert_eq!(result, 0);
 }

@@ -1,9 +1,9 @@
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use onemac_checks::{Checker, Target, check_once};
 use onemac_config::CheckKind;
+use onemac_linux::sys::ForkCounter;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::time::{sleep, timeout};
 
@@ -329,22 +329,9 @@ async fn command_does_not_outlive_parent_thread() {
 /// A fork would hold the allocator's locks and block threads with real-time priority.
 #[tokio::test]
 async fn spawns_command_without_fork() {
-    static FORKS: AtomicUsize = AtomicUsize::new(0);
-    extern "C" fn count() {
-        FORKS.fetch_add(1, Ordering::SeqCst);
-    }
-    unsafe extern "C" {
-        fn pthread_atfork(
-            prepare: Option<extern "C" fn()>,
-            parent: Option<extern "C" fn()>,
-            child: Option<extern "C" fn()>,
-        ) -> std::ffi::c_int;
-    }
-    // SAFETY: the declaration matches pthread_atfork(3), and `count` remains valid for the lifetime
-    // of the process.
-    assert_eq!(unsafe { pthread_atfork(Some(count), None, None) }, 0);
+    let forks = ForkCounter::start().unwrap();
     assert_eq!(failure_message("true", LONG).await, "");
-    assert_eq!(FORKS.load(Ordering::SeqCst), 0);
+    assert_eq!(forks.count(), 0);
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
 //! Runs health checks against real servers on loopback, most of which are broken in a specific way.
+#![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 mod certificates;

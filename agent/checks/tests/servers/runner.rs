@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use onemac_checks::{Job, Outcome, Runner};
 use onemac_config::{Check, CheckKind};
 use onemac_core::time::Time;
+use onemac_linux::sys::set_realtime_priority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::Receiver;
@@ -291,16 +291,7 @@ async fn counts_results_dropped_by_full_queue() {
 #[ignore = "needs root"]
 fn thread_and_commands_run_at_normal_priority() {
     let policy = std::thread::spawn(|| {
-        let parameters = libc::sched_param { sched_priority: 1 };
-        // SAFETY: the parameters are initialised and live through the call, which keeps no pointer
-        // to them.
-        let refused = unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &raw const parameters) };
-        assert_eq!(
-            refused,
-            0,
-            "this test has to run as root: {}",
-            io::Error::last_os_error()
-        );
+        set_realtime_priority(1).expect("this test has to run as root");
         let own = Arc::new(job(
             "exec",
             CheckKind::Exec {

@@ -6,14 +6,14 @@ use std::panic;
 use std::path::Path;
 use std::time::Duration;
 
-use nix::sys::signal::{SigHandler, Signal, signal};
 use onemac_decisions::core_config;
+use onemac_linux::sys::{Sigpipe, set_sigpipe};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::config::setup;
-use crate::daemon::{self, close_inherited};
+use crate::daemon;
 use crate::observe::events;
 use crate::observe::journal::{self, Journal, JournalLayer};
 use crate::observe::log::Log;
@@ -29,9 +29,7 @@ const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &Path) -> Result<()> {
     // If journald restarts or the reader of a pipe exits, the agent should lose log lines rather
     // than be killed.
-    // SAFETY: no other threads exist yet, and ignoring SIGPIPE does not install a handler.
-    let _ = unsafe { signal(Signal::SIGPIPE, SigHandler::SigIgn) };
-    close_inherited();
+    set_sigpipe(Sigpipe::Ignore);
 
     // Raise the priority before spawning any threads, so that they all inherit it. A starved thread
     // would delay every thread that shares a lock with it.

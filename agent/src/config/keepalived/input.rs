@@ -1,7 +1,7 @@
 //! Reads config files of keepalived or ipvsadm, and inserts the files that they include as
 //! keepalived does.
 
-use std::ffi::{CStr, CString, OsStr};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::libc;
 use onemac_import::Note;
 use onemac_import::limits::{MAX_INCLUDE_DEPTH, MAX_INCLUDED_FILES, MAX_INPUT_BYTES};
+use onemac_linux::sys;
 
 use crate::util::error::{Failure, Result};
 
@@ -406,25 +407,7 @@ fn escape_wildcards(path: &Path) -> Vec<u8> {
 pub fn glob(directory: &Path, pattern: &str) -> Vec<PathBuf> {
     let directory = escape_wildcards(directory);
     let pattern = Path::new(OsStr::from_bytes(&directory)).join(pattern);
-    let Ok(pattern) = CString::new(pattern.as_os_str().as_bytes()) else {
-        return Vec::new();
-    };
-
-    // SAFETY: all zeros is an empty `glob_t`. `glob` fills it with `gl_pathc` valid strings, which
-    // are copied before `globfree` releases them.
-    unsafe {
-        let mut found: libc::glob_t = std::mem::zeroed();
-        libc::glob(pattern.as_ptr(), 0, None, &raw mut found);
-
-        let mut paths = Vec::new();
-        for index in 0..found.gl_pathc {
-            let path = CStr::from_ptr(*found.gl_pathv.add(index));
-            paths.push(OsStr::from_bytes(path.to_bytes()).into());
-        }
-
-        libc::globfree(&raw mut found);
-        paths
-    }
+    sys::glob(&pattern)
 }
 
 #[cfg(test)]

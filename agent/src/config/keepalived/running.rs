@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use onemac_config::Protocol;
+use onemac_linux::processes;
 
 use super::input::Input;
 
@@ -53,10 +54,8 @@ pub fn virtual_servers() -> Vec<VirtualServer> {
 /// Returns the config of each keepalived process, or `None` for one that cannot be read.
 fn configs() -> impl Iterator<Item = Option<Config>> {
     let own_namespace = network_namespace(Path::new("/proc/self"));
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
 
-    entries
-        .map(|entry| entry.path())
+    processes::directories()
         .filter(move |process| {
             is_keepalived(process) && network_namespace(process) == own_namespace
         })

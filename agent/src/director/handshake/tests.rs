@@ -3,7 +3,7 @@
 //! The kernel running the tests may lack tunnel support, so a thread acts as the tunnel endpoint.
 //! It decapsulates packets and injects them into the server's network stack through an interface.
 
-use std::mem::MaybeUninit;
+use std::io::Read;
 use std::net::TcpListener;
 use std::net::UdpSocket;
 use std::thread;
@@ -121,18 +121,14 @@ fn hold_vips(how: &str) {
 
 /// Decapsulates packets from `socket` by skipping the outer IP header, if present, and another
 /// `behind` bytes.
-fn spawn_decapsulator(socket: Socket, behind: usize, with_header: bool) {
+fn spawn_decapsulator(mut socket: Socket, behind: usize, with_header: bool) {
     thread::spawn(move || {
         let to = mac_of(if_nametoindex(END).unwrap()).unwrap().unwrap();
         let device =
             PacketSocket::open(if_nametoindex("end1").unwrap(), libc::ETH_P_ALL as u16).unwrap();
-        let mut buffer = [MaybeUninit::uninit(); 2048];
-        while let Ok(length) = socket.recv(&mut buffer) {
-            // SAFETY: the kernel has initialised the first `length` bytes.
-            let packet: Vec<u8> = buffer[..length]
-                .iter()
-                .map(|byte| unsafe { byte.assume_init() })
-                .collect();
+        let mut buffer = [0; 2048];
+        while let Ok(length) = socket.read(&mut buffer) {
+            let packet = &buffer[..length];
             let header = if with_header {
                 usize::from(packet[0] & 0x0f) * 4
             } else {

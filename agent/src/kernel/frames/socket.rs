@@ -2,14 +2,15 @@
 
 use std::io;
 use std::ops::Deref;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
-use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrLike, recv, sendto, setsockopt};
+use nix::sys::socket::{MsgFlags, recv, sendto, setsockopt};
 use onemac_linux::bpf::{self, Instruction};
+use onemac_linux::sys::{self, link_address};
 use onemac_rules::MacAddr;
 use socket2::{Domain, Socket, Type};
 
@@ -45,22 +46,18 @@ impl PacketSocket {
         // out listening on all interfaces, and rebinding it would cost a kernel grace period, which
         // is long on a busy machine.
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
-        ignore_outgoing(&socket);
+        // This only saves work.
+        let _ = sys::ignore_outgoing(&socket);
         if !program.is_empty() {
             bpf::attach(&socket, program)?;
         }
 
-        nix::sys::socket::bind(socket.as_raw_fd(), &link_address(index, ethertype.to_be()))?;
+        nix::sys::socket::bind(socket.as_raw_fd(), &link_address(index, ethertype))?;
         Ok(PacketSocket {
             socket: BackgroundClose(Some(socket)),
             index,
             went_down: AtomicBool::new(false),
         })
-    }
-
-    /// Returns the file descriptor, for callers that poll for frames.
-    pub fn as_raw_fd(&self) -> RawFd {
-        self.socket.as_raw_fd()
     }
 
     /// Returns whether the socket is bound to this interface and the interface has not gone down
@@ -100,22 +97,7 @@ impl PacketSocket {
 
     /// Returns the counts since the socket was opened, or since the previous call.
     pub fn take_counts(&self) -> io::Result<FrameCounts> {
-        let mut stats = nix::libc::tpacket_stats {
-            tp_packets: 0,
-            tp_drops: 0,
-        };
-        let mut size = size_of_val(&stats) as u32;
-
-        // SAFETY: `stats` outlives the call, and `size` is its size.
-        Errno::result(unsafe {
-            nix::libc::getsockopt(
-                self.as_raw_fd(),
-                nix::libc::SOL_PACKET,
-                nix::libc::PACKET_STATISTICS,
-                (&raw mut stats).cast(),
-                &raw mut size,
-            )
-        })?;
+        let stats = sys::take_packet_statistics(self)?;
         Ok(FrameCounts {
             queued: stats.tp_packets.wrapping_sub(stats.tp_drops).into(),
             dropped: stats.tp_drops.into(),
@@ -141,6 +123,12 @@ impl PacketSocket {
         if matches!(error, Some(Errno::ENETDOWN | Errno::ENXIO)) {
             self.went_down.store(true, Ordering::Relaxed);
         }
+    }
+}
+
+impl AsFd for PacketSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 
@@ -180,41 +168,4 @@ impl Drop for BackgroundClose {
             .name("closing".into())
             .spawn(move || drop(socket));
     }
-}
-
-/// Stops the kernel from copying every outgoing frame to the socket, which it does even if the
-/// filter rejects them all. Has no effect before Linux 4.20.
-fn ignore_outgoing(socket: &Socket) {
-    let on = 1i32;
-    let size = size_of_val(&on) as u32;
-
-    // SAFETY: `on` is an initialised integer that outlives the call, and `size` is its size.
-    unsafe {
-        nix::libc::setsockopt(
-            socket.as_raw_fd(),
-            nix::libc::SOL_PACKET,
-            nix::libc::PACKET_IGNORE_OUTGOING,
-            (&raw const on).cast(),
-            size,
-        )
-    };
-}
-
-fn link_address(index: u32, protocol: u16) -> LinkAddr {
-    let raw = nix::libc::sockaddr_ll {
-        sll_family: nix::libc::AF_PACKET as u16,
-        sll_protocol: protocol,
-        sll_ifindex: index as i32,
-        sll_hatype: 0,
-        sll_pkttype: 0,
-        // This address is a placeholder, because the frame already contains the destination.
-        sll_halen: 6,
-        sll_addr: [0xff; 8],
-    };
-    let len = size_of_val(&raw) as u32;
-
-    // SAFETY: `raw` is an initialised `sockaddr_ll` that outlives the call, and `len` is its size.
-    let address = unsafe { LinkAddr::from_raw((&raw const raw).cast(), Some(len)) };
-    // The conversion cannot fail, because the input is the `sockaddr_ll` built above.
-    address.unwrap_or_else(|| unreachable!("AF_PACKET address"))
 }

@@ -17,7 +17,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::Duration;
 
-use nix::sys::signal::{SigHandler, Signal, signal};
+use nix::sys::signal::{SigSet, Signal};
 use ratatui::backend::TermionBackend;
 use ratatui::layout::Rect;
 use ratatui::termion::event::Key;
@@ -70,7 +70,7 @@ pub fn top(run_dir: &Path) -> Result<()> {
     let mut board = Board::new(status, colours);
     board.is_utf8 = locale_is_utf8();
 
-    install_signal_handlers();
+    spawn_signal_waiter();
     let (sender, messages) = mpsc::channel();
     spawn_agent_poller(run_dir.to_owned(), sender.clone());
     spawn_history_poller(run_dir.to_owned(), sender.clone());
@@ -115,17 +115,17 @@ fn catch_panic(run_ui: impl FnOnce() -> io::Result<()>) -> Result<()> {
     }
 }
 
-/// Installs signal handlers so that the terminal is also restored when a signal terminates the
-/// process.
-fn install_signal_handlers() {
-    extern "C" fn end(_: nix::libc::c_int) {
-        SHOULD_EXIT.store(true, Ordering::Relaxed);
-    }
+/// Turns termination signals into a normal exit, which restores the terminal. Call it before any
+/// other thread is started, because they must inherit the blocked signals.
+fn spawn_signal_waiter() {
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT]);
+    // Neither call can fail with valid signals.
+    let _ = signals.thread_block();
 
-    for ending in [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT] {
-        // SAFETY: the handler only stores to an atomic.
-        let _ = unsafe { signal(ending, SigHandler::Handler(end)) };
-    }
+    thread::spawn(move || {
+        let _ = signals.wait();
+        SHOULD_EXIT.store(true, Ordering::Relaxed);
+    });
 }
 
 fn spawn_agent_poller(run_dir: PathBuf, sender: Sender<UiMessage>) {

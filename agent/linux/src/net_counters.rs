@@ -1,19 +1,18 @@
-//! Reads how often any socket of this network namespace had no room for a packet, like `nstat`.
+//! Reads the TCP and UDP counters of this thread's network namespace, like `nstat`. A counter that
+//! the kernel lacks is zero.
 
 use std::{fs, io};
 
-use onemac_config::Protocol;
+/// Returns one of the extended TCP counters, such as `ListenOverflows`.
+pub fn tcp(name: &str) -> io::Result<u64> {
+    Ok(in_table(&read("netstat")?, "TcpExt:", name))
+}
 
-/// Returns the number of packets that have been dropped at full queues.
-pub(super) fn overflows(protocol: Protocol) -> io::Result<u64> {
-    match protocol {
-        Protocol::Tcp => Ok(in_table(&read("netstat")?, "TcpExt:", "ListenOverflows")),
-        Protocol::Udp => {
-            // The second file is missing if IPv6 is disabled.
-            let ipv6 = read("snmp6").unwrap_or_default();
-            Ok(udp_overflows(&read("snmp")?, &ipv6))
-        }
-    }
+/// Returns the number of datagrams that have been dropped for lack of room.
+pub fn udp_overflows() -> io::Result<u64> {
+    // The second file is missing if IPv6 is disabled.
+    let ipv6 = read("snmp6").unwrap_or_default();
+    Ok(sum_udp_overflows(&read("snmp")?, &ipv6))
 }
 
 fn read(name: &str) -> io::Result<String> {
@@ -22,7 +21,7 @@ fn read(name: &str) -> io::Result<String> {
 }
 
 /// A datagram needs room in its socket's buffer, and within `net.ipv4.udp_mem`.
-fn udp_overflows(ipv4: &str, ipv6: &str) -> u64 {
+fn sum_udp_overflows(ipv4: &str, ipv6: &str) -> u64 {
     in_table(ipv4, "Udp:", "RcvbufErrors")
         + in_table(ipv4, "Udp:", "MemErrors")
         + in_list(ipv6, "Udp6RcvbufErrors")
@@ -42,7 +41,6 @@ fn in_list(text: &str, name: &str) -> u64 {
     value_of(text.lines().filter_map(|line| line.split_once(' ')), name)
 }
 
-/// A counter that the kernel lacks is zero.
 fn value_of<'a>(mut counters: impl Iterator<Item = (&'a str, &'a str)>, wanted: &str) -> u64 {
     let counter = counters.find(|(name, _)| *name == wanted);
     counter
@@ -55,12 +53,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn finds_counter_by_group_and_name() {
+        let text = "TcpExt: SyncookiesSent IPReversePathFilter TCPSACKReneging\nTcpExt: 3 17 5\n\
+                    IpExt: InNoRoutes\nIpExt: 9\n";
+
+        assert_eq!(in_table(text, "TcpExt:", "IPReversePathFilter"), 17);
+        assert_eq!(in_table(text, "TcpExt:", "InNoRoutes"), 0);
+        assert!(tcp("IPReversePathFilter").is_ok());
+    }
+
+    #[test]
     fn adds_up_only_the_errors_for_lack_of_room() {
         let ipv4 = "Udp: InErrors RcvbufErrors InCsumErrors MemErrors\nUdp: 900 1 800 2\n\
                     UdpLite: InErrors RcvbufErrors\nUdpLite: 700 600\n";
         let ipv6 = "Udp6InErrors      \t500\nUdp6RcvbufErrors  \t4\nUdp6MemErrors     \t8\n";
 
-        assert_eq!(udp_overflows(ipv4, ipv6), 15);
-        assert_eq!(udp_overflows(ipv4, ""), 3);
+        assert_eq!(sum_udp_overflows(ipv4, ipv6), 15);
+        assert_eq!(sum_udp_overflows(ipv4, ""), 3);
     }
 }
