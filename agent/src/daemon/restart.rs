@@ -4,16 +4,13 @@
 use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
-use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use nix::libc;
 use onemac_core::time::Time;
-use socket2::{Domain, Protocol, SockRef};
 use tokio::task::JoinSet;
 
 use super::context::Context;
@@ -104,35 +101,6 @@ fn with_host_argument(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString>
         arguments.extend(["--host".into(), host.into()]);
     }
     arguments
-}
-
-/// Closes netfilter sockets that an older release leaked when it executed this binary. Must be
-/// called before anything else is opened.
-pub fn close_inherited() {
-    let descriptors = std::fs::read_dir("/proc/self/fd")
-        .into_iter()
-        .flatten()
-        .flatten();
-    let numbers: Vec<RawFd> = descriptors
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(|fd| *fd > 2)
-        .collect();
-
-    for fd in numbers {
-        // SAFETY: nothing closes the descriptor while it is borrowed, and if it is already closed
-        // the kernel just returns an error.
-        let descriptor = unsafe { BorrowedFd::borrow_raw(fd) };
-        if is_netfilter_socket(descriptor) {
-            // SAFETY: the descriptor was inherited, so nothing else in this process owns it.
-            drop(unsafe { OwnedFd::from_raw_fd(fd) });
-        }
-    }
-}
-
-fn is_netfilter_socket(descriptor: BorrowedFd<'_>) -> bool {
-    let socket = SockRef::from(&descriptor);
-    socket.domain().ok() == Some(Domain::from(libc::AF_NETLINK))
-        && socket.protocol().ok().flatten() == Some(Protocol::from(libc::NETLINK_NETFILTER))
 }
 
 /// Returns an error if this machine no longer has its gossip address. The new agent would be unable
