@@ -136,10 +136,10 @@ mod tests {
     #[test]
     fn fractions_are_exact() {
         for (unit, unit_ms) in UNITS {
-            for digits in 0..200_000 {
-                let text = format!("{}.{:05}{unit}", digits / 100_000, digits % 100_000);
+            for digits in 0..20_000 {
+                let text = format!("{}.{:04}{unit}", digits / 10_000, digits % 10_000);
                 let expected = match digits * unit_ms {
-                    scaled if scaled % 100_000 == 0 => Ok(Duration::from_millis(scaled / 100_000)),
+                    scaled if scaled % 10_000 == 0 => Ok(Duration::from_millis(scaled / 10_000)),
                     _ => Err(ParseDurationError::TooFine),
                 };
                 assert_eq!(parse(&text), expected, "{text}");
