@@ -385,3 +385,22 @@ fn split_at_address<'a>(word: &'a str, address: &str) -> Option<(&'a str, &'a st
 fn is_address_char(c: char) -> bool {
     c.is_ascii_hexdigit() || c == '.'
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shell_reads_back_the_joined_words() {
+        let hard = ["", "a b", "it's", "\"$HOME\"", r"^a\.b$", "`id`;*", "é!"].map(String::from);
+        let line = shell_join(&hard);
+
+        let script = format!("printf '%s\\n' {line}");
+        let mut shell = std::process::Command::new("/bin/sh");
+        let output = shell.args(["-c", &script]).output().unwrap();
+
+        assert_eq!(output.stdout, (hard.join("\n") + "\n").as_bytes());
+        // The importer splits its own commands again to find the scripts in them.
+        assert_eq!(words(&line).unwrap(), hard);
+    }
+}
