@@ -62,7 +62,6 @@ use self::housekeeping::Housekeeping;
 use self::link_watch::LinkWatch;
 use self::probes::Probes;
 use self::real_servers::RealServers;
-pub use self::restart::close_inherited;
 use self::run_files::RunFiles;
 use self::signals::{RestartWatch, Signals};
 use self::transports::Transports;

@@ -9,7 +9,6 @@ use crate::control::client;
 use crate::observe::events::{Event, Level, load_saved};
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
-use crate::util::time_zone::TimeZone;
 
 /// How long `--follow` waits for a restarting agent.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
@@ -19,7 +18,7 @@ pub fn events(run_dir: &Path, since: Option<SystemTime>, follow: bool, json: boo
     if let Some(time) = since
         && !json
     {
-        eprintln!("note: {}", since::describe(time, TimeZone::LOCAL));
+        eprintln!("note: {}", since::describe(time));
     }
 
     let runtime = runtime()?;

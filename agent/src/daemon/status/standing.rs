@@ -121,8 +121,8 @@ impl Snapshot<'_> {
             healthy: reason.is_none_or(Unhealthy::is_standby),
             why: self.explain_exclusion(host, service, exclusion, reason),
             excluded: exclusion,
-            check: Some(self.check_state(host, service, reason)),
-            moving: Some(moving),
+            check: self.check_state(host, service, reason),
+            moving,
             reduced_share: ReducedShare::of(share),
             overload: self.overload(host, service),
         }

@@ -6,7 +6,7 @@ use crate::util::error::Result;
 
 /// The sets and maps whose elements are listed, by their name up to the first underscore. A new set
 /// thus stays private until it is added here.
-const WITHOUT_CLIENTS: [&str; 14] = [
+const WITHOUT_CLIENTS: [&str; 13] = [
     "chains",
     "directed",
     "hosts",
@@ -16,7 +16,6 @@ const WITHOUT_CLIENTS: [&str; 14] = [
     "ranges",
     "servers",
     "settled",
-    "slices",
     "states",
     "translated",
     "vips4",
