@@ -56,8 +56,9 @@ Every warning has a stable code. `onemac status` shows it in square brackets, an
 field. `onemac explain CODE` prints the explanation on this page. Scripts should match on the code, because the wording of a
 message can change between releases.
 
-`kind` is a coarser classification, which appears in the JSON and as a label of the `onemac_faults` metric. A warning
-that explains why the local host is not serving has the kind `holds back` instead of the one that is listed here.
+`kind` is an older classification, which appears in the JSON and as a label of the `onemac_faults` metric. It keeps
+working, but use the code in new scripts. A warning that explains why the local host is not serving has the kind
+`holds back` instead of the one that is listed here.
 ";
 
     fn page() -> String {
