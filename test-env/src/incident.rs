@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -21,7 +20,7 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(150);
 
 const CLIENTS_PER_VERSION: u16 = 20;
 const QUERY_INTERVAL: Duration = Duration::from_millis(200);
-const QUERIES_PER_CLIENT: u32 = 4;
+const QUERIES_PER_CLIENT: usize = 4;
 
 /// The first word of `onemac status` during an incident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,9 +243,7 @@ fn failing_dns_clients(lab: &Lab) -> Result<usize> {
     });
 
     let watch = Prober::new(lab.clients(), v4, v6).watch(QUERY_INTERVAL)?;
-    sleep(QUERY_INTERVAL * QUERIES_PER_CLIENT);
-
-    let log = watch.stop()?;
+    let log = watch.stop_after_rounds(QUERIES_PER_CLIENT)?;
     log.ensure_no_duplicates("around an incident")?;
     Ok(log.unserved().len())
 }

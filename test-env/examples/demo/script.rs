@@ -168,10 +168,7 @@ fn cut_power(
     let cut = Instant::now();
     victim.power_off()?;
     lab.wait_settled()?;
-    // Run a few more rounds after the cluster has converged, so that the log includes the recovery
-    // of the last client.
-    std::thread::sleep(QUERY_INTERVAL * 10);
-    let log = watch.stop()?;
+    let log = watch.stop_when_served()?;
     Ok(evaluate_failover(output, &log, cut, promises))
 }
 

@@ -64,6 +64,13 @@ impl ClientLog {
             .map(|answer| &answer.host)
     }
 
+    /// Returns whether the client's most recent query has a reply.
+    #[must_use]
+    pub fn is_last_query_answered(&self) -> bool {
+        let last = self.queries.last();
+        last.is_some_and(|query| !query.replies.is_empty())
+    }
+
     /// Returns the time at which the client recovered, which is the first reply after its last
     /// unanswered query since `cut`.
     ///
@@ -135,6 +142,17 @@ impl Log {
                 .all(|q| !q.replies.is_empty())
         };
         self.clients.iter().all(last)
+    }
+
+    /// Returns whether every client has a reply to at least one query sent since `from`.
+    #[must_use]
+    pub fn all_served_since(&self, from: Instant) -> bool {
+        self.clients.iter().all(|client| {
+            let newest_first = client.queries.iter().rev();
+            newest_first
+                .take_while(|query| query.sent >= from)
+                .any(|query| !query.replies.is_empty())
+        })
     }
 
     /// Returns the number of queries that got no reply.

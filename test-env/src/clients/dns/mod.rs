@@ -7,7 +7,9 @@ mod perf;
 mod prober;
 mod tcp;
 mod udp;
+mod watch;
 
 pub use log::{ClientLog, Log, QueryLog, Reply, Shares};
 pub use perf::{Counts, Dnsperf};
-pub use prober::{Prober, Watch};
+pub use prober::Prober;
+pub use watch::Watch;

@@ -1,16 +1,14 @@
 //! Probes the VIPs, either in rounds with one query per client or continuously.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::Result;
 
 use super::log::Log;
 use super::tcp;
 use super::udp::UdpClients;
+use super::watch::Watch;
 use crate::measure::drops::DropCounters;
 use crate::measure::machine::{Disturbance, log_retry};
 use crate::network::netns::Netns;
@@ -18,9 +16,9 @@ use crate::network::topology::{addr, client_v4, client_v6};
 use crate::processes::file_limit::raise_file_limit;
 
 /// How long a client waits for a reply before it retries.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to listen for duplicate replies after the first replies have arrived.
-const LINGER: Duration = Duration::from_millis(400);
+pub(super) const LINGER: Duration = Duration::from_millis(400);
 /// Delay between the queries of two clients in a round. The switch floods each query to every port,
 /// and all copies must fit into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`).
 /// That limit is machine-wide, so the lab cannot set its own.
@@ -28,7 +26,7 @@ const PAUSE: Duration = Duration::from_micros(100);
 /// Maximum number of times that a round is repeated because the machine dropped frames.
 const REPEATS: usize = 5;
 /// Maximum number of queries per client in one round.
-const TRIES: usize = 4;
+pub(super) const TRIES: usize = 4;
 
 /// A set of clients that query the VIPs.
 #[derive(Clone, Debug)]
@@ -171,93 +169,13 @@ impl Prober {
     /// # Errors
     /// Returns an error if the clients cannot be set up.
     pub fn watch(&self, every: Duration) -> Result<Watch> {
-        let mut fleet = self.netns.within(|| self.fleet())?;
-        let stop = Arc::new(AtomicBool::new(false));
-        let count = self.clients.len();
-        let thread = {
-            let stop = Arc::clone(&stop);
-            thread::spawn(move || -> Result<Log> {
-                let pause = every / u32::try_from(count)?;
-                let mut next = Instant::now();
-                let mut client = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    // If this thread was delayed, it must not send all the missed queries in one
-                    // burst.
-                    let now = Instant::now();
-                    next = next.max(now.checked_sub(every / 4).unwrap_or(next));
-                    while next <= now {
-                        fleet.send_query(client);
-                        client = (client + 1) % count;
-                        next += pause;
-                    }
-                    fleet.listen_until(next)?;
-                }
-                // On a busy machine, the last replies may be slow to arrive.
-                let last = Instant::now().checked_sub(every).unwrap_or(next);
-                fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT * 2, |log| {
-                    log.answered_since(last)
-                })?;
-                fleet.listen_until(Instant::now() + LINGER)?;
-                Ok(fleet.into_log())
-            })
-        };
-        Ok(Watch {
-            stop,
-            thread: Some(thread),
-            started: Instant::now(),
-        })
+        let fleet = self.netns.within(|| self.fleet())?;
+        Watch::start(fleet, every)
     }
 
     fn fleet(&self) -> Result<UdpClients> {
         raise_file_limit(self.clients.len())?;
         UdpClients::open(&self.clients, server_for)
-    }
-}
-
-/// Handle for clients that are sending queries continuously.
-#[derive(Debug)]
-pub struct Watch {
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<Result<Log>>>,
-    started: Instant,
-}
-
-impl Watch {
-    /// Returns the time at which the clients started sending.
-    #[must_use]
-    pub fn started(&self) -> Instant {
-        self.started
-    }
-
-    /// Stops sending, waits for late replies and returns the log. The wait ensures that queries
-    /// from the final half second are not counted as lost merely because their replies were still
-    /// in flight.
-    ///
-    /// # Errors
-    /// Returns an error if the client thread failed.
-    pub fn stop(mut self) -> Result<Log> {
-        self.join()
-    }
-
-    fn join(&mut self) -> Result<Log> {
-        self.stop.store(true, Ordering::Relaxed);
-        let thread = self
-            .thread
-            .take()
-            .context("the clients were already stopped")?;
-        thread
-            .join()
-            .map_err(|_| anyhow!("the clients' thread panicked"))?
-    }
-}
-
-impl Drop for Watch {
-    /// A test that fails early never checks its watch. Checking here records any duplicate, which
-    /// prevents a retry.
-    fn drop(&mut self) {
-        if let Ok(log) = self.join() {
-            let _ = log.ensure_no_duplicates("before the test ended");
-        }
     }
 }
 

@@ -267,9 +267,7 @@ fn ensure_clients_blocked(lab: &Lab) -> Result<()> {
                 .all(|vip| known.contains(vip)))
         },
     )?;
-    // Give every client time to send a few more queries.
-    std::thread::sleep(Duration::from_secs(1));
-    let log = asking.stop()?;
+    let log = asking.stop_after_rounds(5)?;
     ensure!(
         log.queries() > 40 && log.unserved().len() == 40,
         "the firewall lets DNS in: {:?}",

@@ -61,8 +61,9 @@ fn failover_time(plan: &Plan) -> Result<Duration> {
     lab.host(1).power_off()?;
     let cut = Instant::now();
     lab.wait_settled()?;
+    // A client that is interrupted again soon afterwards has not recovered.
     sleep(LAB_LEASE / 2);
-    let log = watch.stop()?;
+    let log = watch.stop_when_served()?;
     log.ensure_no_duplicates("during the failover")?;
     let (time, affected) = log
         .recovery_time(cut)
@@ -120,8 +121,7 @@ fn power_cut(link: &str) -> Result<()> {
     let cut = Instant::now();
     lab.host(2).power_off()?;
     lab.wait_settled()?;
-    sleep(EVERY * 5);
-    let log = watch.stop()?;
+    let log = watch.stop_when_served()?;
     log.ensure_no_duplicates("during the healing")?;
     let (time, hit) = log
         .recovery_time(cut)
@@ -145,8 +145,9 @@ fn power_cut(link: &str) -> Result<()> {
     let watch = prober(&lab).watch(EVERY)?;
     lab.host(2).power_on()?;
     lab.wait_settled()?;
-    sleep(EVERY * 5);
-    watch.stop()?.ensure_no_duplicates("during the return")?;
+    watch
+        .stop_after_rounds(5)?
+        .ensure_no_duplicates("during the return")?;
     let back = lab.wait_served("after the return", &["h1", "h2", "h3", "h4"])?;
     for client in prober(&lab).clients() {
         assert_eq!(
@@ -247,8 +248,8 @@ fn start_and_stop_under_load(link: &str) -> Result<()> {
     // The last host's kernel keeps serving until the lease expires, in case the agent is restarted
     // immediately.
     let quiet = Instant::now() + LAB_LEASE + EVERY * 2;
-    sleep(LAB_LEASE + EVERY * 12);
-    let log = watch.stop()?;
+    sleep(quiet.saturating_duration_since(Instant::now()));
+    let log = watch.stop_after_rounds(10)?;
     log.ensure_no_duplicates("through it all")?;
     assert_eq!(
         answered_after(&log, quiet),
@@ -271,8 +272,7 @@ fn graceful_stop_hands_over_with_minimal_loss() -> Result<()> {
         lab.host(1).agent_log(20)
     );
     lab.wait_settled()?;
-    sleep(EVERY * 3);
-    let log = watch.stop()?;
+    let log = watch.stop_when_served()?;
     log.ensure_no_duplicates("during the hand-over")?;
     let (silence, client) = log
         .longest_outage(from, Instant::now())

@@ -67,8 +67,9 @@ fn spared_hosts_take_over(frames: &[&str], spared: &[usize]) -> Result<()> {
     );
     repair_switch(&lab)?;
     lab.wait_settled()?;
-    sleep(EVERY * 5);
-    watch.stop()?.ensure_no_duplicates("through the trouble")
+    watch
+        .stop_after_rounds(5)?
+        .ensure_no_duplicates("through the trouble")
 }
 
 #[test]

@@ -64,8 +64,9 @@ fn unplug_first_host(link: &str) -> Result<()> {
     lab.wait_served("while the cable is out", &["h2", "h3"])?;
     lab.host(1).set_cable(true)?;
     lab.wait_settled()?;
-    sleep(EVERY * 5);
-    watch.stop()?.ensure_no_duplicates("through the cut")?;
+    watch
+        .stop_after_rounds(5)?
+        .ensure_no_duplicates("through the cut")?;
     lab.wait_served("at the end", &["h1", "h2", "h3"])?;
     Ok(())
 }
@@ -114,9 +115,8 @@ fn minority_stops_serving_in_majority_mode() -> Result<()> {
     lab.wait_served("while parted", &["h2", "h3"])?;
     lab.switch().heal_partition()?;
     lab.wait_settled()?;
-    sleep(EVERY * 5);
     watch
-        .stop()?
+        .stop_after_rounds(5)?
         .ensure_no_duplicates("through the partition")?;
     lab.wait_served("at the end", &["h1", "h2", "h3"])?;
     Ok(())
@@ -153,8 +153,7 @@ fn both_partitions_serve_their_own_clients() -> Result<()> {
     lab.switch().heal_partition()?;
     lab.wait_settled()?;
     let settled = Instant::now();
-    sleep(EVERY * 5);
-    let log = watch.stop()?;
+    let log = watch.stop_after_rounds(5)?;
     // After the partition heals, clients briefly reach both sides until the hosts reconnect.
     // Duplicate replies are not allowed at any other time.
     let elsewhen: Vec<_> = log

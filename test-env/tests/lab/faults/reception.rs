@@ -168,9 +168,8 @@ fn isolated_host_releases_slices_and_warns() -> Result<()> {
             other.agent_log(30)
         );
     }
-    sleep(EVERY * 5);
     watch
-        .stop()?
+        .stop_after_rounds(5)?
         .ensure_no_duplicates("after one host could not receive")
 }
 
@@ -231,8 +230,7 @@ fn stuck_lease_renewal_affects_only_own_slices() -> Result<()> {
         .ensure_answered_once("while one kernel gets no renewals")?;
     drop(stopped);
     lab.wait_settled()?;
-    sleep(EVERY * 5);
     watch
-        .stop()?
+        .stop_after_rounds(5)?
         .ensure_no_duplicates("after one host's renewals had stopped")
 }

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
+use nix::sys::signal::Signal;
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::{RETRY_LOG, retry_on_disturbance};
 use onemac_test_env::network::frames::{Injector, arp_request, mac};
 use onemac_test_env::{
-    Capture, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6, fetch_tcp,
-    ping_all, run,
+    Capture, LAB_LEASE, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6,
+    fetch_tcp, ping_all, run,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -271,4 +272,28 @@ fn stall() -> Result<()> {
         ],
     )
     .map(drop)
+}
+
+/// The server's socket overflows meanwhile, as it does on a machine that has no CPU time for it.
+#[test]
+#[ignore = "needs root"]
+fn watch_outlasts_a_stall_of_the_server() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    let watch = Prober::new(lab.clients(), 100, 100).watch(INTERVAL)?;
+
+    let stalled = Instant::now();
+    host.signal_nameserver(Signal::SIGSTOP)?;
+    let log = thread::scope(|scope| {
+        let stopping = scope.spawn(|| watch.stop_when_served());
+        thread::sleep(LAB_LEASE / 3);
+        host.signal_nameserver(Signal::SIGCONT)?;
+        stopping.join().expect("the watch has panicked")
+    })?;
+
+    ensure!(
+        log.recovery_time(stalled).is_some(),
+        "the log ends too early"
+    );
+    Ok(())
 }

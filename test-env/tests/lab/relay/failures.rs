@@ -43,7 +43,7 @@ fn power_cut(hosts: u8, victim: u8) -> Result<()> {
         .filter(|name| *name != host.name())
         .collect();
     lab.wait_served("after the power cut", &survivors)?;
-    let log = watch.stop()?;
+    let log = watch.stop_when_served()?;
     log.ensure_no_duplicates("during the failover")?;
     let (time, hit) = log
         .recovery_time(cut)

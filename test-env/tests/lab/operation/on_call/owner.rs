@@ -1,7 +1,6 @@
 //! Why does one customer fail?
 
 use std::net::IpAddr;
-use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -94,18 +93,8 @@ fn check_firewall(lab: &Lab, client: IpAddr) -> Result<()> {
 
 /// Sends a few queries. A whole round would wait for each of its retries to time out.
 fn query_in_vain(prober: &Prober) -> Result<Log> {
-    const INTERVAL: Duration = Duration::from_millis(100);
-
-    // On a busy machine, the watch may be stopped before its thread has run.
-    loop {
-        let watch = prober.watch(INTERVAL)?;
-        sleep(INTERVAL * 10);
-
-        let log = watch.stop()?;
-        if log.queries() > 0 {
-            return Ok(log);
-        }
-    }
+    let watch = prober.watch(Duration::from_millis(100))?;
+    watch.stop_after_rounds(10)
 }
 
 fn check_routes(lab: &Lab, client: IpAddr) -> Result<()> {
