@@ -65,4 +65,4 @@ pub use servers::identity::{Server, connect_from, fetch_tcp, query_udp};
 pub use servers::real_server::{GATEWAY4, GATEWAY6, RealServer};
 pub use servers::vrrp::Vrrp;
 pub use vocabulary::{known_code, known_event_kind, known_phrase};
-pub use wait::{FatalError, poll_until};
+pub use wait::{FatalError, PATIENCE, poll_until};

@@ -15,6 +15,12 @@ const STEP: Duration = Duration::from_millis(25);
 /// because most checks spawn processes.
 const STEP_MAX: Duration = Duration::from_millis(100);
 
+/// The time within which the manual promises packet rates, and most warnings.
+const SLOWEST_REPORT: Duration = Duration::from_secs(30);
+/// The limit for a wait that asserts nothing about speed. It leaves a slow machine as much time
+/// again as the agent may take.
+pub const PATIENCE: Duration = SLOWEST_REPORT.saturating_mul(2);
+
 /// An error indicating that a condition can never become true. [`poll_until`] returns it
 /// immediately.
 #[derive(Debug)]
@@ -32,20 +38,23 @@ impl std::error::Error for FatalError {}
 /// unless its error is [`FatalError`] or a [`SafetyViolation`].
 ///
 /// # Errors
-/// Returns either of those two errors immediately. After `limit`, returns a timeout error that
-/// includes the error from the last check.
+/// Returns either of those two errors immediately. If a check that began after `limit` fails,
+/// returns a timeout error that includes the error from that check.
 pub fn poll_until(
     limit: Duration,
     mut condition: impl FnMut() -> Result<bool>,
 ) -> Result<Duration> {
     let start = Instant::now();
     loop {
+        // A slow check can end after the limit with what it has read long before.
+        let is_last_check = start.elapsed() >= limit;
+
         match condition() {
             Ok(true) => return Ok(start.elapsed()),
             Err(error) if error.is::<FatalError>() || error.is::<SafetyViolation>() => {
                 return Err(error);
             }
-            _ if start.elapsed() <= limit => {}
+            _ if !is_last_check => {}
             Ok(false) => bail!("timed out after {limit:?}"),
             Err(error) => bail!("timed out after {limit:?}; the last check failed: {error:#}"),
         }
@@ -66,6 +75,19 @@ mod tests {
         })
         .unwrap();
         assert_eq!(looks, 3);
+    }
+
+    #[test]
+    fn check_that_outlasts_the_limit_is_repeated() {
+        let limit = Duration::from_millis(500);
+        let start = Instant::now();
+
+        let slow_check = || {
+            let holds = start.elapsed() >= limit;
+            thread::sleep((limit * 2).saturating_sub(start.elapsed()));
+            Ok(holds)
+        };
+        poll_until(limit, slow_check).unwrap();
     }
 
     #[test]

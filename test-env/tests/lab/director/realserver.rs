@@ -7,11 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::network::frames::{self, Injector, mac};
 use onemac_test_env::{
-    Capture, CommandOutput, Host, Lab, Plan, addr, client_v4, client_v6, fetch_tcp, known_phrase,
-    query_udp,
+    Capture, CommandOutput, Host, Lab, PATIENCE, Plan, addr, client_v4, client_v6, fetch_tcp,
+    known_phrase, query_udp,
 };
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const SHORT: Duration = Duration::from_millis(500);
 const PORT: u16 = 8053;
 

@@ -9,12 +9,11 @@ use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames::{self, Injector, mac};
 use onemac_test_env::{
-    Capture, Frame, Host, Lab, Netns, OpenVswitch, Plan, addr, neighbour_v6, warning_says,
+    Capture, Frame, Host, Lab, Netns, OpenVswitch, PATIENCE, Plan, addr, neighbour_v6, warning_says,
 };
 use onemac_testkit::frames::{checksum, ethernet_ip, ip4};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 2, 53);
-const PATIENCE: Duration = Duration::from_secs(30);
 const IGMP: u8 = 2;
 const LOST: &str = "h2 is not receiving VIP traffic";
 

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::network::frames::{self, Injector, Mac, mac};
-use onemac_test_env::{Capture, Lab, Plan, addr, neighbour_v4, neighbour_v6};
+use onemac_test_env::{Capture, Lab, PATIENCE, Plan, addr, neighbour_v4, neighbour_v6};
 
 const REQUESTERS: u8 = 50;
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Maps each requester to the source MACs of the hosts that replied with the cluster MAC for the
 /// VIP.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames::{self, mac};
-use onemac_test_env::{BackgroundSender, Capture, Host, Lab, Plan, addr};
+use onemac_test_env::{BackgroundSender, Capture, Host, Lab, PATIENCE, Plan, addr};
 
 /// Makes a host's VIP interface send frames: its own requests, and the multicast listener reports
 /// that are sent when an interface comes up.
@@ -40,11 +40,9 @@ fn cluster_mac_stays_masked_during_start_stop_and_takeover() -> Result<()> {
         act()?;
         // Stay in each state until some frames have been sent.
         let before = chatter.sent();
-        lab.wait_until(
-            &format!("frames are sent {what}"),
-            Duration::from_secs(20),
-            || Ok(chatter.sent() > before + 20),
-        )?;
+        lab.wait_until(&format!("frames are sent {what}"), PATIENCE, || {
+            Ok(chatter.sent() > before + 20)
+        })?;
         Ok(())
     };
     for _ in 0..3 {

@@ -11,11 +11,11 @@ use onemac_test_env::clients::dns::{Prober, Watch};
 use onemac_test_env::clients::tcp::{ConnectionPool, Load};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
-    AgentOptions, ClusterConfig, Host, LAB_LEASE, Lab, Plan, ensure_on_time, owned_slices, run,
+    AgentOptions, ClusterConfig, Host, LAB_LEASE, Lab, PATIENCE, Plan, ensure_on_time,
+    owned_slices, run,
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// Longest acceptable unplanned outage. With the default timing, it covers failure detection and a
 /// host rejoining.
 const GAP: Duration = Duration::from_secs(5);

@@ -2,14 +2,11 @@
 //! on each of several misconfigured machines.
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::{Host, Lab, Plan, addr};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr};
 use serde_json::Value;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs `onemac doctor` on a host and returns its exit code and report.
 fn examine(host: &Host, arguments: &[&str]) -> Result<(i32, Value)> {
@@ -153,7 +150,7 @@ fn firewall_is_tested_for_every_port() -> Result<()> {
     };
     lab.wait_until(
         "a warning about the port that has a server",
-        3 * PATIENCE,
+        PATIENCE * 2,
         warns,
     )
     .map(drop)
@@ -179,7 +176,7 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
         "link add other type veth peer name there\naddr add {}/32 dev other",
         addr::VIP4
     ))?;
-    lab.wait_until("the agent to say it", 3 * PATIENCE, || {
+    lab.wait_until("the agent to say it", PATIENCE * 2, || {
         let warnings = lab.host(1).status()?["warnings"].to_string();
         for words in [
             "drops every client of dns",

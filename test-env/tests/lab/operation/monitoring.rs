@@ -9,10 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, Netns, Plan, addr, has_warning, run};
+use onemac_test_env::{Host, Lab, Netns, PATIENCE, Plan, addr, has_warning, run};
 use serde_json::Value;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Starts a lab with additional lines in its configuration. `DIR` in those lines is replaced with
 /// the lab's directory.
@@ -279,7 +277,7 @@ fn http_clients_do_not_delay_lease_renewal() -> Result<()> {
     let from = renewals(&before)?;
     lab.wait_until(
         "a hundred renewals beside hanging readers",
-        PATIENCE * 2,
+        PATIENCE,
         || Ok(renewals(&here.status()?)? > from + 100),
     )?;
     drop(hanging);

@@ -2,15 +2,14 @@
 //! right code and leave no partial setup behind.
 
 use std::os::unix::fs::chown;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::inventory::without_transient_chains;
-use onemac_test_env::{Host, Lab, Plan, Snapshot, addr, binary, known_phrase, owned_slices};
+use onemac_test_env::{
+    Host, Lab, PATIENCE, Plan, Snapshot, addr, binary, known_phrase, owned_slices,
+};
 use serde_json::Value;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Fails if the host has any trace of an agent, or any other change.
 fn ensure_untouched(host: &Host, before: &Snapshot) -> Result<()> {

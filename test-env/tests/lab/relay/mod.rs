@@ -22,10 +22,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::clients::tcp::ConnectionPool;
-use onemac_test_env::{Host, Lab, Plan, addr};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr};
 
 const EVERY: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(40);
 const VIPS: [IpAddr; 2] = [IpAddr::V4(addr::VIP4), IpAddr::V6(addr::VIP6)];
 
 fn plan(hosts: u8) -> Plan {

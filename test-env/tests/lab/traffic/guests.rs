@@ -1,13 +1,11 @@
 //! Tests virtual machines and containers that run on a cluster host and use the VIPs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
-use onemac_test_env::{Host, Lab, Netns, Plan, addr};
+use onemac_test_env::{Host, Lab, Netns, PATIENCE, Plan, addr};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const GUESTS: u8 = 20;
 
 /// Creates a guest with many addresses on the hosts' subnet. The `ip` commands in `plug` create its

@@ -3,16 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::network::frames;
 use onemac_test_env::{
-    Capture, Frame, Lab, Netns, Plan, Server, addr, client_v4, client_v6, fetch_tcp, neighbour_v4,
-    neighbour_v6, ping_all, query_udp,
+    Capture, Frame, Lab, Netns, PATIENCE, Plan, Server, addr, client_v4, client_v6, fetch_tcp,
+    neighbour_v4, neighbour_v6, ping_all, query_udp,
 };
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
 
 fn vip_for(client: IpAddr) -> IpAddr {

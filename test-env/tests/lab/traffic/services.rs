@@ -10,11 +10,11 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::clients::tcp::ConnectionPool;
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, Netns, Plan, addr, client_v4, client_v6, fetch_tcp, query_udp};
+use onemac_test_env::{
+    Host, Lab, Netns, PATIENCE, Plan, addr, client_v4, client_v6, fetch_tcp, query_udp,
+};
 use serde_json::Value;
 use socket2::{Domain, Protocol, Socket, Type};
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Returns the number of slices that a host accepts, by service.
 fn owned(host: &Host) -> Result<BTreeMap<String, u64>> {

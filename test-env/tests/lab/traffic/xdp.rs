@@ -1,11 +1,9 @@
 //! Tests that with `xdp`, most packets from other hosts' clients are dropped before they reach the
 //! rules, without affecting any client.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
-use onemac_test_env::{Host, Lab, Plan};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan};
 
 /// Returns the ID of the XDP program on the service interface.
 fn program(host: &Host) -> Result<Option<u64>> {
@@ -60,11 +58,9 @@ fn check_xdp_mode(mode: &str) -> Result<()> {
         "{first:?} went with its agent"
     );
     h1.start_agent()?;
-    lab.wait_until(
-        "the next agent's program is there",
-        Duration::from_secs(30),
-        || Ok(program(h1)?.is_some_and(|now| Some(now) != first)),
-    )?;
+    lab.wait_until("the next agent's program is there", PATIENCE, || {
+        Ok(program(h1)?.is_some_and(|now| Some(now) != first))
+    })?;
     lab.wait_settled()?;
     prober.udp()?.ensure_answered_once("UDP after a restart")?;
 

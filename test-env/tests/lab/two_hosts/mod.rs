@@ -22,11 +22,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::clients::tcp::Session;
-use onemac_test_env::{Host, Lab, Plan, client_v4, client_v6, owned_slices};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, client_v4, client_v6, owned_slices};
 
 use crate::recorded::Recorded;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// The default timing, slowed down to a lease of 3 s. Use it if the number of heartbeats per lease
 /// matters.
 const SCALED_TIMING: &str = "heartbeat: 375ms, lease: 3s";

@@ -137,25 +137,26 @@ fn held_down_host_stays_active_when_its_peer_returns() -> Result<()> {
 #[ignore = "needs root"]
 fn host_on_a_lossy_link_waits_until_the_loss_has_ended() -> Result<()> {
     const REPLIES: &str = "iifname router oifname h1 arp operation reply";
+    const LOSSY_PERIOD: Duration = LEASE.saturating_mul(5);
     let lab = Lab::start(&ipv4_plan("unicast", "lease: 3s"))?;
     let lose_every_fifth = || drop_at_switch(&lab, &format!("{REPLIES} numgen inc mod 5 == 4"));
 
     with_logs(&lab, || {
         lose_every_fifth()?;
-        sleep(PATIENCE / 2);
+        sleep(LOSSY_PERIOD);
         drop_at_switch(&lab, REPLIES)?;
         wait_for_takeover(&lab)?;
 
         repair_switch(&lab)?;
         lose_every_fifth()?;
-        let end = Instant::now() + PATIENCE / 2;
+        let end = Instant::now() + LOSSY_PERIOD;
         while Instant::now() < end {
             ensure!(owned(lab.host(1)) == 0, "h1 took its clients back");
             sleep(LEASE / 3);
         }
 
         repair_switch(&lab)?;
-        lab.wait_until("h1 serves", PATIENCE * 2, || Ok(owned(lab.host(1)) == 512))?;
+        lab.wait_until("h1 serves", PATIENCE, || Ok(owned(lab.host(1)) == 512))?;
         Ok(())
     })
 }

@@ -92,7 +92,7 @@ impl Pair {
             })?;
             ensure_no_mtu_warning(lab)?;
             let (before, recovered) = (pool.connections(), Instant::now());
-            lab.wait_until("all clients get replies", PATIENCE * 2, || {
+            lab.wait_until("all clients get replies", PATIENCE, || {
                 let mut connections = pool.connections().into_iter().zip(&before);
                 Ok(connections
                     .all(|(now, before)| now.ended.is_some() || now.answered > before.sent)

@@ -1,10 +1,9 @@
 //! Tests two `onemac apply` commands that run at the same time.
 
-use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, anyhow, ensure};
-use onemac_test_env::{CommandOutput, Lab, Plan};
+use onemac_test_env::{CommandOutput, Lab, PATIENCE, Plan};
 use serde_json::json;
 
 use super::storage::{ensure_confirmed, send_command, with_weight};
@@ -48,7 +47,7 @@ fn race(lab: &Lab, other: usize, weight: u32) -> Result<()> {
 
     for host in lab.hosts() {
         ensure!(fs::read_to_string(host.config_path())? == stored);
-        lab.wait_until("nothing is staged", Duration::from_secs(30), || {
+        lab.wait_until("nothing is staged", PATIENCE, || {
             Ok(host.status()?["staged"].is_null())
         })?;
     }

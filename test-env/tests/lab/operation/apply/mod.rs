@@ -8,7 +8,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan, binary};
+use onemac_test_env::{Lab, PATIENCE, Plan, binary};
 
 #[test]
 #[ignore = "needs root"]
@@ -37,11 +37,7 @@ fn apply_is_atomic_across_hosts() -> Result<()> {
                 .is_ok_and(|status| status["hosts"][1]["weight"] == weight)
         }))
     };
-    lab.wait_until(
-        "h2 has its weight everywhere",
-        Duration::from_secs(30),
-        || weighs(3),
-    )?;
+    lab.wait_until("h2 has its weight everywhere", PATIENCE, || weighs(3))?;
     for host in lab.hosts() {
         let there = fs::read_to_string(host.config_path())?;
         let beside = fs::read_to_string(host.config_path().with_extension("yaml.former"))?;
@@ -139,18 +135,14 @@ fn returning_host_receives_missed_config() -> Result<()> {
             == 1
     );
     for host in &lab.hosts()[..2] {
-        lab.wait_until("a restart", Duration::from_secs(30), || {
+        lab.wait_until("a restart", PATIENCE, || {
             Ok(host.onemac(&["restart"])?.code == 0)
         })?;
     }
     lab.host(3).start_agent()?;
     let is_in_force =
         || Ok(lab.host(3).status()?["definition"] == lab.host(1).status()?["definition"]);
-    lab.wait_until(
-        "h3 has the definition",
-        Duration::from_secs(30),
-        is_in_force,
-    )?;
+    lab.wait_until("h3 has the definition", PATIENCE, is_in_force)?;
     lab.wait_settled()?;
     ensure!(fs::read_to_string(lab.host(3).config_path())? == config.to_string());
 
@@ -163,7 +155,7 @@ fn returning_host_receives_missed_config() -> Result<()> {
             .to_string()
             .contains("(differing keys: hosts)"))
     };
-    lab.wait_until("h3 waits", Duration::from_secs(30), waits)?;
+    lab.wait_until("h3 waits", PATIENCE, waits)?;
     std::thread::sleep(Duration::from_secs(1));
     ensure!(fs::read_to_string(lab.host(3).config_path())? == lab.config().to_string());
     Ok(())
@@ -178,9 +170,9 @@ fn apply_tells_running_new_hosts_from_absent_ones() -> Result<()> {
     lab.host(1).write_config(&alone)?;
     lab.host(1).start_agent()?;
     let serves = || Ok(lab.host(1).onemac(&["status", "--check"])?.code == 0);
-    lab.wait_until("h1 serves", Duration::from_secs(30), serves)?;
+    lab.wait_until("h1 serves", PATIENCE, serves)?;
     lab.host(2).start_agent()?;
-    lab.wait_until("h2 has started", Duration::from_secs(30), || {
+    lab.wait_until("h2 has started", PATIENCE, || {
         Ok(lab.host(2).status().is_ok())
     })?;
     let applied = lab

@@ -10,7 +10,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{CommandOutput, Host, Lab, Plan, binary, known_phrase, owned_slices};
+use onemac_test_env::{
+    CommandOutput, Host, Lab, PATIENCE, Plan, binary, known_phrase, owned_slices,
+};
 use serde_json::{Value, json};
 
 /// An XFS file system on a loop device. Unlike ext4, XFS does not flush a file when it is renamed.
@@ -186,7 +188,7 @@ fn stalled_disk_keeps_the_lease_and_leaves_the_outcome_unknown() -> Result<()> {
     // The write completes, and then the rollback that was queued behind it. A reload waits for
     // both.
     disk.run("fsfreeze --unfreeze $0")?;
-    lab.wait_until("a reload", Duration::from_secs(30), || {
+    lab.wait_until("a reload", PATIENCE, || {
         Ok(host.onemac(&["reload"])?.code == 0)
     })?;
     ensure!(

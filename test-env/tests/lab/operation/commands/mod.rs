@@ -13,10 +13,8 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, Plan, addr, known_phrase, owned_slices};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr, known_phrase, owned_slices};
 use serde_json::Value;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs a command on a host, and fails unless it exits with `code` and prints all the given
 /// strings.

@@ -180,7 +180,7 @@ fn every_host_shows_where_the_traffic_of_one_client_goes() -> Result<()> {
     };
     let _watch = prober.watch(Duration::from_millis(10))?;
     for host in lab.hosts() {
-        lab.wait_until("both rates", Duration::from_secs(60), || {
+        lab.wait_until("both rates", PATIENCE, || {
             let rates = (rate(host, busy)?, rate(host, idle)?);
             ensure!(
                 matches!(rates, (Some(10.0..150.0), Some(0.0..5.0))),

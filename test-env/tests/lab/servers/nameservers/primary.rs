@@ -7,15 +7,13 @@ use std::fs;
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::{Lab, Process, addr, poll_until, run};
+use onemac_test_env::{Lab, PATIENCE, Process, addr, poll_until, run};
 
 use super::suite;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// Number of long TXT records, each with three strings of 213 characters. Together they are almost
 /// 64 KiB, the maximum message size. BIND accepts at most 100 records per name and type, and
 /// `PowerDNS` transfers 100 records per message.

@@ -2,14 +2,11 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Process, command_with_mounts, poll_until};
+use onemac_test_env::{Host, PATIENCE, Process, command_with_mounts, poll_until};
 
 use super::page;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A nameserver implementation.
 #[derive(Debug)]

@@ -4,12 +4,11 @@ mod reduced;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames;
-use onemac_test_env::{Capture, Lab, Plan, addr, owned_slices};
+use onemac_test_env::{Capture, Lab, PATIENCE, Plan, addr, owned_slices};
 
 #[test]
 #[ignore = "needs root"]
@@ -93,23 +92,19 @@ fn follow_host_weights(link: &str) -> Result<()> {
         assert_eq!(owned_slices(&host.status()?)?, quota, "{}", host.name());
     }
     // All hosts report the same shares.
-    lab.wait_until(
-        "every host tells the same shares",
-        Duration::from_secs(20),
-        || {
-            for host in lab.hosts() {
-                let status = host.status()?;
-                let told: Vec<u64> = status["hosts"]
-                    .as_array()
-                    .context("no hosts")?
-                    .iter()
-                    .map(|host| host["slices"]["default"].as_u64().unwrap_or(0))
-                    .collect();
-                ensure!(told == [614, 410, 0], "{} tells {told:?}", host.name());
-            }
-            Ok(true)
-        },
-    )?;
+    lab.wait_until("every host tells the same shares", PATIENCE, || {
+        for host in lab.hosts() {
+            let status = host.status()?;
+            let told: Vec<u64> = status["hosts"]
+                .as_array()
+                .context("no hosts")?
+                .iter()
+                .map(|host| host["slices"]["default"].as_u64().unwrap_or(0))
+                .collect();
+            ensure!(told == [614, 410, 0], "{} tells {told:?}", host.name());
+        }
+        Ok(true)
+    })?;
     let prober = Prober::new(lab.clients(), 500, 500);
     let log = prober.udp()?;
     log.ensure_answered_once("UDP")?;
