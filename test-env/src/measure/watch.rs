@@ -29,31 +29,17 @@ pub struct ProblemCounts {
     pub slice_releases: usize,
 }
 
-// Log messages that identify each problem. The first entry is the current wording, and the second
-// is from release 0.2.0.
-const HOST_DOWN: [&str; 2] = [" is down: no heartbeat for ", " is gone: silent for "];
-const LEASE_EXPIRED: [&str; 2] = [
-    "the lease expired because",
-    "so the kernel stopped accepting",
-];
-const STALL: [&str; 2] = [
-    "the agent was stalled for ",
-    "this process did not run for ",
-];
-const NO_TRAFFIC: [&str; 2] = [
-    "VIP traffic reaches other hosts but not this one",
-    "clients do not reach this host, though",
-];
-const NO_REPLIES: [&str; 2] = [
-    "have both stopped responding",
-    "that were asked answer this host any more",
-];
+// The words that identify each problem in the log.
+const HOST_DOWN: &str = " is down: no heartbeat for ";
+const LEASE_EXPIRED: &str = "the lease expired because";
+const STALL: &str = "the agent was stalled for ";
+const NO_TRAFFIC: &str = "VIP traffic reaches other hosts but not this one";
+const NO_REPLIES: &str = "have both stopped responding";
 
 impl ProblemCounts {
     /// Counts the problem that this log line reports, if any.
     pub fn record_line(&mut self, line: &str) {
-        let count =
-            |wordings: [&str; 2]| usize::from(wordings.iter().any(|words| line.contains(words)));
+        let count = |words: &str| usize::from(line.contains(words));
         self.hosts_down += count(HOST_DOWN);
         self.lease_expiries += count(LEASE_EXPIRED);
         self.stalls += count(STALL);
@@ -274,10 +260,10 @@ mod tests {
             "/../agent/src/observe/conditions/event.rs"
         );
         let text = fs::read_to_string(source).unwrap();
-        for [current, _] in [HOST_DOWN, LEASE_EXPIRED, STALL, NO_TRAFFIC, NO_REPLIES] {
+        for words in [HOST_DOWN, LEASE_EXPIRED, STALL, NO_TRAFFIC, NO_REPLIES] {
             assert!(
-                text.contains(current),
-                "{source} no longer contains {current:?}"
+                text.contains(words),
+                "{source} no longer contains {words:?}"
             );
         }
     }
