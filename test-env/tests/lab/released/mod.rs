@@ -1,53 +1,42 @@
-//! Tests the compatibility contract: the commands, flags, JSON keys, metrics and recordings of
-//! every release must still work.
+//! Tests the compatibility contract: the commands, flags, JSON keys and metrics of the last release
+//! must still exist, and the recordings of every release must still open.
 //!
-//! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324,
-//! 0.2.0 by 103584ba, 0.3.0 by 9df27780, 0.4.0 by 1733909d, 0.5.0 by ddc7aaa8, 0.6.0 by f1b84ae3,
-//! 0.7.0 by a9232a31, 0.8.0 by bd74f4fe, 0.9.0 by fc2bd24e and 0.10.0 by ec7e0ce8. For a new
-//! release, add it to [`RELEASES`], create its directory, update `test-env/release-tests/released.txt`, and run
-//! `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then delete any keys
-//! that do not appear in every run.
-//!
-//! `replayed.txt` lists the changes to the kernel that a recording replays to. For the releases
-//! before 0.6.0, that release has written it.
+//! The last release's binary wrote `commands.txt` and `keys.txt`, and each release's binary wrote
+//! the recording in its directory. For a new release, add it to [`RELEASES`] and run
+//! `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then delete any new
+//! keys that do not appear in every run.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, binary};
+use onemac_test_env::{AgentOptions, Host, Lab, PATIENCE, Plan, binary};
 use serde_json::Value;
 
-const RELEASES: [&str; 10] = [
+const RELEASES: [&str; 11] = [
     "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0",
+    "0.11.0",
 ];
 
 /// One line for each command, flag, key or metric.
 type Contract = BTreeSet<String>;
 
-fn snapshot(release: &str, name: &str) -> PathBuf {
+fn snapshot(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/lab/released")
-        .join(release)
         .join(name)
 }
 
-/// Returns the file to write, if this run takes a snapshot.
-fn snapshot_to_write(name: &str) -> Option<PathBuf> {
-    std::env::var("ONEMAC_WRITE_CONTRACT")
-        .ok()
-        .map(|release| snapshot(&release, name))
+/// Returns the version of the binary, if this run takes its snapshot.
+fn release_to_write() -> Option<String> {
+    std::env::var("ONEMAC_WRITE_CONTRACT").ok()
 }
 
-/// Fails unless `found` includes the snapshot of every release.
+/// Fails unless `found` includes the snapshot. A new snapshot replaces it only after that check,
+/// so the newest includes all earlier ones.
 fn check_contract(name: &str, found: &Contract) -> Result<()> {
-    if let Some(file) = snapshot_to_write(name) {
-        let text: String = found.iter().map(|line| format!("{line}\n")).collect();
-        fs::write(&file, text).with_context(|| format!("could not write {}", file.display()))?;
-    }
     // A field that had a value in the snapshot may currently be null.
     let is_null = |line: &str| {
         let typed = |path: &str| {
@@ -58,18 +47,26 @@ fn check_contract(name: &str, found: &Contract) -> Result<()> {
         line.split_once(": ")
             .is_some_and(|(path, _)| found.contains(path) && !typed(path))
     };
-    for release in RELEASES {
-        let file = snapshot(release, name);
-        let text = fs::read_to_string(&file)?;
-        ensure!(text.lines().count() > 20, "{} is truncated", file.display());
-        let missing: Vec<&str> = text
-            .lines()
-            .filter(|line| !found.contains(*line) && !is_null(line))
-            .collect();
-        ensure!(
-            missing.is_empty(),
-            "these were part of release {release}, and are missing now: {missing:#?}"
-        );
+
+    let file = snapshot(name);
+    let text = fs::read_to_string(&file)?;
+    ensure!(text.lines().count() > 20, "{} is truncated", file.display());
+
+    let missing: Vec<&str> = text
+        .lines()
+        .filter(|line| !found.contains(*line) && !is_null(line))
+        .collect();
+    ensure!(
+        missing.is_empty(),
+        "these were part of the last release, and are missing now: {missing:#?}"
+    );
+
+    if release_to_write().is_some() {
+        let mut lines: BTreeSet<&str> = text.lines().collect();
+        lines.extend(found.iter().map(String::as_str));
+
+        let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
+        fs::write(&file, text).with_context(|| format!("could not write {}", file.display()))?;
     }
     Ok(())
 }
@@ -212,21 +209,17 @@ fn json_keys_and_metrics_still_exist() -> Result<()> {
     let lab = lab()?;
     lab.start_agents()?;
     let host = lab.host(1);
-    lab.wait_until(
-        "the hosts serve, and a check has failed",
-        Duration::from_secs(60),
-        || {
-            let status = host.status()?;
-            let serves = status["services"]
-                .as_array()
-                .is_some_and(|all| all.iter().any(|service| service["owned"] != 0));
-            let failed = status["counters"]["checks"]["dns"]["failed"].as_u64() > Some(0);
-            Ok(serves && failed && status["view"]["agreed"] == true)
-        },
-    )?;
+    lab.wait_until("the hosts serve, and a check has failed", PATIENCE, || {
+        let status = host.status()?;
+        let serves = status["services"]
+            .as_array()
+            .is_some_and(|all| all.iter().any(|service| service["owned"] != 0));
+        let failed = status["counters"]["checks"]["dns"]["failed"].as_u64() > Some(0);
+        Ok(serves && failed && status["view"]["agreed"] == true)
+    })?;
     // Some keys, such as rates, appear only after a while.
     let mut found = Contract::new();
-    lab.wait_until("every key of the contract", Duration::from_secs(30), || {
+    lab.wait_until("every key of the contract", PATIENCE, || {
         collect_keys(host, &mut found)?;
         check_contract("keys.txt", &found).map(|()| true)
     })
@@ -274,61 +267,67 @@ fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
     Ok(())
 }
 
-/// Name of the file with a three-second recording, in which a host joins a cluster and serves
-/// alongside another host.
-const RECORDING: &str = "recording";
-const REPLAYED: &str = "replayed.txt";
+/// Records a host that joins a cluster and serves alongside another host.
+fn record(file: &Path) -> Result<()> {
+    fs::create_dir_all(file.parent().context("no directory")?)?;
+    // The agent would append to an existing file.
+    fs::write(file, "")?;
+
+    let lab = Lab::build(&Plan::hosts(2))?;
+    lab.host(2).start_agent()?;
+    lab.host(1).start_agent_with(AgentOptions {
+        arguments: vec!["--record".into(), file.into()],
+        ..AgentOptions::default()
+    })?;
+    lab.wait_settled()?;
+    lab.host(1).stop_agent().map(drop)
+}
+
+/// Counts the entries of a recording without the agent's reader. Each begins with its length.
+fn count_entries(mut recording: &[u8]) -> Result<usize> {
+    let mut entries = 0;
+    while let Some((length, rest)) = recording.split_first_chunk() {
+        let length = usize::try_from(u32::from_le_bytes(*length))?;
+        recording = rest.get(length..).context("an entry is truncated")?;
+        entries += 1;
+    }
+    Ok(entries)
+}
+
+/// Counts the lines of `onemac replay` that begin with a time, which are those of the entries.
+fn count_printed_entries(replay: &str) -> usize {
+    let times = replay.lines().filter_map(|line| line.split_once(" s  "));
+    times
+        .filter(|(seconds, _)| seconds.trim().parse::<f64>().is_ok())
+        .count()
+}
 
 #[test]
 #[ignore = "needs root"]
-fn recordings_still_replay() -> Result<()> {
-    if let Some(file) = snapshot_to_write(RECORDING) {
-        let lab = Lab::build(&Plan::hosts(2))?;
-        let _ = fs::remove_file(&file);
-        let arguments = vec!["--record".into(), file.into_os_string()];
-        lab.host(2).start_agent()?;
-        lab.host(1)
-            .start_agent_with(onemac_test_env::AgentOptions {
-                arguments,
-                ..Default::default()
-            })?;
-        lab.wait_settled()?;
-        lab.host(1).stop_agent()?;
+fn recordings_of_every_release_print_all_entries() -> Result<()> {
+    let recording_of = |release: &str| snapshot(release).join("recording");
+    if let Some(release) = release_to_write() {
+        record(&recording_of(&release))?;
     }
+
     for release in RELEASES {
+        let file = recording_of(release);
         let output = Command::new(binary()?)
-            .arg("replay")
-            .arg(snapshot(release, RECORDING))
+            .args(["replay", "--all"])
+            .arg(&file)
             .output()?;
-        let text = String::from_utf8(output.stdout)?;
         ensure!(
             output.status.success(),
             "{release}: {}",
             String::from_utf8_lossy(&output.stderr)
         );
+
+        let text = String::from_utf8(output.stdout)?;
         ensure!(text.contains("host h1 of cluster lab"), "{release}: {text}");
 
-        let changes = kernel_changes(&text);
-        let pinned = snapshot(release, REPLAYED);
-        if snapshot_to_write(REPLAYED).as_ref() == Some(&pinned) {
-            fs::write(&pinned, &changes)?;
-        }
-        ensure!(!changes.is_empty(), "{release}: {text}");
-        assert_eq!(changes, fs::read_to_string(pinned)?, "{release}");
+        let entries = count_entries(&fs::read(&file)?)?;
+        ensure!(entries > 20, "{} is truncated", file.display());
+        assert_eq!(count_printed_entries(&text), entries, "{release}: {text}");
     }
     Ok(())
-}
-
-/// Returns the changes to the kernel in the output of `onemac replay`, each with its time.
-fn kernel_changes(replay: &str) -> String {
-    let mut changes = String::new();
-    let mut time = "";
-    for line in replay.lines().map(str::trim) {
-        if let Some(change) = line.strip_prefix("-> kernel, ") {
-            changes += &format!("{time} {change}\n");
-        } else if let Some((seconds, _)) = line.split_once(" s  ") {
-            time = seconds;
-        }
-    }
-    changes
 }
