@@ -197,8 +197,8 @@ impl Sender {
             })
     }
 
-    /// A server that waits for a CPU drops queries. If that hits a client's last one, the log would
-    /// end as if the client had never recovered.
+    /// A busy machine can drop a query. If that is a client's last one, the log would end as if the
+    /// client had never recovered.
     fn repeat_lost_last_queries(&mut self) -> Result<()> {
         for _ in 0..TRIES {
             for client in 0..self.clients {

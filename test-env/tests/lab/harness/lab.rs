@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use nix::sys::signal::Signal;
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::{RETRY_LOG, retry_on_disturbance};
 use onemac_test_env::network::frames::{Injector, arp_request, mac};
@@ -274,26 +273,27 @@ fn stall() -> Result<()> {
     .map(drop)
 }
 
-/// The server's socket overflows meanwhile, as it does on a machine that has no CPU time for it.
 #[test]
 #[ignore = "needs root"]
-fn watch_outlasts_a_stall_of_the_server() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(1))?;
-    let host = lab.host(1);
-    let watch = Prober::new(lab.clients(), 100, 100).watch(INTERVAL)?;
+fn watch_goes_on_until_every_client_is_served() -> Result<()> {
+    const FIREWALL: &str =
+        "table inet test { chain in { type filter hook input priority 0; udp dport 53 drop; }; }";
 
-    let stalled = Instant::now();
-    host.signal_nameserver(Signal::SIGSTOP)?;
+    let lab = Lab::start(&Plan::hosts(1))?;
+    let netns = lab.host(1).netns();
+    netns.run("nft", &[FIREWALL])?;
+    let blocked = Instant::now();
+
+    let watch = Prober::new(lab.clients(), 20, 20).watch(INTERVAL)?;
     let log = thread::scope(|scope| {
         let stopping = scope.spawn(|| watch.stop_when_served());
-        thread::sleep(LAB_LEASE / 3);
-        host.signal_nameserver(Signal::SIGCONT)?;
+        thread::sleep(LAB_LEASE / 4);
+        netns.run("nft", &["delete table inet test"])?;
         stopping.join().expect("the watch has panicked")
     })?;
 
-    ensure!(
-        log.recovery_time(stalled).is_some(),
-        "the log ends too early"
-    );
+    ensure!(log.all_served_since(blocked), "{:?}", log.unserved());
+    log.recovery_time(blocked)
+        .context("the log ends with lost queries")?;
     Ok(())
 }
