@@ -2,9 +2,9 @@
  * A model of the limited promise in agent/core/src/node/promise.rs, which a host makes while another one is absent.
  * Run it with test-env/model-check.
  *
- * The absent host has said goodbye. It may start at any time, with this release or with one that ignores limited promises, and may
- * then fail or say goodbye again. The member promises whenever it likes, and may also leave the view and rejoin. Reports are lost and
- * delayed, and hosts stall, as in promise.pml. The other members are left out, because they may be cut off from the absent host.
+ * The absent host has said goodbye. It may start at any time, and may then fail or say goodbye again. The member promises whenever it
+ * likes, and may also leave the view and rejoin. Reports are lost and delayed, and hosts stall, as in promise.pml. The other members are
+ * left out, because they may be cut off from the absent host.
  *
  * The check: the returned host has no lease while the member serves without it, unless it has heard nothing for half a lease.
  */
@@ -12,7 +12,7 @@
 #ifndef WITHOUT /* One part of the rule to leave out. The check must then fail. */
 #define WITHOUT NOTHING
 #endif
-mtype = { NOTHING, OWN_FLAG, RECENT_ACKNOWLEDGEMENT, LISTENING };
+mtype = { NOTHING, RECENT_ACKNOWLEDGEMENT, LISTENING };
 #define with(part) (WITHOUT != part)
 
 /* Times in ticks. The clocks do not drift, so an expiry needs no margin. */
@@ -35,7 +35,7 @@ mtype = { NOTHING, OWN_FLAG, RECENT_ACKNOWLEDGEMENT, LISTENING };
 byte to_host[EXPIRY], basis_in[EXPIRY], to_member[EXPIRY];
 
 /* The host that was absent. */
-bool is_running, is_old_release, relies, has_withdrawal, is_partitioned;
+bool is_running, relies, has_withdrawal, is_partitioned;
 byte lease, basis = LEASE, host_silence = SILENCE;
 /* The member. Its notice is also its listening period. */
 bool is_out, has_goodbye = true, serves_alone = true;
@@ -44,7 +44,7 @@ byte i, age;
 
 /* A new incarnation is not acknowledged by anything that the member has sent. A lost goodbye is a stall that never ends. */
 inline say_goodbye() {
-    is_running = false; is_old_release = false; relies = false; has_withdrawal = false; is_partitioned = false;
+    is_running = false; relies = false; has_withdrawal = false; is_partitioned = false;
     lease = 0; basis = LEASE; host_silence = SILENCE;
     has_goodbye = true; heard = LEASE; member_silence = EXPIRY;
     for (i : 0 .. EXPIRY - 1) { to_member[i] = NONE; when(to_host[i] != NONE, basis_in[i] = LEASE) }
@@ -56,8 +56,7 @@ inline host_step() {
     if
     :: age < EXPIRY && to_host[age] != NONE ->
         basis = basis_in[age]; has_withdrawal = to_host[age] == WITHDRAWAL; host_silence = 0;
-        relies = to_host[age] == FULL || to_host[age] == LIMITED &&
-            (is_old_release -> !with(OWN_FLAG) : basis < LEASE || !with(RECENT_ACKNOWLEDGEMENT));
+        relies = to_host[age] == FULL || to_host[age] == LIMITED && (basis < LEASE || !with(RECENT_ACKNOWLEDGEMENT));
         for (i : age .. EXPIRY - 1) { to_host[i] = NONE; basis_in[i] = 0 }
     :: else
     fi;
@@ -111,7 +110,6 @@ active proctype cluster() {
         d_step { tick(); i = 0 };
         if
         :: !is_running -> is_running = true
-        :: !is_running -> is_running = true; is_old_release = true
         :: is_running -> say_goodbye()
         :: true
         fi;

@@ -25,17 +25,18 @@
 extern crate alloc;
 
 pub mod attempt;
-pub mod compat;
 pub mod connection_lists;
 pub mod delivery;
 mod eligibility;
 pub mod generation;
 pub mod grade;
 pub mod health;
+pub mod layout;
 pub mod load;
 pub mod node;
 pub mod ownership;
 pub mod probe_results;
+pub mod recording;
 pub mod report;
 pub mod service;
 pub mod slice_states;

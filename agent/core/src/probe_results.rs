@@ -57,7 +57,7 @@ impl ProbeResults {
 }
 
 /// What a host knows about its default router of one IP version. It is shown to operators, and never
-/// changes who serves. It is sent to peers, so only append variants.
+/// changes who serves. It is sent to peers, which would refuse a report with a new variant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DefaultRouter {
     /// There is nothing to report.

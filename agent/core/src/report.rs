@@ -10,7 +10,6 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::compat::OLDEST_PROTOCOL;
 use crate::delivery::{Delivery, PerVersion};
 use crate::generation::Generation;
 use crate::grade::Grade;
@@ -51,8 +50,6 @@ pub enum ServingRole {
 }
 
 /// The hosts to which a report promises not to take over.
-///
-/// Before protocol 12 this was a boolean, whose encoding the first two variants share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Promised {
     /// The report makes no promise.
@@ -216,6 +213,10 @@ impl Report {
 /// The protocol version that this binary implements.
 pub const PROTOCOL_VERSION: u8 = 15;
 
+/// The protocol version of the previous release. A peer with an older one is treated like a host
+/// with an older wire format, so the core never gets its reports.
+pub const PREVIOUS_PROTOCOL: u8 = 15;
+
 /// A fault that affects clients. Only operators see it, so the core does not decode it. Each is
 /// encoded separately, so that one from a later release does not hide the others.
 pub type EncodedFault = Vec<u8>;
@@ -224,7 +225,7 @@ pub type EncodedFault = Vec<u8>;
 /// and is passed in only when it does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
-    /// The host's protocol version, which determines its [capabilities](crate::compat::Capability).
+    /// The host's protocol version.
     pub protocol: u8,
     /// A short digest of each key in the host's active config.
     pub config_keys: Vec<u32>,
@@ -237,20 +238,20 @@ pub struct Details {
     /// The faults that affect the host's clients.
     pub faults: Vec<EncodedFault>,
     /// The load on the host's services, and the shares that it asks for.
-    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    #[serde(default, deserialize_with = "crate::recording::appended")]
     pub loads: Loads,
     /// How slow the host's overloaded servers are.
-    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    #[serde(default, deserialize_with = "crate::recording::appended")]
     pub retry_times: RetryTimes,
     /// Whether the host has a working default router.
-    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    #[serde(default, deserialize_with = "crate::recording::appended")]
     pub default_routers: PerVersion<DefaultRouter>,
 }
 
 impl Details {
-    /// What is assumed of a host that has sent no details. It has no capabilities.
+    /// What is assumed of a host that has not been heard yet.
     pub const UNKNOWN: Details = Details {
-        protocol: OLDEST_PROTOCOL,
+        protocol: 0,
         config_keys: Vec::new(),
         generation: None,
         probe_results: ProbeResults::empty(),

@@ -1,9 +1,17 @@
 //! The reason why a service or a real server is considered unhealthy.
 
+use alloc::format;
 use alloc::string::String;
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
+
+// These strings stand for the reasons in reports, recordings and JSON. Hosts compare them, so they
+// cannot be reworded.
+const PENDING: &str = "its check has no result yet";
+const FLAPPING: &str = "it answers again, but fails often: held out for a while";
+const PREEMPT_DELAY: &str = "it is well, and waits for `preempt_delay`";
+const STANDBY_PREFIX: &str = "standby: ";
 
 /// Why a service or a real server gets no clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +39,46 @@ impl Unhealthy {
     /// Returns whether this state indicates a problem. The other states occur in a healthy cluster.
     pub fn is_fault(&self) -> bool {
         matches!(self, Self::Flapping | Self::Failed(_))
+    }
+
+    /// Decodes a reason. Any string without a special meaning is the error of a health check.
+    pub fn decode(reason: &str) -> Self {
+        match (reason, reason.strip_prefix(STANDBY_PREFIX)) {
+            (PENDING, _) => Self::Pending,
+            (PREEMPT_DELAY, _) => Self::PreemptDelay,
+            (FLAPPING, _) => Self::Flapping,
+            (_, Some(error)) => Self::Standby(error.into()),
+            (error, None) => Self::Failed(error.into()),
+        }
+    }
+
+    /// Returns the string that stands for this reason.
+    pub fn encode(self) -> String {
+        match self {
+            Self::Pending => PENDING.into(),
+            Self::PreemptDelay => PREEMPT_DELAY.into(),
+            Self::Flapping => FLAPPING.into(),
+            Self::Standby(error) => format!("{STANDBY_PREFIX}{error}"),
+            Self::Failed(error) => error,
+        }
+    }
+}
+
+impl From<String> for Unhealthy {
+    fn from(reason: String) -> Self {
+        Self::decode(&reason)
+    }
+}
+
+impl From<&str> for Unhealthy {
+    fn from(reason: &str) -> Self {
+        Self::decode(reason)
+    }
+}
+
+impl From<Unhealthy> for String {
+    fn from(reason: Unhealthy) -> Self {
+        reason.encode()
     }
 }
 

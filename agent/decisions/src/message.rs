@@ -7,8 +7,8 @@ use onemac_core::report::{ReceivedReport, ServingRole, Stamp};
 /// hosts with different versions never serve at the same time.
 ///
 /// Hosts with this version skip extensions that were added later, up to
-/// [`onemac_core::report::PROTOCOL_VERSION`] (see [`onemac_core::compat::layout`]), so they can
-/// serve alongside each other.
+/// [`onemac_core::report::PROTOCOL_VERSION`] (see [`onemac_core::layout`]), so two consecutive
+/// releases can serve alongside each other.
 pub const VERSION: u8 = 7;
 
 /// Maximum size of a message body, in bytes. This exceeds the largest report for the largest
@@ -28,7 +28,8 @@ pub const MAX_PAYLOAD_LEN: usize = 1280 - 40 - 8 - AUTH_HEADER_LEN;
 pub enum Message {
     /// A report.
     Report(ReceivedReport),
-    /// A report in a different protocol version, of which only the header can be parsed.
+    /// A report in another wire format, or with a protocol older than that of the previous release.
+    /// Only its header counts.
     OtherVersion {
         /// Sender of the report.
         host: String,

@@ -103,16 +103,11 @@ fn expected_slices(world: &World) -> Rc<[Mask]> {
 /// Returns the running hosts, without any drains or weights that the operator has set.
 fn expected_members(world: &World) -> BTreeMap<String, Member> {
     let mut members = world.members(|_| true);
-    let all_support_last_resort = members
-        .keys()
-        .filter_map(|host| index(host))
-        .all(|host| !world.config.runs_first_release(host));
-
     for (name, member) in &mut members {
         member.weight = world.cluster.hosts[name];
         member.eligible = true;
         member.drained.clear();
-        if member.weight == 0 && all_support_last_resort {
+        if member.weight == 0 {
             member.set_last_resort();
         }
     }

@@ -1,11 +1,12 @@
 //! Keeps the [`Details`] in the peers' reports, and provides this host's.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 
 use super::Node;
 use super::loads::marks_differ;
-use crate::compat::Capability;
 use crate::report::{Details, PROTOCOL_VERSION};
+use crate::view::Member;
 
 impl Node {
     /// Returns the details for this host's reports, except the config keys and the faults, which
@@ -22,7 +23,6 @@ impl Node {
     }
 
     /// Returns the details in a peer's latest report, or empty ones if it has not been heard yet.
-    /// Only [`Self::protocol_of`] tells that from release 0.1.0.
     pub fn details_of(&self, peer: &str) -> &Details {
         static UNKNOWN: Details = Details::UNKNOWN;
         self.membership.details.get(peer).unwrap_or(&UNKNOWN)
@@ -40,11 +40,23 @@ impl Node {
         Some(self.membership.details.get(peer)?.protocol)
     }
 
-    /// Returns whether a peer is known to have a capability. This is false until its first report,
-    /// as just after this agent has restarted.
-    pub fn supports(&self, peer: &str, capability: Capability) -> bool {
-        self.protocol_of(peer)
-            .is_some_and(|protocol| capability.is_in(protocol))
+    /// Returns whether this agent has had a report from a peer, and so knows its details. Just after
+    /// a restart, that is false even for a live peer.
+    pub fn is_heard(&self, peer: &str) -> bool {
+        self.membership.details.contains_key(peer)
+    }
+
+    /// Returns whether all other members [have been heard](Self::is_heard), so that an ownership
+    /// rule may rely on their details.
+    pub fn all_heard(&self, members: &BTreeMap<String, Member>) -> bool {
+        let mut peers = members.keys().filter(|host| **host != self.me);
+        peers.all(|peer| self.is_heard(peer))
+    }
+
+    /// Returns whether a peer is known to have the current protocol version. A rule or a message
+    /// that the previous release lacks may only be used with such peers.
+    pub fn has_current_protocol(&self, peer: &str) -> bool {
+        self.details_of(peer).protocol >= PROTOCOL_VERSION
     }
 
     pub(super) fn set_details(&mut self, peer: String, details: Details) {

@@ -7,10 +7,10 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, ConntrackScan, Event, Staged};
-use crate::compat::layout::{V8Fields, V9Fields};
 use crate::delivery::Delivery;
 use crate::generation::Generation;
 use crate::grade::{Grade, ProbeState};
+use crate::layout::{V8Fields, V9Fields};
 use crate::load::ServiceLoad;
 use crate::probe_results::ProbeResults;
 use crate::report::{Claims, Details, ReceivedReport, Report, ServingRole, Stamp};
@@ -22,7 +22,7 @@ use crate::unhealthy::Unhealthy;
 /// the end.
 ///
 /// The retired variants only keep their positions. The core ignores them, and
-/// [`crate::compat::recording`] converts those that matter.
+/// [`crate::recording`] converts those that matter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// Time has passed.
@@ -209,7 +209,7 @@ pub enum Input {
         service: String,
     },
     /// A switch of configs has left this host with [holds](super::Node::has_obsolete_holds) that
-    /// no longer apply. Recordings of earlier releases lack this input, and keep those holds.
+    /// no longer apply.
     DropObsoleteHolds,
 }
 

@@ -251,8 +251,7 @@ impl Node {
         self.timing.expiry() + self.timing.heartbeat * 2
     }
 
-    /// Returns how long this host actually gives notice, which is longer than peers may rely on,
-    /// because release 0.2.0 does not.
+    /// Returns how long this host actually gives notice, which is longer than peers rely on.
     ///
     /// Our earlier reports may take up to one expiry period to arrive. A peer that receives only
     /// those must then have heard nothing for the silence threshold by the time we take over.

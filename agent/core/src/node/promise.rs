@@ -20,7 +20,6 @@ use serde::Serialize;
 
 use super::membership::Peer;
 use super::{Broken, LARGE_CLUSTER, Node, Partition};
-use crate::compat::Capability;
 use crate::report::Promised;
 use crate::time::Time;
 
@@ -176,13 +175,13 @@ impl Node {
         self.other_hosts().any(|host| !self.is_peer_alive(host))
     }
 
-    /// An older peer would ignore the promise and lose its lease. An unlisted host is acknowledged
+    /// The promise covers only the peers that this agent has heard. An unlisted host is acknowledged
     /// too, but the promise does not protect it.
     fn may_limit_promise(&self) -> bool {
         let mut peers = self.membership.live_peers();
         self.knows_limited_promises()
             && self.membership.unlisted_hosts.is_empty()
-            && peers.all(|peer| self.supports(&peer.report.host, Capability::LimitedPromise))
+            && peers.all(|peer| self.is_heard(&peer.report.host))
     }
 
     fn knows_limited_promises(&self) -> bool {
@@ -214,8 +213,7 @@ mod tests {
     use crate::node::testing::{NOW, host, ms, peer, report};
     use crate::node::{Input, Phase};
 
-    /// An agent that resumed from a checkpoint, perhaps of an earlier release, would not know of
-    /// the promise.
+    /// An agent that resumed from a checkpoint would not know of the promise.
     #[test]
     fn there_is_no_checkpoint_until_the_withdrawal_is_acknowledged() {
         let mut node = host(&["a"]);
@@ -271,9 +269,9 @@ mod tests {
     }
 
     #[test]
-    fn older_peer_gets_no_limited_promise() {
+    fn peer_that_is_not_heard_yet_gets_no_limited_promise() {
         let mut node = host(&["a", "c"]);
-        node.membership.details.get_mut("a").unwrap().protocol = 11;
+        node.membership.details.remove("a");
         assert!(node.clone().try_to_promise(NOW));
         peer(&mut node, "c").alive = false;
         assert!(!node.try_to_promise(NOW));

@@ -18,12 +18,9 @@ use std::mem::take;
 use std::ops::Deref;
 use std::time::Duration;
 
-use onemac_core::compat::Capability;
 use onemac_core::grade::ProbeState;
 use onemac_core::node::{Action, Event, Input, LARGE_CLUSTER, Node, Sources};
-use onemac_core::report::{
-    Details, EncodedFault, HostState, PROTOCOL_VERSION, Report, ServingRole,
-};
+use onemac_core::report::{Details, EncodedFault, HostState, Report, ServingRole};
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
@@ -38,7 +35,7 @@ use crate::delivery::{DeliveryMonitor, ProbeConfig};
 use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
 use crate::health::{HealthTracker, expected_checks};
-use crate::message::{Message, VERSION};
+use crate::message::Message;
 use crate::overload::Overloads;
 use crate::reachability::Reachability;
 use crate::refusal::CommandResult;
@@ -156,9 +153,6 @@ pub struct Agent {
     other_secret_due: Time,
     /// The core's inputs since the last [`Self::take_recording`], if recording is enabled.
     record: Option<Vec<(Time, Input)>>,
-    /// The protocol version, which is lower than [`PROTOCOL_VERSION`] only if the simulator
-    /// emulates an earlier release.
-    protocol: u8,
     defect: Option<Defect>,
 }
 
@@ -204,7 +198,6 @@ impl Agent {
             ignored_due: Time::default(),
             other_secret_due: Time::default(),
             record: None,
-            protocol: PROTOCOL_VERSION,
             defect: None,
         }
     }
@@ -212,7 +205,7 @@ impl Agent {
     /// Makes the agent exchange only the report fields of an earlier protocol version.
     #[cfg(feature = "mutations")]
     pub fn emulate_protocol(&mut self, protocol: u8) {
-        self.protocol = protocol;
+        self.exchange.set_protocol(protocol);
     }
 
     /// Makes the agent send and accept another version of the message format.
@@ -348,7 +341,7 @@ impl Agent {
             if let Some(details) = received.details
                 && (is_member || self.is_same_cluster(&details))
             {
-                let details = Box::new(self.limit_to_emulated_release(details));
+                let details = Box::new(details);
                 self.handle(
                     now,
                     Input::Details {
@@ -359,8 +352,8 @@ impl Agent {
             }
 
             // A host that no local config lists may have a newer config, so it is ignored only if
-            // its release cannot take part while unlisted.
-            if !is_member && !self.supports(host, Capability::UnlistedHosts) {
+            // its details are unreadable or are those of another cluster.
+            if !is_member && !self.is_heard(host) {
                 self.report_ignored_host(now, host);
                 continue;
             }
@@ -613,15 +606,6 @@ impl Agent {
         };
         // The text of the faults is only for recordings.
         details.probe_results.faults.clear();
-        self.limit_to_emulated_release(details)
-    }
-
-    /// Removes what the emulated release would not send or understand.
-    fn limit_to_emulated_release(&self, details: Details) -> Details {
-        match self.protocol {
-            PROTOCOL_VERSION => details,
-            VERSION => Details::UNKNOWN,
-            protocol => details.limited_to(protocol),
-        }
+        details
     }
 }

@@ -114,7 +114,7 @@ mod tests {
         );
         assert!(
             differing_keys(&ours, &[]).is_empty(),
-            "a host of protocol 7 does not tell"
+            "the keys of a host that has not been heard yet are unknown"
         );
         let own = of(
             one,

@@ -45,7 +45,6 @@ const HAS_PROMISED: u8 = 1 << 3;
 const CANDIDATE: u8 = 1 << 4;
 const HAS_VIEW: u8 = 1 << 5;
 const OTHER_VIEW: u8 = 1 << 6;
-/// Hosts before protocol 12 ignore this flag, and so never rely on such a promise.
 const HAS_LIMITED_PROMISE: u8 = 1 << 7;
 
 /// A report body in its wire format.
@@ -87,7 +86,7 @@ impl Body {
         let mut report = report.clone();
         report.stamp.seq = 0;
         if report.has_promised == Promised::RecentPeers {
-            // Older hosts could not decode this value. Every heartbeat overrides it anyway.
+            // Only heartbeats carry this value, and each of them overrides the body's.
             report.has_promised = Promised::Nobody;
         }
         let heard = take(&mut report.heard);
@@ -390,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_hosts_read_a_limited_promise_as_none() {
+    fn only_heartbeats_carry_a_limited_promise() {
         let plain = Report::default();
         let limited = Report {
             has_promised: Promised::RecentPeers,

@@ -25,7 +25,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_core::node::{LARGE_CLUSTER, Recipients};
-use onemac_core::report::{Details, HostState, Report, Stamp};
+use onemac_core::report::{
+    Details, HostState, PREVIOUS_PROTOCOL, PROTOCOL_VERSION, ReceivedReport, Report, Stamp,
+};
 use onemac_core::time::{Time, Timing};
 
 pub use self::body::RunId;
@@ -127,8 +129,11 @@ enum FrameDelivery {
 
 /// State of all messages sent and received by this host.
 pub struct Exchange {
-    /// The protocol version of this host's messages.
+    /// The wire format of this host's messages.
     version: u8,
+    /// The protocol version, which is lower than [`PROTOCOL_VERSION`] only if the simulator
+    /// emulates an earlier release.
+    protocol: u8,
     me: String,
     /// The hash of `me` that identifies this host in the lists of missing messages.
     tag: u16,
@@ -169,6 +174,7 @@ impl Exchange {
     pub fn new(me: &str, run: RunId, timing: Timing, now: Time) -> Self {
         Exchange {
             version: VERSION,
+            protocol: PROTOCOL_VERSION,
             me: me.into(),
             tag: tag(me),
             run,
@@ -189,10 +195,24 @@ impl Exchange {
         }
     }
 
-    /// Overrides the protocol version, to emulate a binary from another release.
+    /// Overrides the wire format, to emulate a binary from another release.
     #[cfg(feature = "mutations")]
     pub fn set_version(&mut self, version: u8) {
         self.version = version;
+    }
+
+    /// Overrides the protocol version, to emulate a binary from an earlier release.
+    #[cfg(any(test, feature = "mutations"))]
+    pub fn set_protocol(&mut self, protocol: u8) {
+        self.protocol = protocol;
+    }
+
+    /// Removes what an emulated release would not send or understand.
+    fn limit_to_own_protocol(&self, mut details: Details) -> Details {
+        if self.protocol < PROTOCOL_VERSION {
+            details.protocol = details.protocol.min(self.protocol);
+        }
+        details
     }
 
     /// Sets the other hosts and the timing.
@@ -346,7 +366,7 @@ impl Exchange {
     fn update_body(&mut self, report: &Report, details: &Details) -> Option<Vec<u8>> {
         let mut runs: Vec<RunId> = self.peers.values().flat_map(Peer::runs).collect();
         runs.sort_unstable();
-        let runs = extension::append(runs, details);
+        let runs = extension::append(runs, self.limit_to_own_protocol(details.clone()));
 
         if let Some(body) = &self.body
             && body.runs == runs
@@ -603,18 +623,46 @@ impl Exchange {
         unicasts.truncate(self.unicasts_left);
         self.unicasts_left -= unicasts.len();
 
-        let details = if report.is_some() {
-            self.peers.get_mut(host).and_then(Peer::take_new_details)
-        } else {
-            None
+        let received = match report {
+            Some(report) => self.admit(host, report)?,
+            None => Received {
+                incomplete_from: (is_news && via != Via::AntiEntropy).then(|| host.into()),
+                ..Received::default()
+            },
         };
-        let incomplete_from =
-            (is_news && report.is_none() && via != Via::AntiEntropy).then(|| host.into());
         Some(Received {
-            details,
-            message: report.map(Message::Report),
             unicasts,
-            incomplete_from,
+            ..received
+        })
+    }
+
+    /// Returns what the core is told about a complete and trusted report.
+    ///
+    /// A host that is older than the previous release is treated like one with an older wire format.
+    /// It still reads our reports, but finds no acknowledgement in them. To that host, this is a
+    /// one-way link failure, so its lease ends before we take over.
+    fn admit(&mut self, host: &str, report: ReceivedReport) -> Option<Received> {
+        let peer = self.peers.get_mut(host)?;
+        let oldest = PREVIOUS_PROTOCOL.min(self.protocol);
+
+        if peer.protocol().is_none_or(|protocol| protocol < oldest) {
+            let message = Message::OtherVersion {
+                host: host.into(),
+                stamp: report.stamp,
+                part: report.report.serving_role(),
+                newer: false,
+            };
+            return Some(Received {
+                message: Some(message),
+                ..Received::default()
+            });
+        }
+
+        let details = peer.take_new_details();
+        Some(Received {
+            details: details.map(|details| self.limit_to_own_protocol(details)),
+            message: Some(Message::Report(report)),
+            ..Received::default()
         })
     }
 

@@ -1,5 +1,6 @@
 //! Tracks the messages received from a peer.
 
+use std::mem::take;
 use std::time::Duration;
 
 use onemac_core::report::{Details, HostState, ReceivedReport, Stamp};
@@ -54,6 +55,8 @@ pub struct Peer {
     pub proven: bool,
     pub run: Option<RunId>,
     pub body: Option<Body>,
+    /// The details in that body, if it has readable ones.
+    details: Option<Details>,
     /// The details that were last passed to the core.
     last_details: Option<Details>,
     /// Whether a new body has arrived since then.
@@ -88,6 +91,7 @@ impl Peer {
             proven: false,
             run: None,
             body: None,
+            details: None,
             last_details: None,
             has_new_body: false,
             partial: None,
@@ -172,6 +176,7 @@ impl Peer {
         }
 
         self.run = Some(body.run);
+        self.details = extension::decode(&body.runs);
         self.body = Some(body);
         self.has_new_body = true;
     }
@@ -216,20 +221,19 @@ impl Peer {
         Some(heard)
     }
 
+    /// Returns the protocol version in the host's latest body, if that has details.
+    pub fn protocol(&self) -> Option<u8> {
+        Some(self.details.as_ref()?.protocol)
+    }
+
     /// Returns the host's details if they have changed since they were last passed to the core.
     pub fn take_new_details(&mut self) -> Option<Details> {
-        let body = self.body.as_ref()?;
-        if !self.has_new_body {
+        if !take(&mut self.has_new_body) || self.details == self.last_details {
             return None;
         }
-        self.has_new_body = false;
 
-        let details = extension::decode(&body.runs);
-        if self.last_details.as_ref() == Some(&details) {
-            return None;
-        }
-        self.last_details = Some(details.clone());
-        Some(details)
+        self.last_details.clone_from(&self.details);
+        self.details.clone()
     }
 
     /// Returns the host's latest heartbeat, optionally with its body, for relaying to a third host.

@@ -2,7 +2,7 @@
 //!
 //! Taking a busy host out of service may overload the others, so its timeouts are excused unless a
 //! trial shows that they can carry its clients. That changes the health that a host reports, not
-//! how owners follow from the reports, so it also works beside older releases.
+//! how owners follow from the reports.
 
 mod comparison;
 mod debounced;

@@ -17,7 +17,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
-use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::ownership::Table;
 use onemac_core::report::{Claims, HostState, Report};
@@ -41,8 +40,6 @@ pub struct Member {
     pub mac: Option<[u8; 6]>,
     state: HostState,
     no_delivery: bool,
-    /// Whether its release lacks [`Capability::ReceiverPerVip`].
-    has_earlier_rule: bool,
     claims: Claims,
     moving: Claims,
     relayed: BTreeMap<String, Claims>,
@@ -58,12 +55,11 @@ impl Member {
         }
     }
 
-    fn of_peer(node: &Node, report: &Report) -> Self {
+    fn of_peer(report: &Report) -> Self {
         Member {
             mac: Some(report.mac),
             state: report.state,
             no_delivery: report.no_delivery,
-            has_earlier_rule: has_earlier_rule(node, report),
             claims: report.claims.clone(),
             moving: report.moving.clone(),
             relayed: report.relayed.clone(),
@@ -71,12 +67,11 @@ impl Member {
     }
 
     /// Compares this with [`Self::of_peer`], without copying the claims.
-    fn matches_peer(&self, node: &Node, report: &Report) -> bool {
+    fn matches_peer(&self, report: &Report) -> bool {
         let Member {
             mac,
             state,
             no_delivery,
-            has_earlier_rule: had_earlier_rule,
             claims,
             moving,
             relayed,
@@ -85,7 +80,6 @@ impl Member {
         *mac == Some(report.mac)
             && *state == report.state
             && *no_delivery == report.no_delivery
-            && *had_earlier_rule == has_earlier_rule(node, report)
             && *claims == report.claims
             && *moving == report.moving
             && *relayed == report.relayed
@@ -103,22 +97,14 @@ impl Member {
             let held = names.iter().filter(|name| holds(&self.claims, name));
             held.count()
         };
-        let owns_slices = match &services.all {
-            Some(names) => count_held(names) > 0,
-            None => has_claims,
-        };
         Some(ReceiverRank {
             receives_traffic: !self.no_delivery,
             active_services: count_held(&services.single),
-            owns_slices,
+            owns_slices: count_held(&services.all) > 0,
             is_in_service: self.state == HostState::Serving,
             turn: turn.map(Reverse),
         })
     }
-}
-
-fn has_earlier_rule(node: &Node, peer: &Report) -> bool {
-    !node.supports(&peer.host, Capability::ReceiverPerVip)
 }
 
 /// Returns a peer's report, unless it is down, has left or has no MAC address.
@@ -159,7 +145,7 @@ impl Members {
     pub fn new<'a>(node: &Node, me: &str, peers: impl Iterator<Item = &'a str>) -> Self {
         let mut members = BTreeMap::new();
         for report in peers.filter_map(|name| member_report(node, name)) {
-            members.insert(report.host.clone(), Member::of_peer(node, report));
+            members.insert(report.host.clone(), Member::of_peer(report));
         }
 
         members.insert(me.to_owned(), Member::local(node));
@@ -173,7 +159,7 @@ impl Members {
         for report in peers.filter_map(|name| member_report(node, name)) {
             count += 1;
             let known = self.0.get(&report.host);
-            if !known.is_some_and(|member| member.matches_peer(node, report)) {
+            if !known.is_some_and(|member| member.matches_peer(report)) {
                 return false;
             }
         }
@@ -193,16 +179,9 @@ impl Members {
         let mut order: Vec<&String> = config.hosts.iter().map(|host| &host.name).collect();
         order.sort();
 
-        // With different rules, two hosts would both answer for a VIP, or each leave it to the other.
-        let needs_earlier_rule = self.0.values().any(|member| member.has_earlier_rule);
-
         let mut receivers = BTreeMap::new();
         for vip in vips {
-            let services = if needs_earlier_rule {
-                DecidingServices::by_earlier_rule(config, vip)
-            } else {
-                DecidingServices::of_vip(config, vip)
-            };
+            let services = DecidingServices::of_vip(config, vip);
 
             let ranked = self.0.iter().filter_map(|(name, member)| {
                 let turn = order.iter().position(|host| *host == name);

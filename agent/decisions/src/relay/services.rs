@@ -10,8 +10,8 @@ use crate::core_config::DEFAULT_SERVICE;
 pub(super) struct DecidingServices {
     /// Those with `mode: single`.
     pub single: Vec<String>,
-    /// Those of any mode, or `None` if the slices of every service count.
-    pub all: Option<Vec<String>>,
+    /// Those of any mode.
+    pub all: Vec<String>,
 }
 
 impl DecidingServices {
@@ -31,18 +31,7 @@ impl DecidingServices {
             single.retain(|name| name != DEFAULT_SERVICE);
         }
 
-        DecidingServices {
-            single,
-            all: Some(all),
-        }
-    }
-
-    /// Selects them as the releases without `Capability::ReceiverPerVip` do.
-    pub(super) fn by_earlier_rule(config: &ClusterConfig, vip: IpAddr) -> Self {
-        DecidingServices {
-            single: single_services(config, vip),
-            all: None,
-        }
+        DecidingServices { single, all }
     }
 }
 

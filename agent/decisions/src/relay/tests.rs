@@ -76,11 +76,10 @@ fn active_host_of_single_service_receives_its_vip() {
 }
 
 /// Returns the receivers if h3 serves `web` with these keys on the first VIP, and h1 is active for
-/// `default`. `earlier` is a host with the previous release.
-fn receivers_beside_default(keys: &str, more: &str, earlier: Option<&str>) -> Vec<String> {
+/// `default`.
+fn receivers_beside_default(keys: &str, more: &str) -> Vec<String> {
     let mut members = members();
     for (name, member) in &mut members.0 {
-        member.has_earlier_rule = earlier == Some(name);
         member.claims = match name.as_str() {
             "h1" => slices("default", &[0]),
             "h3" => slices("web", &[0]),
@@ -105,7 +104,7 @@ fn default_does_not_attract_a_vip_whose_ports_are_all_taken() {
             ("ports: [1-65535]", udp),
         ] {
             let keys = format!("mode: {mode}, {ports}");
-            let receivers = receivers_beside_default(&keys, more, None);
+            let receivers = receivers_beside_default(&keys, more);
             assert_eq!(receivers, ["h3", "h1"], "{keys}");
         }
     }
@@ -119,17 +118,8 @@ fn default_counts_while_it_has_a_port() {
         "ports: [1-65534], protocols: [tcp, udp]",
         "ports: [1-21, 23-65535], protocols: [tcp, udp]",
     ] {
-        let receivers = receivers_beside_default(&format!("mode: single, {ports}"), "", None);
+        let receivers = receivers_beside_default(&format!("mode: single, {ports}"), "");
         assert_eq!(receivers, ["h1", "h1"], "{ports}");
-    }
-}
-
-#[test]
-fn default_counts_beside_any_host_of_an_earlier_release() {
-    let keys = format!("mode: single, {ALL_PORTS}");
-    for host in ["h2", "h3"] {
-        let receivers = receivers_beside_default(&keys, "", Some(host));
-        assert_eq!(receivers, ["h1", "h1"], "{host}");
     }
 }
 

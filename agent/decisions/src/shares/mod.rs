@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use onemac_config::{Balance, ClusterConfig, Service};
-use onemac_core::compat::Capability;
 use onemac_core::load::Share;
 use onemac_core::node::Node;
 use onemac_core::report::HostState;
@@ -209,8 +208,7 @@ impl<'a> Facts<'a> {
     fn balance_peers(self, service: &'a str) -> Vec<Peer> {
         let hosts = self.node.eligible_hosts(service);
         let view = self.node.view();
-        let shares_apply =
-            view.is_some_and(|view| self.node.all_support(&view.members, Capability::Load));
+        let shares_apply = view.is_some_and(|view| self.node.all_heard(&view.members));
         if !shares_apply || !hosts.contains(&self.me) {
             return Vec::new();
         }

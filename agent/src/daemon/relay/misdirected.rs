@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use onemac_config::{ClusterConfig, Link};
-use onemac_core::compat::Capability;
 use onemac_core::node::Node;
 use onemac_core::report::HostState;
 use onemac_rules::MacAddr;
@@ -59,10 +58,8 @@ impl Misdirected {
         }
 
         macs.insert(MacAddr(path.mac));
-        let all_can_relay = peers
-            .iter()
-            .all(|name| node.supports(name, Capability::MisdirectedRelay));
-        if !all_can_relay {
+        let are_all_heard = peers.iter().all(|name| node.is_heard(name));
+        if !are_all_heard {
             macs.clear();
         }
 

@@ -48,7 +48,6 @@ fn is_exempt(config: &Config, plan: &[PlannedFault]) -> bool {
     let stops_a_clock = plan.iter().any(|planned| planned.fault.stops_clock());
 
     plan.is_empty()
-        || config.has_first_release()
         || config.router == Router::RateLimited
         || config.kind == RunKind::Admin
         || stops_a_clock

@@ -13,7 +13,7 @@ use onemac_core::time::Timing;
 use onemac_core::view::Cluster;
 use onemac_decisions::agent::Defect;
 
-pub use self::variants::{LAST_PROTOCOL_WITHOUT_SHARES, PREVIOUS_PROTOCOL, Releases, Variants};
+pub use self::variants::{Releases, Variants};
 use crate::clock::{SimTime, nanos};
 use crate::mask::Mask;
 use crate::relay::RelayMode;

@@ -8,7 +8,7 @@ use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_core::time::Timing;
 
-use super::variants::{PREVIOUS_PROTOCOL, Turns, Variants};
+use super::variants::{Turns, Variants};
 use super::{
     BUSY_CLIENT_INTERVAL_MS, CONNECTIONS_CLOSE_PERMILLE, Config, DRIFT_MAX_PPM, LocalFeatures,
     Router, RunKind, ServiceChange, ShareChanges,
@@ -233,13 +233,6 @@ impl Config {
 
     /// Returns the same run with `link: relay`. Its faults and operator actions stay as they are.
     pub fn in_relay_mode(mut self) -> Self {
-        // Of the earlier releases, only the previous one is simulated in relay mode.
-        let has_previous_release =
-            (0..self.hosts).any(|host| self.protocol(host) == PREVIOUS_PROTOCOL);
-        if has_previous_release {
-            self.variants.releases = Some(self.releases());
-        }
-
         let mut rng = SimRng::new(self.seed, stream::RELAY_SITE);
         self.relay = Some(RelayMode {
             has_one_ipv4_vip: rng.chance(ONE_VIP_PERMILLE),

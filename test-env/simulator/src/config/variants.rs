@@ -6,22 +6,13 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use onemac_core::compat::OLDEST_PROTOCOL;
-use onemac_core::report::PROTOCOL_VERSION;
+use onemac_core::report::{PREVIOUS_PROTOCOL, PROTOCOL_VERSION};
 
 use super::{Config, RunKind};
 use crate::fault::HostSet;
 
-/// The protocol version of release 0.5.0, which ignores shares and closed ports.
-pub const LAST_PROTOCOL_WITHOUT_SHARES: u8 = 11;
-/// The protocol version before the current one, that of 0.8.0. Later releases have the current one.
-pub const PREVIOUS_PROTOCOL: u8 = 14;
-const OLDER_PROTOCOLS: [u8; 5] = [9, 10, 11, 12, 13];
-
-// These rounds have prime lengths, so that each release meets all the other settings.
+/// The round has a prime length, so that the previous release meets all the other settings.
 const WITH_PREVIOUS_RELEASE: Turns = Turns::new(4..5, 7);
-const WITH_OLDER_RELEASE: Turns = Turns::new(13..14, 47);
-const WITH_FIRST_RELEASE: Turns = Turns::new(7..8, 101);
 
 const WITH_RESET_WAIT: Turns = Turns::new(6..8, 8);
 const WITH_SESSIONS: Turns = Turns::new(0..1, 3);
@@ -46,29 +37,14 @@ pub struct Variants {
     pub noisy_neighbour: Option<bool>,
 }
 
-/// Which hosts have an earlier protocol version, and that version. They run today's code, but
-/// exchange only the report fields of their version.
+/// Which hosts have an earlier protocol version. They run today's code, but exchange only the
+/// report fields of their version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Releases {
     /// All hosts have the current version.
     Current,
-    /// ns0, ns2 and so on.
-    EvenHosts(u8),
-    /// ns1, ns3 and so on.
-    OddHosts(u8),
-    /// The hosts in this set.
+    /// The hosts in this set have this version.
     Hosts(HostSet, u8),
-}
-
-impl Releases {
-    /// Gives the protocol to the even and the odd hosts in alternate rounds.
-    fn every_second_host(round: u64, protocol: u8) -> Self {
-        if round.is_multiple_of(2) {
-            Releases::EvenHosts(protocol)
-        } else {
-            Releases::OddHosts(protocol)
-        }
-    }
 }
 
 impl Config {
@@ -83,44 +59,22 @@ impl Config {
         if let Some(releases) = self.variants.releases {
             return releases;
         }
-        if self.relay.is_some() {
+        if !WITH_PREVIOUS_RELEASE.includes(self.seed) {
             return Releases::Current;
         }
 
-        let seed = self.seed;
-        if WITH_FIRST_RELEASE.includes(seed) && self.kind != RunKind::Admin {
-            Releases::every_second_host(WITH_FIRST_RELEASE.round(seed), OLDEST_PROTOCOL)
-        } else if WITH_OLDER_RELEASE.includes(seed) {
-            // Each protocol gets a round on the even hosts, and one on the odd hosts.
-            let round = WITH_OLDER_RELEASE.round(seed);
-            let protocol = OLDER_PROTOCOLS[(round / 2) as usize % OLDER_PROTOCOLS.len()];
-            Releases::every_second_host(round, protocol)
-        } else if WITH_PREVIOUS_RELEASE.includes(seed) {
-            Releases::every_second_host(WITH_PREVIOUS_RELEASE.round(seed), PREVIOUS_PROTOCOL)
-        } else {
-            Releases::Current
-        }
+        // The even and the odd hosts have it in alternate rounds.
+        let first = (WITH_PREVIOUS_RELEASE.round(self.seed) % 2) as usize;
+        let hosts = (first..self.hosts).step_by(2).map(|host| 1 << host);
+        Releases::Hosts(hosts.sum(), PREVIOUS_PROTOCOL)
     }
 
     /// Returns a host's protocol version.
     pub fn protocol(&self, host: usize) -> u8 {
         match self.releases() {
-            Releases::EvenHosts(protocol) if host.is_multiple_of(2) => protocol,
-            Releases::OddHosts(protocol) if !host.is_multiple_of(2) => protocol,
             Releases::Hosts(hosts, protocol) if hosts & (1 << host) != 0 => protocol,
             _ => PROTOCOL_VERSION,
         }
-    }
-
-    /// Returns whether a host runs release 0.1.0, which adds no details to its reports and assumes
-    /// that no other host does.
-    pub fn runs_first_release(&self, host: usize) -> bool {
-        self.protocol(host) == OLDEST_PROTOCOL
-    }
-
-    /// Returns whether any host runs release 0.1.0, so that the run only has to be safe.
-    pub fn has_first_release(&self) -> bool {
-        (0..self.hosts).any(|host| self.runs_first_release(host))
     }
 
     /// Returns `timing.reset_after`.

@@ -98,10 +98,6 @@ fn impairment(rng: &mut SimRng, config: &Config, host: usize) -> Fault {
     let other = (host + 1 + rng.index(config.hosts - 1)) % config.hosts;
     let group = (rng.below(all) | 1 << host) & !(1 << other);
 
-    // Some faults are detected with the help of a peer's probe results, which release 0.1 does not
-    // publish.
-    let is_upgraded = !config.has_first_release();
-
     match rng.below(18) {
         0 | 1 => Fault::CannotReceive { host, ms },
         2 => Fault::CannotSend { host, ms },
@@ -138,23 +134,21 @@ fn impairment(rng: &mut SimRng, config: &Config, host: usize) -> Fault {
             ms,
             peer_frames_too: rng.chance(500),
         },
-        14 if is_upgraded && config.is_dual_stack => Fault::NoIpv6Delivery { host, ms },
+        14 if config.is_dual_stack => Fault::NoIpv6Delivery { host, ms },
         15 => Fault::Unhealthy {
             host,
             service: rng.index(config.services.len()),
             ms,
         },
         // Without a dependable router, a host cannot detect that its replies are being lost.
-        16 if is_upgraded && config.router.is_dependable() => {
-            Fault::lost_replies(rng, config, host, ms)
-        }
+        16 if config.router.is_dependable() => Fault::lost_replies(rng, config, host, ms),
         _ => agent_or_kernel_fault(rng, host),
     }
 }
 
 fn uplink_fault(rng: &mut SimRng, config: &Config, far: HostSet) -> Fault {
     // Only a dependable router shows which side of an uplink is behind a partial loss.
-    let detects_partial_loss = !config.has_first_release() && config.router.is_dependable();
+    let detects_partial_loss = config.router.is_dependable();
     let heavy_loss = if detects_partial_loss {
         900
     } else {

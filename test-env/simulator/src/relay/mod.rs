@@ -5,7 +5,6 @@
 mod check;
 pub(crate) mod reach;
 pub(crate) mod trace;
-pub mod upgrade;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -36,8 +35,6 @@ const LAST_ANNOUNCEMENT: SimTime = 8000 * MS;
 pub struct RelayMode {
     /// A part of relay mode to disable, if any.
     pub mutation: Option<Mutation>,
-    /// Whether each VIP has a service with all of its ports, as after the import of VRRP instances.
-    pub has_service_per_vip: bool,
     /// Whether the cluster has only the first of [`VIPS`].
     pub has_one_ipv4_vip: bool,
     /// Whether the router ignores all gratuitous ARP.

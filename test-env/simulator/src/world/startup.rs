@@ -19,8 +19,6 @@ use crate::files::{NO_OP_CHANGE, OLD_SECRET, SECRET};
 use crate::mask::Mask;
 use crate::name::{mac, name};
 
-const FIRST_PROTOCOL_WITH_PROMISES: u8 = 11;
-
 impl World {
     /// Starts an agent, unless one is already running or the config does not list the host.
     pub fn start(&mut self, host: usize, kind: Incarnation) {
@@ -141,8 +139,7 @@ impl World {
         };
         let mut node = Node::start(params, machine.clock.read(self.now));
 
-        let missing_rule = rule_missing_in(self.config.protocol(host));
-        if let Some(rule) = self.config.mutation.or(missing_rule) {
+        if let Some(rule) = self.config.mutation {
             node.disable_rule(rule);
         }
         node
@@ -223,14 +220,5 @@ impl Host {
         };
         self.greatest_incarnation = self.greatest_incarnation.max(incarnation);
         incarnation
-    }
-}
-
-/// Returns the mutation that makes today's core behave like one with this protocol version.
-fn rule_missing_in(protocol: u8) -> Option<Mutation> {
-    match protocol {
-        ..FIRST_PROTOCOL_WITH_PROMISES => Some(Mutation::NoPromise),
-        FIRST_PROTOCOL_WITH_PROMISES => Some(Mutation::NoLimitedPromise),
-        _ => None,
     }
 }

@@ -6,7 +6,7 @@
 use onemac_core::node::{Mutation, Partition};
 use onemac_core::service::Mode;
 use onemac_sim::clock::MS;
-use onemac_sim::config::{Config, PREVIOUS_PROTOCOL, Router, RunKind};
+use onemac_sim::config::{Config, Router, RunKind};
 use onemac_sim::fault::Fault;
 use onemac_sim::network::Impairment;
 use onemac_sim::scenarios::{advance, config, converged_cluster, cut, node, owned};
@@ -14,8 +14,7 @@ use onemac_sim::world::World;
 
 pub const HALF_A_LEASE_MS: u64 = 400;
 
-/// Returns the parameters of clusters of supported releases, quiet and busy, IPv4-only and
-/// dual-stack.
+/// Returns the parameters of clusters that are quiet and busy, IPv4-only and dual-stack.
 pub fn configs(hosts: usize, first_seed: u64) -> impl Iterator<Item = Config> {
     let variant = move |seed: u64| {
         let bit = |n: u32| seed >> n & 1 == 1;
@@ -39,9 +38,7 @@ pub fn configs(hosts: usize, first_seed: u64) -> impl Iterator<Item = Config> {
         }
         config
     };
-    (first_seed..)
-        .map(variant)
-        .filter(|it| it.protocol(0).min(it.protocol(1)) >= PREVIOUS_PROTOCOL)
+    (first_seed..).map(variant)
 }
 
 /// Returns settled clusters, each with a host to disturb.

@@ -134,11 +134,6 @@ fn host_that_receives_few_frames_stays_out_of_service() {
             seed,
             ..config(2, Partition::Serve)
         };
-        // That release publishes no probe results.
-        if config.has_first_release() {
-            continue;
-        }
-
         let mut world = converged_cluster(&config);
         advance(&mut world, WARM_UP_MS);
         let out = Impairment::default();

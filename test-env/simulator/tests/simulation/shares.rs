@@ -6,7 +6,7 @@ use onemac_config::{Balance, ClusterConfig};
 use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_sim::clock::MS;
-use onemac_sim::config::{Config, LAST_PROTOCOL_WITHOUT_SHARES, Releases, ShareChanges};
+use onemac_sim::config::{Config, ShareChanges};
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation, plan};
 use onemac_sim::name::name;
 use onemac_sim::run::{recover, run};
@@ -162,21 +162,6 @@ fn closed_port_comes_last_when_every_check_fails() {
 
     world.set_port_closed(1, SERVICE, true);
     advance(&mut world, 500);
-    assert_eq!(owned(&world), [16, 16]);
-}
-
-#[test]
-fn no_new_rule_applies_beside_an_earlier_release() {
-    let config = pair().with_releases(Releases::OddHosts(LAST_PROTOCOL_WITHOUT_SHARES));
-    let mut world = converged_cluster(&config);
-
-    overload(&mut world, 0, SERVICE, 4);
-    world.set_port_closed(0, SERVICE, true);
-    fail_check(&mut world, 0, 5000);
-    fail_check(&mut world, 1, 5000);
-    advance(&mut world, 500);
-
-    assert!(node(&world, 0).agreed());
     assert_eq!(owned(&world), [16, 16]);
 }
 

@@ -1,12 +1,13 @@
 //! Tests for hosts that use different protocol versions.
 
 use onemac_core::node::{HoldReason, Input, Partition};
-use onemac_core::report::{PROTOCOL_VERSION, ServingRole, Stamp};
-use onemac_sim::config::{Config, PREVIOUS_PROTOCOL};
+use onemac_core::report::{PREVIOUS_PROTOCOL, ServingRole, Stamp};
+use onemac_sim::clock::MS;
+use onemac_sim::config::{Config, Releases};
 use onemac_sim::fault::{AdminCommand, Fault, Incarnation};
 use onemac_sim::name::name;
 use onemac_sim::scenarios::{
-    advance, config, converged_cluster, crashed_cluster, node, owned, status,
+    advance, bits, config, converged_cluster, crashed_cluster, node, owned, status,
 };
 use onemac_sim::world::World;
 
@@ -307,23 +308,160 @@ fn faults_are_sent_without_their_text_and_end_with_the_fault() {
     }
 }
 
-#[test]
-fn most_mixed_runs_have_the_previous_release() {
-    let oldest_protocols: Vec<u8> = (0..2000)
-        .map(|seed| Config::from_seed(seed, None, None))
-        .map(|config| config.protocol(0).min(config.protocol(1)))
-        .collect();
-    let runs_with = |protocol| {
-        oldest_protocols
-            .iter()
-            .filter(|it| **it == protocol)
-            .count()
-    };
+/// How long the hosts get to come to rest in the scenarios below. It covers the listening period of
+/// two expiries several times.
+const REST_MS: u64 = 8000;
 
-    let older_runs: usize = (0..PREVIOUS_PROTOCOL).map(runs_with).sum();
-    assert!(older_runs >= 40, "{older_runs}");
-    assert!(
-        runs_with(PROTOCOL_VERSION - 1) > 4 * older_runs,
-        "update PREVIOUS_PROTOCOL"
-    );
+/// Which hosts of a cluster are older than the previous release. The others refuse their reports,
+/// but not the other way round.
+#[derive(Clone, Copy, Debug)]
+struct OneSidedRefusal {
+    old: &'static [usize],
+    new: &'static [usize],
+    partition: Partition,
+    seed: u64,
+}
+
+impl OneSidedRefusal {
+    /// Returns the cases in which either side has the quorum.
+    fn all() -> Vec<Self> {
+        let sides: [(&[usize], &[usize]); 4] =
+            [(&[0], &[1]), (&[1], &[0]), (&[0, 1], &[2]), (&[0], &[1, 2])];
+
+        let mut cases = Vec::new();
+        for (old, new) in sides {
+            for partition in [Partition::Serve, Partition::Majority] {
+                cases.extend((0..3).map(|seed| OneSidedRefusal {
+                    old,
+                    new,
+                    partition,
+                    seed,
+                }));
+            }
+        }
+        cases
+    }
+
+    fn config(self) -> Config {
+        let config = Config {
+            seed: self.seed,
+            ..config(self.old.len() + self.new.len(), self.partition)
+        };
+        config.with_releases(Releases::Current)
+    }
+
+    /// Makes the next agents of these hosts too old.
+    fn install_old_release(world: &mut World, hosts: &[usize]) {
+        let releases = Releases::Hosts(bits(hosts), PREVIOUS_PROTOCOL - 1);
+        world.config.variants.releases = Some(releases);
+        // The liveness checks expect hosts with one wire format to serve together.
+        world.has_unmodelled_machines = true;
+    }
+
+    fn stopped_cluster(self) -> World {
+        let mut world = crashed_cluster(&self.config());
+        Self::install_old_release(&mut world, self.old);
+        world
+    }
+
+    fn slices_of(world: &World, side: &[usize]) -> u32 {
+        let owned = owned(world);
+        side.iter().map(|host| owned[*host]).sum()
+    }
+
+    fn both_serve(self, world: &World) -> bool {
+        Self::slices_of(world, self.old) > 0 && Self::slices_of(world, self.new) > 0
+    }
+
+    /// Runs for `ms` milliseconds, and asserts that the two sides never serve at the same time.
+    fn run(self, world: &mut World, ms: u64) {
+        let overlap = world.run(world.now + ms * MS, |world| self.both_serve(world));
+        assert_eq!(overlap, Ok(false), "{self:?}: {:?}", owned(world));
+    }
+
+    /// Stops the old hosts, and asserts that the cluster serves again once they are upgraded.
+    fn upgrade(self, world: &mut World) {
+        self.old.iter().for_each(|host| world.kill(*host));
+        world.config.variants.releases = Some(Releases::Current);
+        start(world, self.old);
+
+        advance(world, REST_MS);
+        assert_eq!(owned(world).iter().sum::<u32>(), SLICES, "{self:?}");
+    }
+}
+
+#[test]
+fn joining_host_waits_for_a_serving_host_that_it_refuses() {
+    for case in OneSidedRefusal::all() {
+        let mut world = case.stopped_cluster();
+        start(&mut world, case.old);
+        case.run(&mut world, REST_MS);
+        let old_slices = OneSidedRefusal::slices_of(&world, case.old);
+
+        start(&mut world, case.new);
+        case.run(&mut world, REST_MS);
+        println!(
+            "A {case:?} {old_slices} {:?} {:?}",
+            owned(&world),
+            status(&world, case.new[0]).hold
+        );
+        for host in case.new {
+            let old_names = Vec::from_iter(case.old.iter().copied().map(name));
+            assert_eq!(status(&world, *host).other_version, old_names, "{case:?}");
+        }
+
+        case.upgrade(&mut world);
+    }
+}
+
+#[test]
+fn refused_host_does_not_join_serving_hosts() {
+    for case in OneSidedRefusal::all() {
+        let mut world = case.stopped_cluster();
+        start(&mut world, case.new);
+        case.run(&mut world, REST_MS);
+        let before = owned(&world);
+
+        start(&mut world, case.old);
+        case.run(&mut world, REST_MS);
+        println!("B {case:?} {before:?} {:?}", owned(&world));
+
+        case.upgrade(&mut world);
+    }
+}
+
+/// Either side starts first, and the other one at any point of its listening period.
+#[test]
+fn hosts_that_start_together_never_serve_beside_a_refused_one() {
+    for case in OneSidedRefusal::all() {
+        for later in (0..3000).step_by(300) {
+            for (first, second) in [(case.old, case.new), (case.new, case.old)] {
+                let mut world = case.stopped_cluster();
+                start(&mut world, first);
+                case.run(&mut world, later + case.seed * 100);
+                start(&mut world, second);
+                case.run(&mut world, REST_MS);
+            }
+        }
+    }
+}
+
+/// All hosts serve, and then some agents are replaced in place by ones that are too old. Those keep
+/// their incarnations and their slices, so their leases must end before the others take over.
+#[test]
+fn serving_host_loses_its_lease_before_those_that_refuse_it_take_over() {
+    for case in OneSidedRefusal::all() {
+        let mut world = converged_cluster(&case.config());
+        OneSidedRefusal::install_old_release(&mut world, case.old);
+        for &host in case.old {
+            world.inject_fault(Fault::Restart { host });
+        }
+
+        // The world's own checks fail if two hosts accept a slice.
+        advance(&mut world, REST_MS);
+        println!("C {case:?} {:?}", owned(&world));
+        assert_eq!(OneSidedRefusal::slices_of(&world, case.old), 0, "{case:?}");
+
+        case.upgrade(&mut world);
+    }
 }

@@ -7,7 +7,6 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 use super::{Broken, Event, Node};
-use crate::compat::Capability;
 use crate::ownership::Table;
 use crate::report::{Report, ServingRole, service_slices};
 use crate::service::Mode;
@@ -120,26 +119,16 @@ impl Node {
             .map(|(name, peer)| (name.clone(), member(&peer.report)))
             .collect();
         members.insert(self.me.clone(), self.as_member());
-        self.mark_last_resort(&mut members);
 
-        if self.all_support(&members, Capability::Grades) {
+        if self.all_heard(&members) {
+            self.mark_last_resort(&mut members);
             for (host, member) in &mut members {
                 member.set_grade(&self.grade_of(host));
+                member.set_keeps_roles();
             }
-        }
-        if self.all_support(&members, Capability::HeldDownKeepsRole) {
-            members.values_mut().for_each(Member::set_keeps_roles);
-        }
-        if self.all_support(&members, Capability::Load) {
             self.mark_loads(&mut members);
         }
         members
-    }
-
-    /// Returns whether all members have a capability, so that an ownership rule may rely on it.
-    pub fn all_support(&self, members: &BTreeMap<String, Member>, capability: Capability) -> bool {
-        let mut peers = members.keys().filter(|host| **host != self.me);
-        peers.all(|peer| self.supports(peer, capability))
     }
 
     /// Switches to a view that the hosts have yet to agree on.

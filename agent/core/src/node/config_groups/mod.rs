@@ -13,7 +13,6 @@ use alloc::vec::Vec;
 use serde::Serialize;
 
 use super::{Event, HoldReason, Node};
-use crate::compat::Capability;
 use crate::generation::Generation;
 use crate::report::{HostState, Report, ServingRole, Stamp};
 use crate::time::Time;
@@ -79,10 +78,7 @@ impl Node {
     pub(super) fn handle_unlisted_report(&mut self, now: Time, report: Arc<Report>, stamp: Stamp) {
         let known = self.membership.unlisted_hosts.get(&report.host);
         let is_new = known.is_none_or(|known| known.stamp < stamp);
-        if !is_new
-            || report.config == self.cluster.config
-            || !self.supports(&report.host, Capability::UnlistedHosts)
-        {
+        if !is_new || report.config == self.cluster.config || !self.is_heard(&report.host) {
             return;
         }
 
@@ -194,12 +190,10 @@ impl Node {
         }
 
         let mut groups = self.config_groups();
-        // All hosts must apply the same rule, or the config groups could end up waiting for each
-        // other.
-        let all_compare_generations = self
-            .voters()
-            .all(|report| self.supports(&report.host, Capability::Generations));
-        let generations: Vec<Generation> = if all_compare_generations {
+        // All hosts must compare the same generations, or the config groups could end up waiting
+        // for each other.
+        let knows_all_generations = self.voters().all(|report| self.is_heard(&report.host));
+        let generations: Vec<Generation> = if knows_all_generations {
             groups
                 .values()
                 .filter_map(|group| group.generation)

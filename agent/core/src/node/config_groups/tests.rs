@@ -138,14 +138,7 @@ fn waits_for_hosts_not_listed_in_config() {
         node.phase = Phase::Joining { since: NOW };
         node
     };
-    let hears = |node: &mut Node, name: &str, seq, state, protocol| {
-        node.membership.details.insert(
-            name.into(),
-            Details {
-                protocol,
-                ..Details::UNKNOWN
-            },
-        );
+    let hears = |node: &mut Node, name: &str, seq, state| {
         let stamp = Stamp {
             incarnation: 1,
             seq,
@@ -161,13 +154,14 @@ fn waits_for_hosts_not_listed_in_config() {
         );
     };
     let mut node = joins();
-    hears(&mut node, "x", 1, HostState::Serving, 7);
+    hears(&mut node, "x", 1, HostState::Serving);
     assert_eq!(
         node.outvoted_by(),
         None,
-        "a host of protocol 7 does not wait, so it may be anybody"
+        "without its details, it may belong to another cluster"
     );
-    hears(&mut node, "x", 2, HostState::Serving, 8);
+    node.set_details("x".into(), node.own_details());
+    hears(&mut node, "x", 2, HostState::Serving);
     assert_eq!(node.outvoted_by(), Some(names(&["x"])));
     assert!(
         node.membership.peers.is_empty() && node.report().heard.contains_key("x"),
@@ -177,14 +171,17 @@ fn waits_for_hosts_not_listed_in_config() {
     assert_eq!(node.outvoted_by(), None, "it has gone");
 
     let mut node = host(&[]);
-    hears(&mut node, "x", 1, HostState::Joining, 8);
-    hears(&mut node, "y", 1, HostState::Joining, 8);
+    for name in ["x", "y"] {
+        node.set_details(name.into(), node.own_details());
+    }
+    hears(&mut node, "x", 1, HostState::Joining);
+    hears(&mut node, "y", 1, HostState::Joining);
     assert_eq!(
         node.outvoted_by(),
         None,
         "they wait, and may be on their way to our definition"
     );
-    hears(&mut node, "y", 2, HostState::Serving, 8);
+    hears(&mut node, "y", 2, HostState::Serving);
     assert_eq!(node.outvoted_by(), Some(names(&["x", "y"])));
     node.handover.held.entry("dns".into()).or_default().accepted = set(&[1, 2]);
     node.connections.follow.services.insert("dns".into());

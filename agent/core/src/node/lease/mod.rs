@@ -30,7 +30,6 @@ use serde::Serialize;
 
 use super::membership::Peer;
 use super::{Action, Broken, Node, Partition};
-use crate::compat::Capability;
 use crate::report::{HostState, ServingRole};
 use crate::time::{Time, Timing};
 
@@ -209,15 +208,13 @@ impl Node {
         Some(until)
     }
 
-    /// Returns whether a peer has announced a takeover without a majority, or would not have to.
+    /// Returns whether a peer has announced a takeover without a majority, or would not have to. One
+    /// that has not been heard yet may have announced it.
     fn may_take_over_without_majority(&self, peer: &Peer) -> bool {
         let joins = peer.report.state == HostState::Joining;
         // A removed host may be given a config in which our majority is not one.
         let is_removed = !self.cluster.hosts.contains_key(&peer.report.host);
-        peer.report.candidate
-            || joins
-            || is_removed
-            || !self.supports(&peer.report.host, Capability::TakeoverNotice)
+        peer.report.candidate || joins || is_removed || !self.is_heard(&peer.report.host)
     }
 
     /// Returns the earliest time at which a peer that has acknowledged us may take over.

@@ -91,27 +91,23 @@ fn lease_expires_before_any_peer_can_take_over() {
 #[test]
 fn majority_lease_needs_acks_from_peers_that_can_take_over_alone() {
     let cases = [
-        (8, false, 0, 800),
-        (8, true, 0, 100),
-        (8, true, 400, 800),
-        (7, false, 0, 100),
+        (true, false, 0, 800),
+        (true, true, 0, 100),
+        (true, true, 400, 800),
+        (false, false, 0, 100),
     ];
-    for (protocol, candidate, heard_ago, until) in cases {
+    for (is_heard, candidate, heard_ago, until) in cases {
         let mut node = host(&["a", "c"]);
-        node.membership.details.insert(
-            "a".into(),
-            Details {
-                protocol,
-                ..Details::UNKNOWN
-            },
-        );
+        if !is_heard {
+            node.membership.details.remove("a");
+        }
         let a = peer(&mut node, "a");
         (a.basis, a.heard) = (Some(NOW - ms(700)), NOW - ms(heard_ago));
         Arc::make_mut(&mut a.report).candidate = candidate;
         assert_eq!(
             proven(&node),
             Some(until),
-            "{protocol}, {candidate}, heard {heard_ago} ms ago"
+            "{is_heard}, {candidate}, heard {heard_ago} ms ago"
         );
         // Exactly half of the hosts is not a majority.
         let mut node = host(&["a", "c", "d"]);

@@ -13,7 +13,6 @@ use core::time::Duration;
 use serde::Serialize;
 
 use super::{Action, Checkpoint, Event, Node, Phase, Recipients};
-use crate::compat::Capability;
 use crate::report::{HostState, ServingRole};
 use crate::time::Time;
 use crate::view::Member;
@@ -206,15 +205,8 @@ impl Node {
     }
 
     /// Marks the members that serve only as a last resort: those that are leaving, drained or have
-    /// weight 0. No member is marked if any host does not support this rule.
+    /// weight 0.
     pub(super) fn mark_last_resort(&self, members: &mut BTreeMap<String, Member>) {
-        if members
-            .keys()
-            .any(|host| *host != self.me && !self.supports(host, Capability::LastResort))
-        {
-            return;
-        }
-
         for (host, member) in members {
             let state = if *host == self.me {
                 self.state()

@@ -64,7 +64,7 @@ fn re_adding_host_cancels_only_config_triggered_leave() {
 }
 
 #[test]
-fn marks_last_resort_hosts_only_if_all_peers_support_it() {
+fn marks_last_resort_hosts_only_if_all_members_are_heard() {
     let marked = |node: &Node| {
         let view = node.agreement.view.clone().unwrap();
         let last = view
@@ -79,18 +79,10 @@ fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     report(&mut node, "c").weight = 0;
     node.drained.insert("dns".into());
     node.agreement.stale = true;
-    node.membership.details.clear();
+    let details = core::mem::take(&mut node.membership.details);
     node.update_view();
-    assert_eq!(marked(&node), [""; 0], "the others speak protocol 7");
-    for name in ["a", "c"] {
-        node.membership.details.insert(
-            name.into(),
-            Details {
-                protocol: 8,
-                ..Details::UNKNOWN
-            },
-        );
-    }
+    assert_eq!(marked(&node), [""; 0], "the others have not been heard yet");
+    node.membership.details = details;
     node.agreement.stale = true;
     node.update_view();
     assert_eq!(marked(&node), ["a", "b"], "who joins does not serve");

@@ -85,9 +85,9 @@ rules! {
     "aside" => NoHoldDown,
     /// A host sends reports right after a pause, before it has heard from its peers again.
     "catching-up" => ReportsAfterPause,
-    /// A host never promises not to take over, like one with protocol version 10.
+    /// A host never promises not to take over.
     "promise" => NoPromise,
-    /// A host neither makes nor relies on a limited promise, like one with protocol version 11.
+    /// A host neither makes nor relies on a limited promise.
     "limited-promise" => NoLimitedPromise,
     /// A host may declare a peer down as soon as it has withdrawn its promise.
     "promise-notice" => NoNotice,

@@ -12,7 +12,6 @@ use serde::Serialize;
 use super::damper::Damper;
 use super::membership::Peer;
 use super::{Broken, Node, Partition};
-use crate::compat::Capability;
 use crate::delivery::IpVersion;
 use crate::grade::{Grade, ProbeState};
 use crate::report::{HostState, Report};
@@ -356,10 +355,9 @@ impl Node {
     }
 
     fn could_take_over(&self, report: &Report) -> bool {
-        // A joining host may lack a quorum for good, and one that does not compare grades may be
-        // waiting for this host.
-        let may_join =
-            self.partition == Partition::Serve && self.supports(&report.host, Capability::Grades);
+        // A joining host may lack a quorum for good, and the grade of one that has not been heard
+        // yet is unknown.
+        let may_join = self.partition == Partition::Serve && self.is_heard(&report.host);
         let may_serve =
             report.state.is_serving() || (report.state == HostState::Joining && may_join);
         let receives_traffic =

@@ -162,30 +162,12 @@ fn fault_in_one_ip_version_never_leaves_the_view() {
 }
 
 #[test]
-fn previous_release_counts_while_it_serves_and_its_router_replies() {
-    for (state, replies, expected) in [
-        (HostState::Serving, true, Decision::Leaves),
-        (HostState::Serving, false, Decision::Serves),
-        (HostState::Joining, true, Decision::Serves),
-    ] {
-        let mut node = graded(&["a"], FAILING, UNKNOWN);
-        let details = node.membership.details.get_mut("a").unwrap();
-        details.probe_results.routers = [("192.0.2.1".into(), replies)].into();
-        *details = details.clone().limited_to(9);
-        report(&mut node, "a").state = state;
-        assert_eq!(
-            decision(&mut node, 300, &[]),
-            expected,
-            "{state:?} {replies}"
-        );
-    }
-}
-
-#[test]
-fn grades_are_part_of_the_view_only_if_every_host_knows_them() {
-    for (protocol_version, is_ranked) in [(9, false), (10, true)] {
+fn grades_are_part_of_the_view_only_if_every_member_is_heard() {
+    for is_heard in [false, true] {
         let mut node = host(&["a", "c"]);
-        node.membership.details.get_mut("c").unwrap().protocol = protocol_version;
+        if !is_heard {
+            node.membership.details.remove("c");
+        }
         let before = node.vote();
         node.set_grade(Grade {
             is_held_down: true,
@@ -198,7 +180,7 @@ fn grades_are_part_of_the_view_only_if_every_host_knows_them() {
                 node.vote() != before,
                 node.assigned_slices("dns").is_empty()
             ),
-            (is_ranked, is_ranked)
+            (is_heard, is_heard)
         );
     }
 }

@@ -601,6 +601,65 @@ fn header_is_readable_across_protocol_versions() {
     assert_eq!(net.hosts[1].unicast_targets(at(net.now)), ["h0"]);
 }
 
+/// Returns what h1 makes of the next heartbeat of h0.
+fn next_message_from_h0(net: &mut Net) -> Received {
+    net.reports[0].stamp.seq += 1;
+    let now = at(net.now);
+    let outgoing = net.hosts[0].send(now, (&net.reports[0], &details()), &Recipients::All);
+    let message = &outgoing.unwrap().messages[0];
+    net.hosts[1].receive(now, Via::Frame, message).unwrap()
+}
+
+#[test]
+fn peer_counts_as_another_version_while_it_is_older_than_the_previous_release() {
+    let mut net = Net::new(2);
+    net.heartbeats(5);
+
+    net.hosts[0].set_protocol(PREVIOUS_PROTOCOL - 1);
+    // Only the first of these heartbeats has the body.
+    for _ in 0..2 {
+        let received = next_message_from_h0(&mut net);
+        let refusal = Message::OtherVersion {
+            host: "h0".into(),
+            stamp: net.reports[0].stamp,
+            part: ServingRole::Serving,
+            newer: false,
+        };
+        assert_eq!((received.message, received.details), (Some(refusal), None));
+    }
+
+    net.hosts[0].set_protocol(PREVIOUS_PROTOCOL);
+    let received = next_message_from_h0(&mut net);
+    assert!(matches!(received.message, Some(Message::Report(_))));
+}
+
+#[test]
+fn peer_without_details_counts_as_another_version() {
+    let mut net = Net::new(2);
+    net.heartbeats(5);
+
+    let report = &net.reports[0];
+    let body = Body::new(report, [0; 8], vec![[1; 8]]).unwrap();
+    let heartbeat = Heartbeat {
+        version: VERSION,
+        stamp: Stamp {
+            seq: report.stamp.seq + 1,
+            ..report.stamp
+        },
+        part: report.serving_role(),
+        digest: body.digest,
+        missing: Vec::new(),
+        changes: body.changes(report).unwrap(),
+    };
+    let messages = heartbeat.messages("h0", Some(&body), MAX_PAYLOAD_LEN);
+
+    let received = net.hosts[1].receive(at(net.now), Via::Frame, &messages[0]);
+    assert!(matches!(
+        received.unwrap().message,
+        Some(Message::OtherVersion { newer: false, .. })
+    ));
+}
+
 /// Anyone can record frames and gossip and replay them. Only a host's own datagrams are known to be
 /// new.
 #[test]
@@ -900,7 +959,7 @@ fn host_learns_previous_incarnation_from_delayed_other_version_message() {
 
 fn details() -> Details {
     Details {
-        protocol: 8,
+        protocol: PROTOCOL_VERSION,
         ..Details::UNKNOWN
     }
 }

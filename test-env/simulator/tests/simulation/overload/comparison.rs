@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use onemac_decisions::overload::{AFTERMATH, RETRY_MARGIN};
-use onemac_sim::config::Releases;
 use onemac_sim::fault::AdminCommand;
 
 use super::server::{Excess, State};
@@ -11,7 +10,6 @@ use super::site::{FALL, RISE, Site};
 
 const PAGE_TIME: Duration = Duration::from_secs(1);
 const QUEUE_TIME: Duration = Duration::from_secs(4);
-const LAST_PROTOCOL_WITHOUT_RETRY_TIMES: u8 = 13;
 
 /// Makes all servers slow, and restarts the second one.
 fn restart_while_slow(mut site: Site) -> Site {
@@ -85,19 +83,6 @@ fn host_stays_out_beside_a_peer_that_passes_its_check() {
     site.run(10);
 
     site.servers[1].state = State::VerySlow;
-    assert_eq!(site.run(5).seconds_out, 5);
-}
-
-#[test]
-fn host_stays_out_beside_a_release_without_retry_times() {
-    let releases = Releases::EvenHosts(LAST_PROTOCOL_WITHOUT_RETRY_TIMES);
-    let site = Site::with_config(
-        Site::config(2).with_releases(releases),
-        Excess::Queued,
-        |_| {},
-    );
-
-    let mut site = restart_while_slow(site);
     assert_eq!(site.run(5).seconds_out, 5);
 }
 

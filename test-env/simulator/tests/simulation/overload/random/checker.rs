@@ -17,7 +17,7 @@ pub const RETRY_TIMEOUT_MS: u64 = TIMEOUT_MS + TCP_PATIENCE.as_millis() as u64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retries {
     Timed,
-    /// The control: the hosts have nothing to compare, as in release 0.7.0.
+    /// The control: the hosts have nothing to compare.
     Untimed,
 }
 

@@ -7,7 +7,7 @@ use alloc::string::String;
 
 use serde::{Deserialize, Deserializer};
 
-use super::layout::Layout;
+use crate::layout::Layout;
 use crate::node::Input;
 use crate::report::Details;
 
@@ -41,8 +41,8 @@ impl Upgrade {
     }
 }
 
-/// Reads a field that was appended to [`Details`] after release 0.5.0. The details are the last part
-/// of a recording's entry, so an entry of that release simply ends before the field.
+/// Reads a field that was appended to [`Details`] later. The details are the last part of a
+/// recording's entry, so an older entry simply ends before the field.
 pub(crate) fn appended<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
