@@ -50,7 +50,7 @@ pub fn frame(data: &[u8]) {
         [1, 2].map(|n| Frames::new("c", &secrets().frame_keys(), [2, 0, 0, 0, 0, n]));
     let mut frames = sender.sign(data);
     frames.push(data.to_vec());
-    let _ = receiver.read(Time::from_millis(1000), &frames);
+    let _ = receiver.read(&frames);
 }
 
 /// Gives an agent `data` as a message from a peer, and lets it act on it.

@@ -89,8 +89,8 @@ impl Agent {
 
     /// Returns the authentic messages in frames from the service network. Pass them to
     /// [`Self::receive`].
-    pub fn read_frames<'a>(&mut self, now: Time, frames: &'a [impl AsRef<[u8]>]) -> Vec<&'a [u8]> {
-        self.frames.read(now, frames)
+    pub fn read_frames<'a>(&mut self, frames: &'a [impl AsRef<[u8]>]) -> Vec<&'a [u8]> {
+        self.frames.read(frames)
     }
 
     /// Returns whether frames from another cluster that uses our secret have arrived since the last

@@ -8,7 +8,7 @@
 //! A cluster is identified by both its name and its secret, because a test cluster may be created
 //! by copying `/etc/onemac`, including the secret and the host names. The mark is therefore
 //! `"1mac" | MAC (16)`, where the MAC covers the authentication tag and uses a key derived from
-//! both. Release 0.1 does not use marks and treats this one as padding.
+//! both.
 
 /// The key for datagrams, from which the keys for frames are derived.
 pub type Key = [u8; 32];
@@ -45,9 +45,7 @@ const MARK: [u8; 4] = *b"1mac";
 pub enum Verified<'a> {
     /// A frame from this cluster.
     Ours(&'a [u8]),
-    /// A frame with our secret but no mark, sent by a host running release 0.1.
-    Unmarked(&'a [u8]),
-    /// A frame with our secret from a cluster with a different name.
+    /// A frame with our secret but without our mark, as from a cluster with a different name.
     OtherCluster(&'a [u8]),
     /// A frame that was not authenticated with our secret.
     Forged,
@@ -148,10 +146,7 @@ impl FrameAuthenticator {
         };
 
         let trailer = frame.get(HEADER + content.len()..).unwrap_or_default();
-        let Some(mark) = trailer.strip_prefix(&MARK) else {
-            return Verified::Unmarked(content);
-        };
-        match mark.first_chunk() {
+        match trailer.strip_prefix(&MARK).and_then(<[u8]>::first_chunk) {
             Some(mark) if is_authentic(keys.mark(&tag), *mark) => Verified::Ours(content),
             _ => Verified::OtherCluster(content),
         }
@@ -240,17 +235,6 @@ mod tests {
             Verified::OtherCluster(b"message")
         );
         assert_eq!(copy.verify(&frame), OURS);
-    }
-
-    /// A frame from release 0.1 ends with the content, or with padding added by the NIC.
-    #[test]
-    fn release_0_1_frames_are_unmarked() {
-        let ours = authenticator(&[1]);
-        let mut frame = ours.sign(b"message").remove(0);
-        frame.truncate(HEADER + 7);
-        assert_eq!(ours.verify(&frame), Verified::Unmarked(b"message"));
-        frame.resize(60, 0);
-        assert_eq!(ours.verify(&frame), Verified::Unmarked(b"message"));
     }
 
     #[test]

@@ -9,10 +9,8 @@
 mod authenticator;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use onemac_core::report::{ServingRole, Stamp};
-use onemac_core::time::Time;
 
 pub use self::authenticator::{ETHERTYPE, Key, Mac, is_authentic, mac};
 use self::authenticator::{FrameAuthenticator, Verified, content};
@@ -22,11 +20,6 @@ use crate::message::Header;
 /// Maximum number of tracked senders, which is more than a config can have hosts. Adding one
 /// requires the secret.
 const MAX_SENDERS: usize = 1024;
-
-/// How long a host that has sent frames with this cluster's mark is expected to keep doing so,
-/// unless its machine is downgraded to release 0.1. During this time, unmarked frames sent in its
-/// name by another machine are attributed to another cluster.
-const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds and parses the frames of one host.
 pub struct Frames {
@@ -61,8 +54,8 @@ impl Frames {
     }
 
     /// Returns the new messages for this cluster in a batch of frames.
-    pub fn read<'a>(&mut self, now: Time, frames: &'a [impl AsRef<[u8]>]) -> Vec<&'a [u8]> {
-        let mut messages = latest_messages(now, frames, &self.authenticator, &mut self.senders);
+    pub fn read<'a>(&mut self, frames: &'a [impl AsRef<[u8]>]) -> Vec<&'a [u8]> {
+        let mut messages = latest_messages(frames, &self.authenticator, &mut self.senders);
         messages.retain(|message| self.newest.accept_if_new(message));
         messages
     }
@@ -85,7 +78,6 @@ impl Frames {
 /// Only the latest heartbeat of each host is kept, so that a host that has fallen behind can catch
 /// up. Anyone can replay an old heartbeat, so one that arrives later does not hide a newer one.
 fn latest_messages<'a>(
-    now: Time,
     frames: &'a [impl AsRef<[u8]>],
     authenticator: &FrameAuthenticator,
     senders: &mut Senders,
@@ -103,7 +95,7 @@ fn latest_messages<'a>(
             continue;
         }
 
-        if let Some(message) = senders.accept_frame(now, frame, authenticator) {
+        if let Some(message) = senders.accept_frame(frame, authenticator) {
             latest.extend(heartbeat);
             messages.push(message);
         }
@@ -116,8 +108,6 @@ fn latest_messages<'a>(
 /// Tracks the senders of onemac frames, grouped by cluster.
 #[derive(Default)]
 struct Senders {
-    /// Time and source MAC address of each host's last frame with our mark.
-    marked: BTreeMap<String, (Time, [u8; 6])>,
     /// Hosts that claim to be serving with a different secret.
     other_secret: BTreeMap<String, ServingRole>,
     /// Hosts that use our secret but belong to another cluster.
@@ -128,22 +118,11 @@ impl Senders {
     /// Returns the message in a frame if the frame belongs to this cluster.
     fn accept_frame<'a>(
         &mut self,
-        now: Time,
         frame: &'a [u8],
         authenticator: &FrameAuthenticator,
     ) -> Option<&'a [u8]> {
         match authenticator.verify(frame) {
-            Verified::Ours(message) => {
-                self.record_marked(now, sender(message)?, source(frame));
-                Some(message)
-            }
-            Verified::Unmarked(message) => match sender(message) {
-                Some(host) if self.marks_from_other_machine(now, host, source(frame)) => {
-                    self.record_other_cluster(host);
-                    None
-                }
-                _ => Some(message),
-            },
+            Verified::Ours(message) => Some(message),
             Verified::OtherCluster(message) => {
                 self.record_other_cluster(sender(message)?);
                 None
@@ -153,25 +132,6 @@ impl Senders {
                 None
             }
         }
-    }
-
-    fn record_marked(&mut self, now: Time, host: &str, source: [u8; 6]) {
-        if let Some(marked) = self.marked.get_mut(host) {
-            *marked = (now, source);
-            return;
-        }
-
-        if self.marked.len() >= MAX_SENDERS {
-            self.marked.clear();
-        }
-        self.marked.insert(host.to_owned(), (now, source));
-    }
-
-    /// Returns whether a host has recently sent marked frames from an address other than `source`.
-    fn marks_from_other_machine(&self, now: Time, host: &str, source: [u8; 6]) -> bool {
-        self.marked
-            .get(host)
-            .is_some_and(|(at, mac)| now.since(*at) < MARK_TIMEOUT && *mac != source)
     }
 
     fn record_other_cluster(&mut self, host: &str) {
@@ -192,15 +152,6 @@ impl Senders {
 /// Returns the name of the host that created a message.
 fn sender(message: &[u8]) -> Option<&str> {
     Header::read(message).map(|(header, _)| header.host)
-}
-
-/// Returns the source MAC address of a frame.
-fn source(frame: &[u8]) -> [u8; 6] {
-    frame
-        .get(6..)
-        .and_then(|rest| rest.first_chunk())
-        .copied()
-        .unwrap_or_default()
 }
 
 /// Returns the sender of a frame and its role, if it claims to be serving or about to serve.
@@ -372,7 +323,7 @@ mod tests {
         // latest.
         frames.push(theirs.sign(&message("h1", 9, 0)).remove(0));
         frames.push(frames[0].clone());
-        let read = Frames::new("prod", &[key(1)], MAC).read(Time(0), &frames);
+        let read = Frames::new("prod", &[key(1)], MAC).read(&frames);
         // Bodies and their fragments are kept.
         let expected = [("h2", 5, 0), ("h1", 2, 1), ("h1", 4, 0), ("h2", 6, 2)];
         assert_eq!(
@@ -381,46 +332,40 @@ mod tests {
         );
     }
 
-    /// A test cluster uses the same secret and host names as this one. Its frames are dropped, even
-    /// those from release 0.1, as long as our own host with that name is alive.
+    fn heartbeat_of_h1() -> Vec<u8> {
+        let stamp = Stamp {
+            incarnation: 7,
+            seq: 1,
+        };
+        let header = Header {
+            version: VERSION,
+            part: ServingRole::Serving,
+            stamp,
+            host: "h1",
+        };
+        header.write()
+    }
+
+    /// A test cluster uses the same secret and host names as this one.
     #[test]
     fn drops_frames_from_other_cluster_with_same_host_name() {
-        let message = |seq| {
-            let stamp = Stamp {
-                incarnation: 7,
-                seq,
-            };
-            Header {
-                version: VERSION,
-                part: ServingRole::Serving,
-                stamp,
-                host: "h1",
-            }
-            .write()
-        };
-        let copy = FrameAuthenticator::new("test", &[key(1)], [2, 0, 0, 0, 0, 9]);
-        let (ours, mut senders) = (authenticator(), Senders::default());
-        let without_mark = |by: &FrameAuthenticator, seq| {
-            let mut frame = by.sign(&message(seq)).remove(0);
-            frame.truncate(frame.len() - 20);
-            frame
-        };
-        let at = |ms: u64| Time::from_millis(1000 + ms);
-        let mut is_ours = |ms, frame: &[u8]| senders.accept_frame(at(ms), frame, &ours).is_some();
-        assert!(is_ours(0, &without_mark(&copy, 1)), "a host of release 0.1");
-        assert!(!is_ours(0, &copy.sign(&message(2))[0]));
-        assert!(is_ours(10, &ours.sign(&message(3))[0]));
-        assert!(!is_ours(200, &without_mark(&copy, 4)));
-        assert!(
-            is_ours(300, &without_mark(&ours, 5)),
-            "the machine has returned to release 0.1"
-        );
-        assert!(
-            is_ours(10_010, &without_mark(&copy, 6)),
-            "another machine has taken its place"
-        );
-        assert_eq!(senders.other_cluster, ["h1".to_owned()].into());
-        assert!(senders.other_secret.is_empty());
+        let copy = Frames::new("test", &[key(1)], [2, 0, 0, 0, 0, 9]);
+        let mut ours = Frames::new("prod", &[key(1)], MAC);
+
+        assert!(ours.read(&copy.sign(&heartbeat_of_h1())).is_empty());
+        assert!(ours.take_secret_reuse_detected());
+        assert!(ours.take_other_secret_hosts().is_empty());
+    }
+
+    #[test]
+    fn drops_frames_whose_mark_is_cut_off() {
+        let mut ours = Frames::new("prod", &[key(1)], MAC);
+        let frames = ours.sign(&heartbeat_of_h1());
+
+        for length in 0..frames[0].len() {
+            assert!(ours.read(&[&frames[0][..length]]).is_empty(), "{length}");
+        }
+        assert_eq!(ours.read(&frames), [heartbeat_of_h1()]);
     }
 
     /// Tests frames corrupted by a host that knows the secret. Frames from other senders fail

@@ -154,7 +154,7 @@ impl World {
         };
         let now = machine.clock.read(self.now);
 
-        let in_frames = agent.read_frames(now, frames).into_iter();
+        let in_frames = agent.read_frames(frames).into_iter();
         let in_frames = in_frames.map(|message| (Via::Frame, message));
         let in_datagrams = messages
             .iter()
