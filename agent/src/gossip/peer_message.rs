@@ -12,7 +12,7 @@ use onemac_decisions::waking::list::Page;
 use onemac_director::changes::{Changes, Drains};
 use onemac_director::open_connections::OpenReport;
 use onemac_director::remaining::RemainingReport;
-use onemac_director::replication::{self, Endpoint};
+use onemac_director::replication;
 use onemac_director::shares::Share;
 use serde::{Deserialize, Serialize};
 
@@ -30,14 +30,6 @@ pub struct ConnectionList {
     pub slices: SliceSet,
     /// Client addresses and their TCP ports.
     pub clients: Vec<(IpAddr, u16)>,
-}
-
-/// What directors before protocol 14 replicate. So does 0.8.0 after a restart, until it has its
-/// peer's report. It is decoded only so that it does not raise a warning about unreadable messages.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RetiredReport {
-    service: String,
-    connections: Vec<(Endpoint, Endpoint, u32)>,
 }
 
 /// A message from one agent to another. Each may arrive more than once.
@@ -69,35 +61,31 @@ pub enum PeerMessage {
     Connections(ConnectionList),
     /// All runtime changes that operators have made to real servers.
     RealServers(Changes),
-    /// Ignored. It keeps its place, because a variant's position is its number.
-    PinnedConnections(RetiredReport),
-    /// Connection and traffic counts for each real server, as forwarded by the sender. Requires
-    /// protocol version 8.
+    /// Never sent. It keeps its place, because a variant's position is its number.
+    Retired5,
+    /// Connection and traffic counts for each real server, as forwarded by the sender.
     Shares(Vec<Share>),
-    /// An encrypted `Command` or `Reply`. Requires protocol version 9.
+    /// An encrypted `Command` or `Reply`.
     Sealed(Sealed),
-    /// The details of the drains in `RealServers`. Requires protocol version 12.
+    /// The details of the drains in `RealServers`.
     Drains(Drains),
-    /// The clients that a drained server still has through the sender. Requires protocol version
-    /// 12.
+    /// The clients that a drained server still has through the sender.
     RemainingClients(RemainingReport),
-    /// The TCP connections that a drained server still has through the sender. Requires protocol
-    /// version 13.
+    /// The TCP connections that a drained server still has through the sender.
     OpenConnections(OpenReport),
-    /// Ignored, like `PinnedConnections`.
-    LocalConnections(RetiredReport),
-    /// Shares the entries whose real server the hash does not predict. Requires protocol version 14.
+    /// Never sent, like `Retired5`.
+    Retired11,
+    /// Shares the entries whose real server the hash does not predict.
     Replication(replication::Message),
-    /// A part of a message that exceeds one frame. Requires protocol version 15.
+    /// A part of a message that exceeds one frame.
     Part(Part),
-    /// The hash of the sender's `Drains` and `RealServers`. Requires protocol version 15.
+    /// The hash of the sender's `Drains` and `RealServers`.
     ChangesHash([u8; 8]),
-    /// Requests `Drains` and `RealServers`, because the hashes differ. Requires protocol version 15.
+    /// Requests `Drains` and `RealServers`, because the hashes differ.
     ChangesRequest,
-    /// A page of the connections whose clients are to be woken if the sender fails. Requires protocol
-    /// version 15.
+    /// A page of the connections whose clients are to be woken if the sender fails.
     LastingConnections(Page),
-    /// The counts by which hosts are compared. Requires protocol version 15.
+    /// The counts by which hosts are compared.
     Tally {
         /// The time since they were taken.
         age_ms: u32,

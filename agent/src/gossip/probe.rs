@@ -17,9 +17,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use onemac_decisions::delivery::Probe;
+use onemac_decisions::delivery::relay::RelayFields;
 use pnet::packet::Packet;
 use pnet::packet::udp::{MutableUdpPacket, UdpPacket, ipv4_checksum, ipv6_checksum};
 use pnet::packet::util::checksum;
+use serde::{Deserialize, Serialize};
 
 use super::{Mac, is_authentic, mac};
 use crate::config::secret::Key;
@@ -40,6 +42,18 @@ pub(super) const HOPS: u8 = 64;
 /// The source and destination MAC address of a frame.
 pub type Macs = ([u8; 6], [u8; 6]);
 
+/// A [`Probe`] as it is encoded.
+#[derive(Serialize, Deserialize)]
+struct Content<'a> {
+    host: &'a str,
+    incarnation: u64,
+    sent_ms: u64,
+    v6: bool,
+    /// The wire format makes this optional, but every probe has it.
+    number: Option<u32>,
+    relay: Option<RelayFields>,
+}
+
 /// Encodes a probe with one authentication tag per secret, and pads it so that its IP packet has at
 /// least `packet_size` bytes.
 pub fn sign(probe: &Probe, keys: &[Key], packet_size: usize) -> Vec<u8> {
@@ -48,8 +62,15 @@ pub fn sign(probe: &Probe, keys: &[Key], packet_size: usize) -> Vec<u8> {
     let content_offset = 1 + keys.len() * size_of::<Mac>();
     let content_size = payload_size.min(SIGNED_MAX).saturating_sub(content_offset);
 
-    let mut content =
-        postcard::to_extend(&(probe, probe.number, probe.relay), Vec::new()).unwrap_or_default();
+    let content = Content {
+        host: &probe.host,
+        incarnation: probe.incarnation,
+        sent_ms: probe.sent_ms,
+        v6: probe.v6,
+        number: Some(probe.number),
+        relay: probe.relay,
+    };
+    let mut content = postcard::to_stdvec(&content).unwrap_or_default();
     pad(&mut content, content_size);
 
     let mut bytes = vec![keys.len() as u8];
@@ -80,12 +101,14 @@ pub fn verify(bytes: &[u8], keys: &[Key]) -> Option<Probe> {
         return None;
     }
 
-    let (probe, rest) = postcard::take_from_bytes(content).ok()?;
-    let (number, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+    let content: Content = postcard::from_bytes(content).ok()?;
     Some(Probe {
-        number,
-        relay: postcard::from_bytes(rest).unwrap_or_default(),
-        ..probe
+        host: content.host.into(),
+        incarnation: content.incarnation,
+        sent_ms: content.sent_ms,
+        v6: content.v6,
+        number: content.number?,
+        relay: content.relay,
     })
 }
 
@@ -198,7 +221,7 @@ pub fn is_probe(frame: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use onemac_decisions::delivery::relay::{RelayFields, Request, Step};
+    use onemac_decisions::delivery::relay::{Request, Step};
 
     use super::*;
 
@@ -228,45 +251,23 @@ mod tests {
             incarnation: 7,
             sent_ms: 1234,
             v6: false,
-            number: Some(300),
+            number: 300,
             relay,
         }
     }
 
     #[test]
-    fn relay_fields_are_compatible_with_release_0_3() {
-        let earlier = ("h1", 7u64, 1234u64, false, Some(300u32));
-        let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
-        let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
-        assert_eq!(
-            verify(&signed, &[key(1)]),
-            Some(Probe {
-                relay: None,
-                ..probe()
-            })
-        );
-        assert_eq!(
-            sign(&probe(), &[], 0)[1..],
-            [&content[..], b"\x01\x01\x01\xc0\xb8\x02\x50\0\x01"].concat()
-        );
-    }
+    fn probe_keeps_its_encoding() {
+        let up_to_number = b"\0\x02h1\x07\xd2\x09\0\x01\xac\x02".as_slice();
+        let flooded = Probe {
+            relay: None,
+            ..probe()
+        };
 
-    #[test]
-    fn sequence_number_is_compatible_with_earlier_releases() {
-        let earlier = ("h1", 7u64, 1234u64, false);
-        let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
-        let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
+        assert_eq!(sign(&flooded, &[], 0), [up_to_number, b"\0"].concat());
         assert_eq!(
-            verify(&signed, &[key(1)]),
-            Some(Probe {
-                number: None,
-                relay: None,
-                ..probe()
-            })
-        );
-        assert_eq!(
-            postcard::from_bytes(&sign(&probe(), &[], 0)[1..]),
-            Ok(earlier)
+            sign(&probe(), &[], 0),
+            [up_to_number, b"\x01\x01\x01\xc0\xb8\x02\x50\0\x01"].concat()
         );
     }
 

@@ -378,9 +378,7 @@ impl Peer {
     /// Returns the event for a whole message from this host, unless such messages are ignored.
     fn deliver(&self, message: PeerMessage) -> Option<Incoming> {
         match message {
-            PeerMessage::Part(_)
-            | PeerMessage::PinnedConnections(_)
-            | PeerMessage::LocalConnections(_) => None,
+            PeerMessage::Part(_) | PeerMessage::Retired5 | PeerMessage::Retired11 => None,
             message => Some(Incoming::PeerMessage(self.name.clone(), message)),
         }
     }

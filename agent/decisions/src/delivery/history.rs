@@ -40,7 +40,7 @@ struct LastProbe {
     at: Time,
     incarnation: u64,
     sent_ms: u64,
-    number: Option<u32>,
+    number: u32,
 }
 
 impl LastProbe {
@@ -58,22 +58,15 @@ impl LastProbe {
         let interval_ms = interval.as_millis() as u64;
         let rounds = (send_gap_ms + interval_ms / 2) / interval_ms;
         let missed = rounds.saturating_sub(1).min(GAP_MAX);
-        Some(
-            self.sent_before(next)
-                .map_or(missed, |sent| sent.min(missed)),
-        )
+        Some(self.sent_before(next.number).min(missed))
     }
 
-    /// Returns how many probes were sent between this one and `next`, if both have sequence
-    /// numbers. Elapsed time alone is not enough, because a busy or restarting agent sends no
-    /// probes.
-    fn sent_before(&self, next: &Probe) -> Option<u64> {
-        let last = self.number?;
-        let next = next.number?;
-
+    /// Returns how many probes were sent between this one and that with the number `next`. Elapsed
+    /// time alone is not enough, because a busy or restarting agent sends no probes.
+    fn sent_before(&self, next: u32) -> u64 {
         // Sequence numbers start over when the agent restarts.
-        let last = if next > last { last } else { 0 };
-        Some((next - last).saturating_sub(1).into())
+        let last = if next > self.number { self.number } else { 0 };
+        (next - last).saturating_sub(1).into()
     }
 }
 
@@ -274,9 +267,7 @@ impl ProbeHistory {
             sent_ms: probe.sent_ms,
             number: probe.number,
         });
-        if let Some(number) = probe.number {
-            known.record_number(version, number);
-        }
+        known.record_number(version, probe.number);
         known.record(missed);
         self.together.get_mut(version).record(now, missed);
         true
@@ -382,7 +373,8 @@ mod tests {
             incarnation: 7,
             sent_ms,
             v6: false,
-            number: None,
+            // The numbers grow so fast that only the send times limit how many count as missed.
+            number: sent_ms as u32,
             relay: None,
         }
     }
@@ -540,7 +532,7 @@ mod tests {
     #[test]
     fn unsent_probes_do_not_count_as_lost() {
         // One probe arrives every third interval, with its sequence number given by `number`.
-        let loss = |number: fn(u32) -> Option<u32>| {
+        let loss = |number: fn(u32) -> u32| {
             let mut seen = three_hosts();
             for n in 1..50 {
                 let ms = u64::from(n) * 3 * seen.interval.as_millis() as u64;
@@ -555,14 +547,13 @@ mod tests {
             }
             (seen.loss(false).is_some(), seen.together.v4.too_few)
         };
-        assert_eq!(loss(Some), (false, false), "a slow agent");
+        assert_eq!(loss(|n| n), (false, false), "a slow agent");
         assert_eq!(
-            loss(|n| Some(n % 2 + 1)),
+            loss(|n| n % 2 + 1),
             (false, false),
             "an agent that restarts again and again"
         );
-        assert_eq!(loss(|n| Some(n * 3)), (true, true), "two of three are lost");
-        assert_eq!(loss(|_| None), (true, true), "an earlier release");
+        assert_eq!(loss(|n| n * 3), (true, true), "two of three are lost");
     }
 
     #[test]

@@ -21,7 +21,6 @@ use onemac_config::ClusterConfig;
 use onemac_core::delivery::{Arrival, Delivery, IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
-use serde::{Deserialize, Serialize};
 
 use self::evidence::ClientFrames;
 pub use self::evidence::{CounterReading, Evidence, ProbeAges, WantedEvidence};
@@ -36,7 +35,7 @@ use crate::agent::Defect;
 pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Content of a probe.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
     /// Name of the sender.
     pub host: String,
@@ -46,14 +45,9 @@ pub struct Probe {
     pub sent_ms: u64,
     /// Whether the probe was sent to an IPv6 address.
     pub v6: bool,
-    /// Sequence number, starting at 1 for each agent run and IP version. It is encoded after the
-    /// other fields so that earlier releases ignore it. Probes from those releases have no sequence
-    /// number.
-    #[serde(skip)]
-    pub number: Option<u32>,
-    /// The sender's part of the [`relay`] test. It is encoded last, and is missing in other link
-    /// modes and in release 0.3.0.
-    #[serde(skip)]
+    /// Sequence number, starting at 1 for each agent run and IP version.
+    pub number: u32,
+    /// The sender's part of the [`relay`] test, which is missing in other link modes.
     pub relay: Option<RelayFields>,
 }
 
@@ -321,7 +315,7 @@ impl DeliveryMonitor {
                 incarnation: around.node.incarnation(),
                 sent_ms: now.0 / 1_000_000,
                 v6: version == IpVersion::V6,
-                number: Some(self.rounds),
+                number: self.rounds,
                 relay: None,
             };
             if around.is_relay_mode() {

@@ -248,9 +248,7 @@ impl Driver {
                 self.send_to_director(&from, &self.real_servers.change_messages());
             }
             // The socket reassembles parts, and drops the messages that are no longer used.
-            PeerMessage::Part(_)
-            | PeerMessage::PinnedConnections(_)
-            | PeerMessage::LocalConnections(_) => {}
+            PeerMessage::Part(_) | PeerMessage::Retired5 | PeerMessage::Retired11 => {}
             PeerMessage::RemainingClients(report) => {
                 self.real_servers.record_remaining(&from, report);
             }

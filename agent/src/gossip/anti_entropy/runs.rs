@@ -59,7 +59,7 @@ impl Runs {
             .retain(|address, _| arrival.peers.contains(address));
 
         for member in newest_runs(&digest) {
-            if self.is_successor(arrival, &digest, member) && self.has_room_for(arrival, member) {
+            if self.is_successor(arrival, member) && self.has_room_for(arrival, member) {
                 self.admit(arrival.now, member);
             }
         }
@@ -90,7 +90,7 @@ impl Runs {
     }
 
     /// Returns whether `member` is a configured host's next run.
-    fn is_successor(&self, arrival: &Arrival, digest: &[Entry], member: &ChitchatId) -> bool {
+    fn is_successor(&self, arrival: &Arrival, member: &ChitchatId) -> bool {
         let address = member.gossip_advertise_addr;
         let Some(run) = self.current.get(&address) else {
             return arrival.peers.contains(&address);
@@ -101,10 +101,7 @@ impl Runs {
         }
 
         // A host whose clock was set back has a lower generation, and only it can tell us so.
-        // Earlier releases go on to list their former runs beside the current one.
-        let is_from_that_host = address == arrival.sender;
-        let lists_current_run = digest.iter().any(|entry| entry.member == run.member);
-        is_from_that_host && !lists_current_run
+        address == arrival.sender && *member != run.member
     }
 
     /// Returns whether the run that `member` would replace may stay in chitchat until it expires.
@@ -200,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn history_of_an_older_release_is_ignored() {
+    fn only_the_newest_run_of_each_peer_is_admitted() {
         let mut observer = Observer::with_peers(2);
         let history = (0..4).flat_map(|host| (0..300).map(move |start| run(host, start)));
         observer.receive(INTERVAL, 1, history.collect());
@@ -244,7 +241,7 @@ mod tests {
 
         observer.receive(INTERVAL, 1, vec![run(1, 7)]);
         observer.receive(INTERVAL, 2, vec![run(1, 50)]);
-        observer.receive(INTERVAL, 1, vec![run(1, 7), run(1, 50)]);
+        observer.receive(INTERVAL, 1, vec![run(1, 7)]);
         assert!(observer.runs.is_current(&run(1, 7)));
     }
 

@@ -148,9 +148,6 @@ struct Peer {
     latest: PerVersion<Option<(u64, u64)>>,
     /// The packets to send before the next probe.
     requested: PerVersion<Option<Request>>,
-    /// Whether its probes have [`RelayFields`], which those of release 0.3.0 do not. `None` until
-    /// one has arrived.
-    takes_part: Option<bool>,
     /// When it last reported that it may still receive VIP traffic.
     busy_at: Option<Time>,
     /// Whether the network seems to carry no frames between the two hosts.
@@ -226,10 +223,8 @@ impl RelayTests {
             let has_result = IpVersion::BOTH
                 .iter()
                 .any(|version| peer.paths.get(*version).outcome().is_some());
-            peer.is_routed = may_be_routed
-                && around.exchange.last_frame_from(name).is_none()
-                && peer.takes_part != Some(false)
-                && !has_result;
+            peer.is_routed =
+                may_be_routed && around.exchange.last_frame_from(name).is_none() && !has_result;
         }
     }
 
@@ -289,7 +284,6 @@ impl RelayTests {
         }
         *latest = stamp;
 
-        peer.takes_part = Some(probe.relay.is_some());
         let path = peer.paths.get_mut(version);
         let Some(fields) = probe.relay else {
             *path = PathTest::default();

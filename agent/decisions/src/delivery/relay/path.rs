@@ -64,13 +64,13 @@ impl PathTest {
     pub(super) fn record_probe(
         &mut self,
         now: Time,
-        number: Option<u32>,
+        number: u32,
         sent: Option<Request>,
         ports: &[u16],
         client_port: u16,
     ) -> Option<Request> {
-        let previous = std::mem::replace(&mut self.probe_number, number);
-        if previous.map(|previous| previous.wrapping_add(1)) != number {
+        let previous = self.probe_number.replace(number);
+        if previous.map(|previous| previous.wrapping_add(1)) != Some(number) {
             self.misses = 0;
         }
 
@@ -255,13 +255,9 @@ mod tests {
                 }
                 if !self.round.is_multiple_of(lost_probe) {
                     let now = Time::from_millis(u64::from(self.round) * 200);
-                    let reply = self.test.record_probe(
-                        now,
-                        Some(self.round),
-                        sent,
-                        &PORTS,
-                        self.round as u16,
-                    );
+                    let reply =
+                        self.test
+                            .record_probe(now, self.round, sent, &PORTS, self.round as u16);
                     self.syn_acks
                         .extend(reply.map(|request| request.client_port));
                 }
