@@ -22,8 +22,8 @@ pub struct ProbeResults {
     /// Whether each next hop on the service network replies to this host, keyed by address.
     /// Includes only next hops that have replied at least once.
     pub routers: BTreeMap<String, bool>,
-    /// Faults on this host that affect clients. They are shown to operators on every host.
-    pub faults: Vec<Fault>,
+    /// Always empty. It keeps its place on the wire, and old recordings have the text of faults here.
+    pub retired: Vec<[String; 2]>,
 }
 
 /// A machine outside the cluster that replies to probes for a VIP.
@@ -35,15 +35,6 @@ pub struct ForeignHost {
     pub mac: [u8; 6],
 }
 
-/// A human-readable description of a fault and how to fix it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Fault {
-    /// Description of the fault.
-    pub what: String,
-    /// Suggested fix.
-    pub advice: String,
-}
-
 impl ProbeResults {
     /// Returns an empty set of results.
     pub const fn empty() -> Self {
@@ -51,7 +42,7 @@ impl ProbeResults {
             foreign_host: None,
             cannot_send: BTreeMap::new(),
             routers: BTreeMap::new(),
-            faults: Vec::new(),
+            retired: Vec::new(),
         }
     }
 }

@@ -596,16 +596,13 @@ impl Agent {
 
     /// Returns the details for this host's reports.
     fn details(&self) -> Details {
-        let mut details = Details {
+        Details {
             config_keys: self.configs.active_with_digests().keys.clone(),
             default_routers: self.default_routers_of(&self.configs.me.name),
             generation: self.configs.generation(),
             faults: self.faults.clone(),
             retry_times: self.retry_times(),
             ..self.node.own_details()
-        };
-        // The text of the faults is only for recordings.
-        details.probe_results.faults.clear();
-        details
+        }
     }
 }

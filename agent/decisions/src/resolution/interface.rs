@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use onemac_core::delivery::PerVersion;
-use onemac_core::probe_results::Fault;
 
 /// The state of the service interface at a tick.
 pub struct Interface<'a> {
@@ -13,8 +12,6 @@ pub struct Interface<'a> {
     pub addresses: PerVersion<Option<IpAddr>>,
     /// Returns the slice of the default service that a client belongs to.
     pub slice_of: &'a dyn Fn(IpAddr) -> u32,
-    /// This host's faults, which are published together with the results.
-    pub faults: Vec<Fault>,
 }
 
 /// The state of the driver's socket for ARP and neighbour discovery.

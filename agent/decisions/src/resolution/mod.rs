@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Input, LARGE_CLUSTER, Node};
-use onemac_core::probe_results::{Fault, ForeignHost, ProbeResults};
+use onemac_core::probe_results::{ForeignHost, ProbeResults};
 use onemac_core::time::Time;
 
 use self::holder::VipHolder;
@@ -123,7 +123,7 @@ impl ResolutionMonitor {
         let mut frames = self.poll_proofs(local, &interface, budget);
         frames.extend(self.poll_requests(local, &interface, &serving, budget));
 
-        let results = self.probe_results(local, &serving, interface.faults);
+        let results = self.probe_results(local, &serving);
         self.update_proxy(local, &serving, &results);
 
         let is_idle = !local.is_joining() && !self.is_proxy() && self.is_loss_free();
@@ -417,12 +417,7 @@ impl ResolutionMonitor {
         due
     }
 
-    fn probe_results(
-        &mut self,
-        local: &LocalState<'_>,
-        serving: &[&str],
-        faults: Vec<Fault>,
-    ) -> ProbeResults {
+    fn probe_results(&mut self, local: &LocalState<'_>, serving: &[&str]) -> ProbeResults {
         let LocalState { now, agent } = *local;
 
         let mut cannot_send = self.check_proofs(local, serving);
@@ -448,7 +443,7 @@ impl ResolutionMonitor {
             routers: routers
                 .map(|(address, replies)| (address.to_string(), replies))
                 .collect(),
-            faults,
+            ..ProbeResults::empty()
         }
     }
 

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use onemac_core::probe_results::Fault;
 use onemac_core::report::EncodedFault;
 
 use super::text::Text;
@@ -20,14 +19,6 @@ pub enum ReportedFault {
 impl ClientFault {
     pub fn encode(&self) -> EncodedFault {
         postcard::to_stdvec(self).unwrap_or_default()
-    }
-}
-
-/// Formats a fault for recordings.
-impl From<ClientFault> for Fault {
-    fn from(fault: ClientFault) -> Self {
-        let Text { what, advice } = fault.text();
-        Fault { what, advice }
     }
 }
 

@@ -56,7 +56,6 @@ impl World {
             },
             addresses: PerVersion { v4, v6 },
             slice_of: &|client| slice_of(client, slices),
-            faults: Vec::new(),
         };
 
         // The recording shows whether the core has got any results to act on.

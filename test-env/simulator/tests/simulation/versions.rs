@@ -292,19 +292,15 @@ fn last_host_of_a_version_hands_over_when_stopped() {
 }
 
 #[test]
-fn faults_are_sent_without_their_text_and_end_with_the_fault() {
+fn faults_reach_the_peers_and_end_with_the_fault() {
     let mut world = converged_cluster(&config(2, Partition::Serve));
     for count in [1, 0] {
         let agent = world.hosts[0].node.as_mut().expect("ns0 is running");
         agent.set_faults(vec![vec![5]; count]);
-        let mut results = agent.own_details().probe_results;
-        results.faults = vec![Default::default(); count];
-        world.feed(0, Input::ProbeResults(Box::new(results)));
         advance(&mut world, 2000);
 
         let received = node(&world, 1).details_of(&name(0));
         assert_eq!(received.faults.len(), count);
-        assert_eq!(received.probe_results.faults, []);
     }
 }
 

@@ -8,7 +8,6 @@ pub(super) mod sockets;
 use std::net::IpAddr;
 
 use onemac_core::delivery::PerVersion;
-use onemac_core::probe_results::Fault;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::resolution::{FrameKind, Interface, Reply, Socket, Transmit};
@@ -48,12 +47,10 @@ impl ResolutionSockets {
         }
 
         let slice_of = |client| context.slice_of(DEFAULT_SERVICE, client, None);
-        let faults = context.warnings.client_affecting().into_iter();
         let interface = Interface {
             socket,
             addresses,
             slice_of: &slice_of,
-            faults: faults.map(Fault::from).collect(),
         };
         let frames = agent.check_resolution(now, interface, &mut BUDGET.lock());
 
