@@ -52,7 +52,6 @@ impl<T> PerVersion<T> {
 pub struct Delivery {
     /// The hosts whose probes do not arrive. The flag is true for each IP version whose probes are
     /// missing.
-    #[serde(rename = "unseen")]
     pub missing: BTreeMap<String, PerVersion<bool>>,
     /// The traffic observed for the cluster MAC. It is only examined when some host's probes do not
     /// arrive.

@@ -13,11 +13,9 @@ use crate::delivery::PerVersion;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeResults {
     /// A foreign host that replies to probes for a VIP, if one was detected.
-    #[serde(rename = "stranger")]
     pub foreign_host: Option<ForeignHost>,
     /// Hosts whose ARP or neighbour discovery replies do not reach this host. The flag is true for
     /// each IP version with no replies.
-    #[serde(rename = "mute")]
     pub cannot_send: BTreeMap<String, PerVersion<bool>>,
     /// Whether each next hop on the service network replies to this host, keyed by address.
     /// Includes only next hops that have replied at least once.

@@ -45,7 +45,6 @@ pub enum ServingRole {
     /// The host is about to serve.
     Candidate,
     /// The host may be accepting new flows.
-    #[serde(rename = "Serves")]
     Serving,
 }
 
@@ -116,7 +115,6 @@ pub struct Report {
     /// The report's incarnation and sequence number.
     pub stamp: Stamp,
     /// The config that the host is running with.
-    #[serde(rename = "definition")]
     pub config: ConfigId,
     /// The MAC address of the host's service interface, to which other hosts relay packets.
     pub mac: [u8; 6],
@@ -129,7 +127,6 @@ pub struct Report {
     ///
     /// A joining host that promises is out of the view, and has yet to start its listening period.
     /// A serving host keeps its slices.
-    #[serde(rename = "deaf")]
     pub has_promised: Promised,
     /// Whether the host is joining and only has to finish listening before it serves, or may soon
     /// take over without a majority.
@@ -141,16 +138,13 @@ pub struct Report {
     pub drained: BTreeSet<String>,
     /// The services whose health check is failing, each with a reason of at most [`MAX_REASON_LEN`]
     /// bytes.
-    #[serde(rename = "ill")]
     pub health_failures: BTreeMap<String, Unhealthy>,
     /// The `mode: single` services without `preempt` that the host holds.
     pub holds: BTreeSet<String>,
     /// Whether client traffic reaches other hosts but not this one, in which case it releases its
     /// slices.
-    #[serde(rename = "blind")]
     pub no_delivery: bool,
     /// The delivery probes that reach the host.
-    #[serde(rename = "sight")]
     pub delivery: Delivery,
     /// The config that the host will switch to once all hosts have it.
     pub staged: Option<ConfigId>,

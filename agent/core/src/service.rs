@@ -36,7 +36,6 @@ pub struct Service {
     /// How the service is distributed across its hosts.
     pub mode: Mode,
     /// Whether unhealthy hosts serve the service when no host is healthy.
-    #[serde(rename = "ill_serve")]
     pub serve_when_all_unhealthy: bool,
 }
 
@@ -76,16 +75,13 @@ pub enum Ineligible {
     /// The host's weight is 0.
     NoWeight,
     /// Client traffic reaches another host but not this one.
-    #[serde(rename = "blind")]
     NoDelivery,
     /// The service's health check is failing on the host.
-    #[serde(rename = "ill")]
     Unhealthy,
     /// The host could serve, but another one holds the service (`mode: single`).
     Standby,
     /// The host could serve, but a linked service that runs on the same hosts is unhealthy or
     /// drained on it.
-    #[serde(rename = "companion")]
     LinkedService,
     /// The host has had repeated faults, and another one can serve.
     HeldDown,

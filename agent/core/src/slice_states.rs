@@ -43,7 +43,6 @@ pub struct ServiceSlices {
     pub shared: SliceSet,
     /// The subset of `shared` for which other hosts have listed their connections. All other
     /// unknown connections are reset.
-    #[serde(rename = "heir")]
     pub successor: SliceSet,
     /// The hosts that provided those lists, and the slices that each one listed.
     pub listed: BTreeMap<String, SliceSet>,

@@ -19,7 +19,6 @@ pub struct Cluster {
     /// The cluster's name.
     pub name: String,
     /// A digest of all config settings that must be identical on every host.
-    #[serde(rename = "definition")]
     pub config: ConfigId,
     /// Number of slices that the client hash space is divided into.
     pub slices: u32,

@@ -40,7 +40,6 @@ pub enum Entry {
     /// The start of an agent run.
     Header(Box<RunHeader>),
     /// An input to the core, with its timestamp.
-    #[serde(rename = "Told")]
     Input(Time, Input),
 }
 

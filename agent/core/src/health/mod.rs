@@ -54,10 +54,8 @@ pub enum State {
     #[default]
     Unknown,
     /// The service is healthy, so this host may serve it.
-    #[serde(rename = "Well")]
     Healthy,
     /// The service is unhealthy.
-    #[serde(rename = "Ill")]
     Unhealthy,
 }
 

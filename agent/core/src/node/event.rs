@@ -30,7 +30,6 @@ pub enum Event {
         incarnation: u64,
     },
     /// A host has been silent for longer than its lease can last.
-    #[serde(rename = "host_gone")]
     HostDown {
         /// The host's name.
         host: String,
@@ -38,7 +37,6 @@ pub enum Event {
         silent_ms: u64,
     },
     /// A peer reported that it is isolated from all other hosts and holds no slices.
-    #[serde(rename = "host_deaf")]
     HostIsolated {
         /// The host's name.
         host: String,
@@ -73,18 +71,14 @@ pub enum Event {
     },
     /// The lease expired because the peers did not acknowledge our heartbeats in time. The kernel
     /// has stopped accepting traffic on its own.
-    #[serde(rename = "lease_lapsed")]
     LeaseExpired,
     /// The peers acknowledged our heartbeats, but the lease renewals did not reach the kernel in
     /// time, so it has stopped accepting traffic.
-    #[serde(rename = "unrenewed")]
     RenewalFailed,
     /// The service interface has received no frames from other hosts for too long. This host is
     /// rejoining.
-    #[serde(rename = "deaf")]
     Isolated,
     /// This host's router probes fail, and a peer may be better off. This host is rejoining.
-    #[serde(rename = "unanswered")]
     Unreachable,
     /// A larger group of hosts is serving with a different config. This host is rejoining.
     Outvoted {
@@ -97,7 +91,6 @@ pub enum Event {
         hosts: Vec<String>,
     },
     /// A report was received with our host name and a later incarnation.
-    #[serde(rename = "name_heard")]
     DuplicateName {
         /// The incarnation in that report.
         incarnation: u64,
@@ -108,7 +101,6 @@ pub enum Event {
         incarnation: u64,
     },
     /// An operator changed a host's weight or its set of drained services.
-    #[serde(rename = "commanded")]
     AdminChange {
         /// The affected host, or `None` for this host.
         host: Option<String>,
@@ -124,7 +116,6 @@ pub enum Event {
         /// The service.
         service: String,
         /// The reason why the service is unhealthy, or `None` if it is healthy.
-        #[serde(rename = "ill")]
         health_failure: Option<Unhealthy>,
     },
     /// A host is handing over its slices in order to leave the cluster.
@@ -133,7 +124,6 @@ pub enum Event {
         host: Option<String>,
     },
     /// A host cancelled its leave.
-    #[serde(rename = "stays")]
     LeaveCancelled {
         /// The affected host, or `None` for this host.
         host: Option<String>,
@@ -144,14 +134,11 @@ pub enum Event {
         host: Option<String>,
     },
     /// This host stopped receiving VIP traffic, or started receiving it again.
-    #[serde(rename = "sight")]
     DeliveryChanged {
         /// Whether the host receives no VIP traffic.
-        #[serde(rename = "blind")]
         no_delivery: bool,
     },
     /// All hosts have received the new config, and it is now in effect.
-    #[serde(rename = "definition_changed")]
     ConfigChanged,
     /// This process was stalled for at least half a lease. It is reported in addition to
     /// [`Event::Stalled`].
@@ -198,7 +185,6 @@ pub enum HoldReason {
         hosts: Vec<String>,
     },
     /// These hosts are running with a different config.
-    #[serde(rename = "definition")]
     Config {
         /// Names of the hosts.
         hosts: Vec<String>,
@@ -222,7 +208,6 @@ pub enum HoldReason {
     /// The service interface has no carrier.
     NoLink,
     /// The service interface has received no frames from other hosts.
-    #[serde(rename = "deaf")]
     Isolated,
     /// Another machine is using our host name.
     NameTaken,
@@ -234,6 +219,5 @@ pub enum HoldReason {
     },
     /// This host is held down because it had connectivity problems and has not been stable for long
     /// enough.
-    #[serde(rename = "aside")]
     HeldDown,
 }

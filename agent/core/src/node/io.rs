@@ -29,7 +29,6 @@ pub enum Input {
     Tick,
     /// Authenticated reports were received, either directly or by gossip. Pass reports that were
     /// queued together as a single input, so that one report acknowledges them all.
-    #[serde(rename = "Heard")]
     ReportsReceived(Vec<ReceivedReport>),
     /// A datagram carrying our heartbeat was sent.
     Sent {
@@ -51,7 +50,6 @@ pub enum Input {
     },
     /// A configured host is serving with a different secret. It is enough to report this once per
     /// [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
-    #[serde(rename = "ServesApart")]
     ServingWithOtherSecret {
         /// The host.
         host: String,
@@ -96,12 +94,10 @@ pub enum Input {
         /// The service.
         service: String,
         /// The reason why the service is unhealthy, or `None` if it is healthy.
-        #[serde(rename = "ill")]
         health_failure: Option<Unhealthy>,
     },
     /// The set of delivery probes that reach this host has changed. A caller that does not use
     /// probes can omit this input.
-    #[serde(rename = "Sight")]
     Delivery(Delivery),
     /// The operator set this host's weight, in the range 0..=100.
     Weight(u8),
@@ -113,7 +109,6 @@ pub enum Input {
     Scanned(ConntrackScan),
     /// The response to [`Action::RequestConnections`]. Another host has listed its connections in
     /// these slices, and the caller has stored the list for the kernel.
-    #[serde(rename = "Listed")]
     ConnectionsListed {
         /// The host that sent the list.
         host: String,
@@ -137,13 +132,11 @@ pub enum Input {
     #[doc(hidden)]
     RetiredV8Fields(String, V8Fields),
     /// This host's probe results for the service network have changed.
-    #[serde(rename = "Findings")]
     ProbeResults(Box<ProbeResults>),
     /// Another machine started or stopped replying to probes for a VIP.
     ///
     /// A joining host waits while a machine replies and no host in its own cluster is known to be
     /// serving. A caller that does not probe the VIPs can omit this input.
-    #[serde(rename = "Answered")]
     VipProbeReply {
         /// The MAC address of the replying machine, if there is one.
         by: Option<[u8; 6]>,
@@ -233,7 +226,6 @@ pub enum Action {
     /// Request a list of a host's connections in these slices, as client addresses and ports. The
     /// response is [`Input::ConnectionsListed`], possibly in several parts. The core repeats the
     /// request if there is no response.
-    #[serde(rename = "AskForConnections")]
     RequestConnections {
         /// The host to send the request to.
         host: String,
@@ -247,10 +239,8 @@ pub enum Action {
     SaveCheckpoint(Option<Box<Checkpoint>>),
     /// A new config has taken effect. Set the kernel up for it before applying any later change,
     /// and then give [`Input::ConfigInstalled`].
-    #[serde(rename = "DefinitionInForce")]
     ConfigApplied(Box<Staged>),
     /// Report an event to the operator.
-    #[serde(rename = "Note")]
     EmitEvent(Event),
     /// Terminate the agent, because everything has been handed over.
     Stop,

@@ -25,8 +25,10 @@ use crate::host::Host;
 /// Fields that are omitted from all fingerprints, because they are constant during a run or implied
 /// by other fields.
 #[rustfmt::skip]
-const CONSTANT: [&str; 16] = [
-    "cluster", "timing", "partition", "definition", "me", "mac",
+const CONSTANT: [&str; 17] = [
+    "cluster", "timing", "partition", "config", "me", "mac",
+    // A checkpoint's name for its config.
+    "definition",
     // No host tracks connections for the service. See [`Host`].
     "connections", "orphans", "orphaned", "orphaned_until", "served_at",
     // Sequence numbers are reserved in blocks of ten thousand.
