@@ -16,8 +16,9 @@ use onemac_decisions::message::Message;
 use super::peer_message::PeerMessage;
 use crate::config::secret::Secrets;
 
-/// What hosts h1 and h2 of the cluster `lab` sent to each other.
+/// What hosts h1 and h2 of a cluster sent to each other.
 struct Release {
+    cluster: &'static str,
     secret: &'static str,
     protocol: u8,
     /// Two heartbeats that h1 sent while it served. The first one has a body.
@@ -31,6 +32,7 @@ struct Release {
 
 const RELEASES: [Release; 2] = [
     Release {
+        cluster: "bar",
         secret: "320eaf697894bebc27a9e84a65dc0ba6cb13ae848fed0be929cfd514e164dd45",
         protocol: 15,
         frames: include_str!("released/0.10.0/frames.txt"),
@@ -39,6 +41,7 @@ const RELEASES: [Release; 2] = [
         sealed: include_str!("released/0.10.0/sealed.txt"),
     },
     Release {
+        cluster: "lab",
         secret: "f0b78228e1ca8835dbf274d0e135e17239b66ef535dcf66c4254bbb1c7d16bda",
         protocol: 15,
         frames: include_str!("released/0.11.0/frames.txt"),
@@ -61,10 +64,10 @@ fn bytes(digits: &str) -> Vec<u8> {
 }
 
 /// Returns the message in a recorded frame, and checks that this version would build the same frame.
-fn open_frame(secret: &str, frame: &[u8]) -> Vec<u8> {
-    let keys = Secrets::parse(secret).unwrap().frame_keys();
+fn open_frame(release: &Release, frame: &[u8]) -> Vec<u8> {
+    let keys = Secrets::parse(release.secret).unwrap().frame_keys();
     let source = frame[6..12].try_into().unwrap();
-    let mut frames = Frames::new("lab", &keys, source);
+    let mut frames = Frames::new(release.cluster, &keys, source);
 
     let batch = [frame];
     let [message] = frames.read(&batch)[..] else {
@@ -83,7 +86,7 @@ fn check_frames(release: &Release) {
 
     assert_eq!(release.frames.lines().count(), release.sequence.len());
     for (digits, seq) in release.frames.lines().zip(release.sequence) {
-        let message = open_frame(release.secret, &bytes(digits));
+        let message = open_frame(release, &bytes(digits));
 
         // The frames do not echo this run's ID, so only a datagram is trusted.
         let received = exchange
