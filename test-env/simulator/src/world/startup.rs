@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use onemac_config::ClusterConfig;
-use onemac_core::node::{Input, Mutation, Node, StartParams};
+use onemac_core::node::{Input, Node, StartParams};
 use onemac_core::report::HostState;
 use onemac_decisions::agent::{Agent, Inheritance};
 use onemac_decisions::arp_budget::ArpBudget;

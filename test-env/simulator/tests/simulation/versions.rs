@@ -1,5 +1,7 @@
 //! Tests for hosts that use different protocol versions.
 
+use std::cmp::Ordering;
+
 use onemac_core::node::{HoldReason, Input, Partition};
 use onemac_core::report::{PREVIOUS_PROTOCOL, ServingRole, Stamp};
 use onemac_sim::clock::MS;
@@ -375,6 +377,22 @@ impl OneSidedRefusal {
         assert_eq!(overlap, Ok(false), "{self:?}: {:?}", owned(world));
     }
 
+    /// Asserts that one side has all slices. An old host that hears a new one loses its lease, unless
+    /// only the old side has the quorum.
+    fn assert_one_side_serves(self, world: &World) {
+        let old_side_has_quorum = match self.old.len().cmp(&self.new.len()) {
+            Ordering::Equal => self.old.contains(&0),
+            order => order.is_gt(),
+        };
+        let expected = match self.partition {
+            Partition::Majority if old_side_has_quorum => [SLICES, 0],
+            _ => [0, SLICES],
+        };
+
+        let slices = [self.old, self.new].map(|side| Self::slices_of(world, side));
+        assert_eq!(slices, expected, "{self:?}");
+    }
+
     /// Stops the old hosts, and asserts that the cluster serves again once they are upgraded.
     fn upgrade(self, world: &mut World) {
         self.old.iter().for_each(|host| world.kill(*host));
@@ -387,20 +405,15 @@ impl OneSidedRefusal {
 }
 
 #[test]
-fn joining_host_waits_for_a_serving_host_that_it_refuses() {
+fn joining_host_never_serves_beside_a_host_that_it_refuses() {
     for case in OneSidedRefusal::all() {
         let mut world = case.stopped_cluster();
         start(&mut world, case.old);
         case.run(&mut world, REST_MS);
-        let old_slices = OneSidedRefusal::slices_of(&world, case.old);
 
         start(&mut world, case.new);
         case.run(&mut world, REST_MS);
-        println!(
-            "A {case:?} {old_slices} {:?} {:?}",
-            owned(&world),
-            status(&world, case.new[0]).hold
-        );
+        case.assert_one_side_serves(&world);
         for host in case.new {
             let old_names = Vec::from_iter(case.old.iter().copied().map(name));
             assert_eq!(status(&world, *host).other_version, old_names, "{case:?}");
@@ -411,16 +424,15 @@ fn joining_host_waits_for_a_serving_host_that_it_refuses() {
 }
 
 #[test]
-fn refused_host_does_not_join_serving_hosts() {
+fn refused_host_that_joins_never_serves_beside_the_others() {
     for case in OneSidedRefusal::all() {
         let mut world = case.stopped_cluster();
         start(&mut world, case.new);
         case.run(&mut world, REST_MS);
-        let before = owned(&world);
 
         start(&mut world, case.old);
         case.run(&mut world, REST_MS);
-        println!("B {case:?} {before:?} {:?}", owned(&world));
+        case.assert_one_side_serves(&world);
 
         case.upgrade(&mut world);
     }
@@ -437,15 +449,16 @@ fn hosts_that_start_together_never_serve_beside_a_refused_one() {
                 case.run(&mut world, later + case.seed * 100);
                 start(&mut world, second);
                 case.run(&mut world, REST_MS);
+                case.assert_one_side_serves(&world);
             }
         }
     }
 }
 
 /// All hosts serve, and then some agents are replaced in place by ones that are too old. Those keep
-/// their incarnations and their slices, so their leases must end before the others take over.
+/// their incarnations and their slices, so one side's leases must end before the other takes over.
 #[test]
-fn serving_host_loses_its_lease_before_those_that_refuse_it_take_over() {
+fn serving_hosts_share_no_slice_when_one_side_starts_to_refuse() {
     for case in OneSidedRefusal::all() {
         let mut world = converged_cluster(&case.config());
         OneSidedRefusal::install_old_release(&mut world, case.old);
@@ -455,8 +468,7 @@ fn serving_host_loses_its_lease_before_those_that_refuse_it_take_over() {
 
         // The world's own checks fail if two hosts accept a slice.
         advance(&mut world, REST_MS);
-        println!("C {case:?} {:?}", owned(&world));
-        assert_eq!(OneSidedRefusal::slices_of(&world, case.old), 0, "{case:?}");
+        case.assert_one_side_serves(&world);
 
         case.upgrade(&mut world);
     }

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use super::super::testing::{NOW, OUR_CONFIG, host, ms, peer, report, set};
 use super::super::{Node, Phase};
 use super::*;
-use crate::report::{Details, HostState, ReceivedReport, Stamp};
+use crate::report::{HostState, ReceivedReport, Stamp};
 use crate::slices::SliceSet;
 
 const OTHER: ConfigId = ConfigId([9; 16]);

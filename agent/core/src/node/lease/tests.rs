@@ -2,7 +2,6 @@ use alloc::sync::Arc;
 
 use super::super::testing::{NOW, actions, host, ms, peer};
 use super::*;
-use crate::report::Details;
 use crate::report::Promised;
 
 /// Returns the lease expiry time that the acknowledgements justify, in milliseconds from now.

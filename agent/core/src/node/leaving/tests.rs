@@ -4,7 +4,6 @@ use alloc::vec::Vec;
 
 use super::super::testing::{NOW, host, ms, peer, report, set};
 use super::*;
-use crate::report::Details;
 
 fn leaves(node: &Node) -> Leave {
     match node.phase {
