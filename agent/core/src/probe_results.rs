@@ -13,17 +13,15 @@ use crate::delivery::PerVersion;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeResults {
     /// A foreign host that replies to probes for a VIP, if one was detected.
-    #[serde(rename = "stranger")]
     pub foreign_host: Option<ForeignHost>,
     /// Hosts whose ARP or neighbour discovery replies do not reach this host. The flag is true for
     /// each IP version with no replies.
-    #[serde(rename = "mute")]
     pub cannot_send: BTreeMap<String, PerVersion<bool>>,
     /// Whether each next hop on the service network replies to this host, keyed by address.
     /// Includes only next hops that have replied at least once.
     pub routers: BTreeMap<String, bool>,
-    /// Faults on this host that affect clients. They are shown to operators on every host.
-    pub faults: Vec<Fault>,
+    /// Always empty. It keeps its place on the wire, and old recordings have the text of faults here.
+    pub retired: Vec<[String; 2]>,
 }
 
 /// A machine outside the cluster that replies to probes for a VIP.
@@ -35,15 +33,6 @@ pub struct ForeignHost {
     pub mac: [u8; 6],
 }
 
-/// A human-readable description of a fault and how to fix it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Fault {
-    /// Description of the fault.
-    pub what: String,
-    /// Suggested fix.
-    pub advice: String,
-}
-
 impl ProbeResults {
     /// Returns an empty set of results.
     pub const fn empty() -> Self {
@@ -51,13 +40,13 @@ impl ProbeResults {
             foreign_host: None,
             cannot_send: BTreeMap::new(),
             routers: BTreeMap::new(),
-            faults: Vec::new(),
+            retired: Vec::new(),
         }
     }
 }
 
 /// What a host knows about its default router of one IP version. It is shown to operators, and never
-/// changes who serves. It is sent to peers, so only append variants.
+/// changes who serves. It is sent to peers, which would refuse a report with a new variant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DefaultRouter {
     /// There is nothing to report.

@@ -10,7 +10,6 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::compat::OLDEST_PROTOCOL;
 use crate::delivery::{Delivery, PerVersion};
 use crate::generation::Generation;
 use crate::grade::Grade;
@@ -46,13 +45,10 @@ pub enum ServingRole {
     /// The host is about to serve.
     Candidate,
     /// The host may be accepting new flows.
-    #[serde(rename = "Serves")]
     Serving,
 }
 
 /// The hosts to which a report promises not to take over.
-///
-/// Before protocol 12 this was a boolean, whose encoding the first two variants share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Promised {
     /// The report makes no promise.
@@ -119,7 +115,6 @@ pub struct Report {
     /// The report's incarnation and sequence number.
     pub stamp: Stamp,
     /// The config that the host is running with.
-    #[serde(rename = "definition")]
     pub config: ConfigId,
     /// The MAC address of the host's service interface, to which other hosts relay packets.
     pub mac: [u8; 6],
@@ -132,7 +127,6 @@ pub struct Report {
     ///
     /// A joining host that promises is out of the view, and has yet to start its listening period.
     /// A serving host keeps its slices.
-    #[serde(rename = "deaf")]
     pub has_promised: Promised,
     /// Whether the host is joining and only has to finish listening before it serves, or may soon
     /// take over without a majority.
@@ -144,16 +138,13 @@ pub struct Report {
     pub drained: BTreeSet<String>,
     /// The services whose health check is failing, each with a reason of at most [`MAX_REASON_LEN`]
     /// bytes.
-    #[serde(rename = "ill")]
     pub health_failures: BTreeMap<String, Unhealthy>,
     /// The `mode: single` services without `preempt` that the host holds.
     pub holds: BTreeSet<String>,
     /// Whether client traffic reaches other hosts but not this one, in which case it releases its
     /// slices.
-    #[serde(rename = "blind")]
     pub no_delivery: bool,
     /// The delivery probes that reach the host.
-    #[serde(rename = "sight")]
     pub delivery: Delivery,
     /// The config that the host will switch to once all hosts have it.
     pub staged: Option<ConfigId>,
@@ -216,6 +207,10 @@ impl Report {
 /// The protocol version that this binary implements.
 pub const PROTOCOL_VERSION: u8 = 15;
 
+/// The protocol version of the previous release. A peer with an older one is treated like a host
+/// with an older wire format, so the core never gets its reports.
+pub const PREVIOUS_PROTOCOL: u8 = 15;
+
 /// A fault that affects clients. Only operators see it, so the core does not decode it. Each is
 /// encoded separately, so that one from a later release does not hide the others.
 pub type EncodedFault = Vec<u8>;
@@ -224,7 +219,7 @@ pub type EncodedFault = Vec<u8>;
 /// and is passed in only when it does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
-    /// The host's protocol version, which determines its [capabilities](crate::compat::Capability).
+    /// The host's protocol version.
     pub protocol: u8,
     /// A short digest of each key in the host's active config.
     pub config_keys: Vec<u32>,
@@ -237,20 +232,20 @@ pub struct Details {
     /// The faults that affect the host's clients.
     pub faults: Vec<EncodedFault>,
     /// The load on the host's services, and the shares that it asks for.
-    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    #[serde(default, deserialize_with = "crate::recording::appended")]
     pub loads: Loads,
     /// How slow the host's overloaded servers are.
-    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    #[serde(default, deserialize_with = "crate::recording::appended")]
     pub retry_times: RetryTimes,
     /// Whether the host has a working default router.
-    #[serde(default, deserialize_with = "crate::compat::recording::appended")]
+    #[serde(default, deserialize_with = "crate::recording::appended")]
     pub default_routers: PerVersion<DefaultRouter>,
 }
 
 impl Details {
-    /// What is assumed of a host that has sent no details. It has no capabilities.
+    /// What is assumed of a host that has not been heard yet.
     pub const UNKNOWN: Details = Details {
-        protocol: OLDEST_PROTOCOL,
+        protocol: 0,
         config_keys: Vec::new(),
         generation: None,
         probe_results: ProbeResults::empty(),

@@ -19,12 +19,9 @@ use std::mem::take;
 use std::ops::Deref;
 use std::time::Duration;
 
-use onemac_core::compat::Capability;
 use onemac_core::grade::ProbeState;
 use onemac_core::node::{Action, Event, Input, LARGE_CLUSTER, Node, Sources};
-use onemac_core::report::{
-    Details, EncodedFault, HostState, PROTOCOL_VERSION, Report, ServingRole,
-};
+use onemac_core::report::{Details, EncodedFault, HostState, Report, ServingRole};
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
@@ -41,7 +38,7 @@ use crate::delivery::{DeliveryMonitor, ProbeConfig, Round};
 use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
 use crate::health::{HealthTracker, expected_checks};
-use crate::message::{Message, VERSION};
+use crate::message::Message;
 use crate::overload::Overloads;
 use crate::reachability::{Probe, Reachability};
 use crate::refusal::CommandResult;
@@ -160,9 +157,6 @@ pub struct Agent {
     other_secret_due: Time,
     /// The core's inputs since the last [`Self::take_recording`], if recording is enabled.
     record: Option<Vec<(Time, Input)>>,
-    /// The protocol version, which is lower than [`PROTOCOL_VERSION`] only if the simulator
-    /// emulates an earlier release.
-    protocol: u8,
     defect: Option<Defect>,
 }
 
@@ -210,7 +204,6 @@ impl Agent {
             ignored_due: Time::default(),
             other_secret_due: Time::default(),
             record: None,
-            protocol: PROTOCOL_VERSION,
             defect: None,
         }
     }
@@ -218,7 +211,7 @@ impl Agent {
     /// Makes the agent exchange only the report fields of an earlier protocol version.
     #[cfg(feature = "mutations")]
     pub fn emulate_protocol(&mut self, protocol: u8) {
-        self.protocol = protocol;
+        self.exchange.set_protocol(protocol);
     }
 
     /// Makes the agent send and accept another version of the message format.
@@ -361,7 +354,7 @@ impl Agent {
             if let Some(details) = received.details
                 && (is_member || self.is_same_cluster(&details))
             {
-                let details = Box::new(self.limit_to_emulated_release(details));
+                let details = Box::new(details);
                 self.handle(
                     now,
                     Input::Details {
@@ -372,8 +365,8 @@ impl Agent {
             }
 
             // A host that no local config lists may have a newer config, so it is ignored only if
-            // its release cannot take part while unlisted.
-            if !is_member && !self.supports(host, Capability::UnlistedHosts) {
+            // its details are unreadable or are those of another cluster.
+            if !is_member && !self.is_heard(host) {
                 self.report_ignored_host(now, host);
                 continue;
             }
@@ -598,25 +591,13 @@ impl Agent {
 
     /// Returns the details for this host's reports.
     fn details(&self) -> Details {
-        let mut details = Details {
+        Details {
             config_keys: self.configs.active_with_digests().keys.clone(),
             default_routers: self.default_routers_of(&self.configs.me.name),
             generation: self.configs.generation(),
             faults: self.faults.clone(),
             retry_times: self.retry_times(),
             ..self.node.own_details()
-        };
-        // The text of the faults is only for recordings.
-        details.probe_results.faults.clear();
-        self.limit_to_emulated_release(details)
-    }
-
-    /// Removes what the emulated release would not send or understand.
-    fn limit_to_emulated_release(&self, details: Details) -> Details {
-        match self.protocol {
-            PROTOCOL_VERSION => details,
-            VERSION => Details::UNKNOWN,
-            protocol => details.limited_to(protocol),
         }
     }
 }

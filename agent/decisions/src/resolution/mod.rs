@@ -442,7 +442,7 @@ impl ResolutionMonitor {
             routers: routers
                 .map(|(address, replies)| (address.to_string(), replies))
                 .collect(),
-            ..ProbeResults::default()
+            ..ProbeResults::empty()
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use onemac_config::ClusterConfig;
-use onemac_core::node::{Input, Mutation, Node, StartParams};
+use onemac_core::node::{Input, Node, StartParams};
 use onemac_core::report::HostState;
 use onemac_decisions::agent::{Agent, Inheritance};
 use onemac_decisions::arp_budget::ArpBudget;
@@ -18,8 +18,6 @@ use crate::fault::Incarnation;
 use crate::files::{NO_OP_CHANGE, OLD_SECRET, SECRET};
 use crate::mask::Mask;
 use crate::name::{mac, name};
-
-const FIRST_PROTOCOL_WITH_PROMISES: u8 = 11;
 
 impl World {
     /// Starts an agent, unless one is already running or the config does not list the host.
@@ -141,8 +139,7 @@ impl World {
         };
         let mut node = Node::start(params, machine.clock.read(self.now));
 
-        let missing_rule = rule_missing_in(self.config.protocol(host));
-        if let Some(rule) = self.config.mutation.or(missing_rule) {
+        if let Some(rule) = self.config.mutation {
             node.disable_rule(rule);
         }
         node
@@ -223,14 +220,5 @@ impl Host {
         };
         self.greatest_incarnation = self.greatest_incarnation.max(incarnation);
         incarnation
-    }
-}
-
-/// Returns the mutation that makes today's core behave like one with this protocol version.
-fn rule_missing_in(protocol: u8) -> Option<Mutation> {
-    match protocol {
-        ..FIRST_PROTOCOL_WITH_PROMISES => Some(Mutation::NoPromise),
-        FIRST_PROTOCOL_WITH_PROMISES => Some(Mutation::NoLimitedPromise),
-        _ => None,
     }
 }
