@@ -97,7 +97,7 @@ impl Transports {
     /// if the batch contained exactly one message for each of the `others` hosts and nothing else.
     pub fn receive_frames(&mut self, now: Time, agent: &mut Agent, others: usize) -> bool {
         let frames = self.beacon.read(now, agent.batch_delay());
-        let messages = agent.read_frames(now, &frames);
+        let messages = agent.read_frames(&frames);
         if messages.is_empty() {
             return false;
         }

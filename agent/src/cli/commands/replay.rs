@@ -3,11 +3,11 @@
 
 use std::path::Path;
 
-use onemac_core::compat::recording::Upgrade;
 use onemac_core::generation::Generation;
 use onemac_core::grade::Answered;
 use onemac_core::load::ServiceLoad;
 use onemac_core::node::{Action, Input, Node, Recipients, StartParams};
+use onemac_core::recording::Upgrade;
 use onemac_core::report::{Claims, Promised, ReceivedReport, Report, ServingRole, Stamp};
 use onemac_core::slice_states::ServiceSlices;
 use onemac_core::slices::SliceSet;
