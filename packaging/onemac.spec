@@ -64,6 +64,9 @@ fi
 %files -f files.list
 
 %changelog
+* Tue Jan 05 2027 onemac maintainers <onemac@example.org> - 0.12.0-1
+- See /usr/share/doc/onemac/changelog.gz.
+
 * Mon Jan 04 2027 onemac maintainers <onemac@example.org> - 0.11.0-1
 - See /usr/share/doc/onemac/changelog.gz.
 
