@@ -27,7 +27,7 @@ logs() {
     on_h1 journalctl --no-pager --lines 25 --unit onemac 2>/dev/null | sed 's/^/        journal: /'
     log_of h2
 }
-. test-env/points.sh
+. test-env/lib/points.sh
 is() { [ "$1" = "$2" ] || { echo "it is $1, not $2"; return 1; }; }
 state() { is "$(show ActiveState)" "$1"; }
 # shares H1 H2: how many slices h2 says that each has

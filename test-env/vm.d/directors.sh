@@ -28,7 +28,7 @@ trap 'end; rm -rf "$dir"' EXIT
 trap 'exit 130' INT TERM HUP
 trap '' PIPE
 logs() { for n in "${!agent[@]}"; do log_of "$n"; done; }
-. test-env/points.sh
+. test-env/lib/points.sh
 
 machine() { # machine NAME [BRIDGE ADDRESS/LENGTH]...: with a card in each bridge
     local name=$1 card=0 ports=() cards=()

@@ -140,7 +140,7 @@ enum Phase {
 
 /// The state machine of one host. See the module documentation for its rules.
 ///
-/// It can be cloned and serialised so that `test-env/explore` can explore all successors of a
+/// It can be cloned and serialised so that `test-env/protocol/explore` can explore all successors of a
 /// state. The `Default` value is only meant to be filled in by [`Node::start`].
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Node {

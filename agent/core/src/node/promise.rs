@@ -7,12 +7,12 @@
 //! they leave it out of their leases. It keeps its own slices.
 //!
 //! In return it declares no peer down until that peer has acknowledged a report without the
-//! promise, or has had as much notice as a joining host gives. `test-env/model/promise.pml` checks
+//! promise, or has had as much notice as a joining host gives. `test-env/protocol/model/promise.pml` checks
 //! that this is safe, whatever causes a promise.
 //!
 //! A host that is stopped or down may be running again unheard, and its slices have already been
 //! taken over. While there is one, the promise is limited to [`Promised::RecentPeers`], which
-//! `test-env/model/absent_host.pml` checks.
+//! `test-env/protocol/model/absent_host.pml` checks.
 
 use core::time::Duration;
 

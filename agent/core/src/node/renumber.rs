@@ -1,4 +1,4 @@
-//! Renumbers reports and incarnations so that `test-env/explore` can compare states. Two hosts that
+//! Renumbers reports and incarnations so that `test-env/protocol/explore` can compare states. Two hosts that
 //! differ only in how many reports they have sent behave identically.
 
 use alloc::collections::BTreeMap;

@@ -203,7 +203,7 @@ fn state_transitions_match_protocol_documentation() {
 
     // docs/internals/protocol.md lists the possible successors of each state. A new incarnation
     // always begins in the first state.
-    let protocol = include_str!("../../../../docs/internals/protocol.md");
+    let protocol = include_str!("../../../../../docs/internals/protocol.md");
     for (before, input, after) in changes.iter().filter(|(_, _, after)| after != "starting") {
         let row = protocol
             .lines()

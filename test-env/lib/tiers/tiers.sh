@@ -9,7 +9,7 @@ LAB_BINARY=onemac-test-env::lab
 
 # tier_entries TIER: prints the binary and the pattern of each entry.
 tier_entries() {
-    awk -v lab="$LAB_BINARY" 'NF && !/^#/ { print (NF > 1 ? $2 : lab), $1 }' "test-env/tiers/$1.txt"
+    awk -v lab="$LAB_BINARY" 'NF && !/^#/ { print (NF > 1 ? $2 : lab), $1 }' "test-env/lib/tiers/$1.txt"
 }
 
 # listed_in TIER
@@ -39,10 +39,10 @@ check_tiers() {
     for tier in default all heavy not-on-uml; do
         while read -r entry; do
             grep -qx -e "${entry//\*/.*}" <<<"$tests" && continue
-            echo "test-env/tiers/$tier.txt: no test matches '${entry#* }'. Correct or remove that line." >&2
+            echo "test-env/lib/tiers/$tier.txt: no test matches '${entry#* }'. Correct or remove that line." >&2
             status=1
         done < <(tier_entries "$tier")
     done
-    test-env/tiers/targets.py --check <<<"$tests" || status=1
+    test-env/lib/tiers/targets.py --check <<<"$tests" || status=1
     return "$status"
 }
