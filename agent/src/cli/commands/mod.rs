@@ -310,7 +310,7 @@ fn clean_leftovers(run_dir: &Path) -> Result<()> {
     }
     runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
     crate::director::ipvs::clean(run_dir)?;
-    daemon::run_files::remove(run_dir, false);
+    daemon::process::run_files::remove(run_dir, false);
     Ok(())
 }
 
@@ -340,7 +340,7 @@ fn clean(run_dir: &Path) -> Result<()> {
 
     let virtual_services = crate::director::ipvs::clean(run_dir)?;
     crate::control::remove_sockets(run_dir);
-    daemon::run_files::remove(run_dir, true);
+    daemon::process::run_files::remove(run_dir, true);
     crate::director::saved::remove(run_dir);
 
     print_cleanup_notes(&cleaned, run_dir);

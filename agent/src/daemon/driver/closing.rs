@@ -1,7 +1,7 @@
 //! Connects the closing of given-up connections to the routes, the other hosts and the exit.
 
 use super::Driver;
-use crate::daemon::conntrack_scan::forget_connections;
+use crate::daemon::connections::conntrack_scan::forget_connections;
 use crate::util::{clock, priority};
 
 impl Driver {

@@ -6,7 +6,7 @@ use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, watch};
 
 use crate::control::server::ControlRequest;
-use crate::daemon::signals::Signals;
+use crate::daemon::process::signals::Signals;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::PathState;
 use crate::kernel::monitors::frame_watch::Sender;

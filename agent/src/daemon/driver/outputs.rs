@@ -10,11 +10,13 @@ use onemac_decisions::waking::hosts::Hosts;
 
 use super::Driver;
 use super::activation::Ordered;
-use crate::daemon::conntrack_scan::LiveConnections;
+use crate::daemon::connections::conntrack_scan::LiveConnections;
 use crate::daemon::context::Context;
-use crate::daemon::probes::report;
-use crate::daemon::stop_wait::StopWait;
-use crate::daemon::{relay, run_files, slice_states};
+use crate::daemon::network::probes::report;
+use crate::daemon::network::relay;
+use crate::daemon::network::slice_states;
+use crate::daemon::process::run_files;
+use crate::daemon::reporting::stop_wait::StopWait;
 use crate::gossip::peer_message::PeerMessage;
 use crate::observe::conditions::ClientFault;
 use crate::util::clock;

@@ -13,8 +13,8 @@ use onemac_decisions::sensors::Sensors;
 
 use super::Driver;
 use crate::daemon::context::Context;
-use crate::daemon::probes::Probes;
-use crate::daemon::relay::RelayIo;
+use crate::daemon::network::probes::Probes;
+use crate::daemon::network::relay::RelayIo;
 use crate::kernel::frames::arp_budget::BUDGET;
 use crate::kernel::{Kernel, PathState};
 use crate::util::clock;

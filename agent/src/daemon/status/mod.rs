@@ -18,16 +18,16 @@ use onemac_decisions::comparison::tally::Finding;
 use onemac_decisions::core_config::check_service;
 
 use self::problems::{Detector, departed_hosts};
-use super::checks::Checks;
-use super::conntrack_scan::{ConntrackScanner, LiveConnections};
+use super::connections::conntrack_scan::{ConntrackScanner, LiveConnections};
 use super::context::Context;
-use super::housekeeping::Housekeeping;
-use super::leaving::quorum_loss_warning;
-use super::probes::{Probes, report};
-use super::protocol;
-use super::real_servers::RealServers;
-use super::shares::Shares;
-use super::transports::Transports;
+use super::network::probes::{Probes, report};
+use super::network::transports::Transports;
+use super::reporting::housekeeping::Housekeeping;
+use super::reporting::leaving::quorum_loss_warning;
+use super::reporting::protocol;
+use super::reporting::shares::Shares;
+use super::services::checks::Checks;
+use super::services::real_servers::RealServers;
 use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::control::messages::{

@@ -3,7 +3,7 @@
 //!
 //! The agent runs this check before it creates anything. Cluster hosts reply with the cluster MAC,
 //! so a reply with any other MAC comes from a foreign machine. While the agent is running,
-//! `daemon::probes::resolution` sends the probes.
+//! `daemon::network::probes::resolution` sends the probes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

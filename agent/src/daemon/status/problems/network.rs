@@ -1,8 +1,8 @@
 //! Detects problems with the links between hosts.
 
 use super::{Detector, about_hosts};
-use crate::daemon::probes::report::misses_large_probes;
-use crate::daemon::transports::expects_unknown_senders;
+use crate::daemon::network::probes::report::misses_large_probes;
+use crate::daemon::network::transports::expects_unknown_senders;
 use crate::observe::conditions::Condition;
 
 /// Number of consecutive missed frames that indicates a fault. Peers send a frame on the VIP's

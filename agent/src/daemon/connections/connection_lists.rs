@@ -1,0 +1,233 @@
+//! Converts the connection lists kept by the core ([`onemac_core::connection_lists`]) to and from
+//! peer messages.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Once;
+
+use onemac_core::connection_lists::{ConnectionLists, List, StoreOutcome};
+use onemac_core::node::{ConntrackScan, Input, Node};
+use onemac_core::report::{Claims, Stamp};
+use onemac_core::view::ConfigId;
+use onemac_decisions::agent::Agent;
+use onemac_rules::MAX_REMOTE_CONNECTIONS;
+
+use super::closing::Closer;
+use super::conntrack_scan::{Clients, ConntrackScanner};
+use crate::daemon::context::Context;
+use crate::gossip::peer_message::{ConnectionList, PeerMessage};
+use crate::util::clock;
+use crate::util::error::Result;
+
+/// Maximum number of clients per message, unless a single slice has more. At up to 20 bytes per
+/// client, a message needs only a few IP fragments.
+const CLIENTS: usize = 500;
+/// Maximum number of clients in one slice that fit in a datagram. A slice with more is not listed,
+/// and its new owner does not respond to unknown connections.
+const CLIENTS_MAX: usize = 3000;
+
+/// This host's connections, and the connection lists received from other hosts.
+pub struct Connections {
+    pub scanner: ConntrackScanner,
+    pub closer: Closer,
+    /// Lists of clients with their TCP ports.
+    pub lists: ConnectionLists<(IpAddr, u16)>,
+}
+
+impl Connections {
+    pub fn new() -> Result<Self> {
+        Ok(Connections {
+            scanner: ConntrackScanner::new()?,
+            closer: Closer::new()?,
+            lists: ConnectionLists::new(MAX_REMOTE_CONNECTIONS),
+        })
+    }
+
+    pub fn scan(&mut self, context: &Context, agent: &Agent) {
+        let abandoned = agent.abandoned_services(clock::now());
+        self.scanner
+            .start(context, agent, self.lists.has_pending_requests(), abandoned);
+    }
+
+    /// Responds to all pending requests from a scan, provided that its clients were grouped by the
+    /// services of the active configuration. Returns the scan and the messages to send, with their
+    /// recipients.
+    pub fn handle_scan(
+        &mut self,
+        node: &Node,
+        (scan, clients): (ConntrackScan, Option<(ConfigId, Clients)>),
+    ) -> (ConntrackScan, Vec<(String, PeerMessage)>) {
+        let mut replies = Vec::new();
+        match clients {
+            Some((config, clients)) if config == node.config() => {
+                for (host, round, slices) in self.lists.take_requests(node, scan.at) {
+                    for message in messages(round, &slices, &clients) {
+                        replies.push((host.clone(), message));
+                    }
+                }
+            }
+            // The request arrived while this scan was already running.
+            None if self.lists.has_pending_requests() => self.scanner.expedite(),
+            _ => {}
+        }
+
+        (scan, replies)
+    }
+
+    /// Processes a connection list from another host. Returns an input for the core if the list was
+    /// useful and has been stored.
+    pub fn handle_list(
+        &mut self,
+        context: &Context,
+        node: &Node,
+        from: String,
+        listing: ConnectionList,
+    ) -> Option<Input> {
+        let list = by_slice(listing, |service, client, port| {
+            context.slice_of(service, client, Some(port))
+        });
+
+        match self.lists.handle_list(node, from, list) {
+            StoreOutcome::Stored(input) => Some(input),
+            StoreOutcome::Late => None,
+            StoreOutcome::Full => {
+                static WARNED: Once = Once::new();
+                WARNED.call_once(|| {
+                    tracing::warn!(
+                        "the slices taken over from a failed host have more than \
+                         {MAX_REMOTE_CONNECTIONS} connections on other hosts, so this host cannot \
+                         reset all of the lost connections; some clients will wait for a timeout"
+                    );
+                });
+                None
+            }
+        }
+    }
+}
+
+fn by_slice(
+    listing: ConnectionList,
+    slice_of: impl Fn(&str, IpAddr, u16) -> u32,
+) -> List<(IpAddr, u16)> {
+    let ConnectionList {
+        round,
+        service,
+        slices,
+        clients,
+    } = listing;
+
+    let mut connections: BTreeMap<u32, Vec<(IpAddr, u16)>> = BTreeMap::new();
+    for (client, port) in clients {
+        let slice = slice_of(&service, client, port);
+        connections.entry(slice).or_default().push((client, port));
+    }
+
+    List {
+        round,
+        service,
+        slices,
+        connections,
+    }
+}
+
+/// Builds the replies to a request for `slices`. `clients` holds all connections on this host.
+fn messages(round: Stamp, slices: &Claims, clients: &Clients) -> Vec<PeerMessage> {
+    let mut messages = Vec::new();
+    for (service, slices) in slices {
+        let empty = ConnectionList {
+            round,
+            service: service.clone(),
+            ..ConnectionList::default()
+        };
+        let mut next = empty.clone();
+
+        for slice in slices.iter() {
+            let slice_clients = clients
+                .get(&(service.clone(), slice))
+                .map_or(&[][..], Vec::as_slice);
+            if slice_clients.len() > CLIENTS_MAX {
+                continue;
+            }
+
+            if !next.slices.is_empty() && next.clients.len() + slice_clients.len() > CLIENTS {
+                messages.push(PeerMessage::Connections(next));
+                next = empty.clone();
+            }
+            next.slices.insert(slice);
+            next.clients.extend(slice_clients);
+        }
+
+        if !next.slices.is_empty() {
+            messages.push(PeerMessage::Connections(next));
+        }
+    }
+    messages
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use onemac_core::slices::SliceSet;
+
+    const ROUND: Stamp = Stamp {
+        incarnation: 3,
+        seq: 7,
+    };
+
+    fn client(slice: u32, n: u32) -> (IpAddr, u16) {
+        let address = std::net::Ipv6Addr::from((u128::from(slice) << 64) | u128::from(n / 1000));
+        (address.into(), (1024 + n % 1000) as u16)
+    }
+
+    fn slice_of(_: &str, client: IpAddr, _: u16) -> u32 {
+        let IpAddr::V6(address) = client else {
+            panic!("{client}")
+        };
+        (u128::from(address) >> 64) as u32
+    }
+
+    /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in
+    /// each slice.
+    fn replies(slices: &[u32], of: &[(u32, u32)]) -> Vec<PeerMessage> {
+        let requested = [("dns".into(), slices.iter().copied().collect())].into();
+        let list = |&(slice, many)| {
+            (
+                ("dns".into(), slice),
+                (0..many).map(|n| client(slice, n)).collect(),
+            )
+        };
+        messages(ROUND, &requested, &of.iter().map(list).collect())
+    }
+
+    #[test]
+    fn splits_list_into_datagram_sized_messages() {
+        let messages = replies(
+            &[1, 2, 3, 4, 5],
+            &[(1, 3), (2, 499), (3, 0), (4, 2999), (9, 5)],
+        );
+        assert_eq!(messages.len(), 4);
+        let (mut listed, mut slices) = (BTreeMap::new(), SliceSet::new());
+        for message in &messages {
+            let bytes = message.encode();
+            assert!(bytes.len() < 64_000, "{} bytes", bytes.len());
+            let Some(PeerMessage::Connections(listing)) = PeerMessage::decode(&bytes) else {
+                panic!("{message:?}")
+            };
+            let list = by_slice(listing, slice_of);
+            assert_eq!((list.round, list.service.as_str()), (ROUND, "dns"));
+            slices = slices.union(&list.slices);
+            listed.extend(
+                list.connections
+                    .into_iter()
+                    .map(|(slice, clients)| (slice, clients.len())),
+            );
+        }
+        assert_eq!(slices, [1, 2, 3, 4, 5].into_iter().collect());
+        assert_eq!(listed, BTreeMap::from([(1, 3), (2, 499), (4, 2999)]));
+    }
+
+    #[test]
+    fn omits_slice_with_too_many_connections() {
+        assert_eq!(replies(&[1], &[(1, 3001)]), []);
+    }
+}

@@ -1,0 +1,6 @@
+//! Finds, lists, closes and wakes the clients' connections when slices move.
+
+pub mod closing;
+pub mod connection_lists;
+pub mod conntrack_scan;
+pub mod waking;

@@ -1,0 +1,179 @@
+//! In-place restart of the agent at an operator's request, from validating the new binary to
+//! executing it.
+
+use std::ffi::{OsStr, OsString};
+use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use onemac_core::time::Time;
+use tokio::task::JoinSet;
+
+use crate::control::messages::{VERSION, is_compatible_version};
+use crate::control::server::ReplySender;
+use crate::daemon::context::Context;
+use crate::util::error::{Failure, Result};
+use crate::util::priority::without_realtime;
+
+/// Maximum time that a restart waits for handovers to finish.
+const SETTLE: Duration = Duration::from_secs(3);
+
+/// Result of validating the binary, and the operator's reply channel.
+pub type CheckResult = (Result<()>, ReplySender);
+
+/// State of the restart in progress, if any.
+#[derive(Default)]
+pub struct Restart {
+    /// Deadline for handovers to finish, and the operator's reply channel.
+    pub pending: Option<(Time, ReplySender)>,
+    /// Whether the lease was renewed in this loop iteration.
+    pub renewed: bool,
+    /// Binary validations in progress.
+    pub checks: JoinSet<CheckResult>,
+}
+
+impl Restart {
+    /// Validates the binary on a separate thread.
+    pub fn check(&mut self, context: &Context, reply_to: ReplySender) {
+        let program = context.binary.clone();
+        let file = context.file.clone();
+        let gossip = context.host.gossip.ip();
+
+        self.checks.spawn_blocking(move || {
+            let result =
+                ensure_local_address(gossip).and_then(|()| validate_binary(&program, &file));
+            (result, reply_to)
+        });
+    }
+
+    /// If validation succeeded, schedules the restart for when all handovers have finished.
+    /// Otherwise rejects the request.
+    pub fn decide(&mut self, now: Time, (result, reply_to): CheckResult) {
+        match result {
+            Ok(()) => self.pending = Some((now + SETTLE, reply_to)),
+            Err(why) => refuse(reply_to, why),
+        }
+    }
+
+    /// Returns whether to restart at the end of this loop iteration. A restart only happens right
+    /// after a lease renewal.
+    pub fn is_due(&mut self, now: Time, settled: bool) -> bool {
+        let was_renewed = std::mem::take(&mut self.renewed);
+        let Some((deadline, _)) = self.pending else {
+            return false;
+        };
+        was_renewed && (settled || now >= deadline)
+    }
+}
+
+/// Replies to the operator with the reason why the restart was rejected.
+pub fn refuse(reply_to: ReplySender, why: Failure) {
+    let message = format!("{why}; the current agent keeps running");
+    // Keep the exit code of a usage error.
+    let failure = match why.code() {
+        2 => Failure::usage(message),
+        _ => Failure::failed(message),
+    };
+    let _ = reply_to.send(Err(failure));
+}
+
+/// Replaces this process with `program`. The host name is passed explicitly, because the machine's
+/// hostname may have changed. Returns only on failure.
+pub fn execute(program: &Path, host: &str) {
+    let arguments = with_host_argument(std::env::args_os().skip(1).collect(), host);
+    let error = Command::new(program).args(arguments).exec();
+    tracing::error!(
+        "cannot execute {}: {error}; the current agent keeps running",
+        program.display()
+    );
+}
+
+/// Appends `--host` to the agent's arguments unless it is already present.
+fn with_host_argument(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString> {
+    let has_host = arguments
+        .iter()
+        .any(|argument| argument == "--host" || argument.as_bytes().starts_with(b"--host="));
+    if !has_host {
+        arguments.extend(["--host".into(), host.into()]);
+    }
+    arguments
+}
+
+/// Returns an error if this machine no longer has its gossip address. The new agent would be unable
+/// to bind to it and would exit.
+pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
+    match UdpSocket::bind((gossip, 0)) {
+        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(failed!(
+            "this host no longer has its gossip address {gossip}, which the other hosts use to \
+             reach it"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Validates a binary before a restart. A binary that cannot read the configuration would leave the
+/// kernel unattended until the lease expires. A binary with a different protocol version could not
+/// resume this incarnation, which would break its connections.
+fn validate_binary(program: &Path, file: &Path) -> Result<()> {
+    let name = program.display();
+
+    let output = run(program, &["--version".as_ref()])?;
+    let version = String::from_utf8_lossy(&output.stdout);
+    if version.trim().is_empty() {
+        return Err(failed!(
+            "{name} failed to run ({}) and may be damaged; reinstall it and try again",
+            output.status
+        ));
+    }
+    if !is_compatible_version(&version) {
+        return Err(failed!(
+            "the new binary {name} ({}) is not compatible with protocol {VERSION}, so it cannot \
+             be restarted in place. Run `systemctl restart onemac` instead, which hands this \
+             host's clients over first; the new version starts serving once all hosts are upgraded",
+            version.trim(),
+        ));
+    }
+
+    let output = run(program, &["check".as_ref(), file.as_os_str()])?;
+    if !output.status.success() {
+        // Use the same exit code as `reload`.
+        return Err(usage!(
+            "the new binary {name} rejects the configuration {}: {}",
+            file.display(),
+            String::from_utf8_lossy(&output.stderr).trim()
+        ));
+    }
+    Ok(())
+}
+
+fn run(program: &Path, arguments: &[&OsStr]) -> Result<Output> {
+    let output = without_realtime(|| Command::new(program).args(arguments).output());
+    output.map_err(cannot!("run {}", program.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restart_passes_host_argument() {
+        let arguments = |text: &str| text.split(' ').map(OsString::from).collect::<Vec<_>>();
+        for (before, after) in [
+            ("run --config a.yaml", "run --config a.yaml --host ns1"),
+            (
+                "run --host ns2 --config a.yaml",
+                "run --host ns2 --config a.yaml",
+            ),
+            ("run --host=ns2", "run --host=ns2"),
+        ] {
+            assert_eq!(
+                with_host_argument(arguments(before), "ns1"),
+                arguments(after)
+            );
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! The parts of the daemon that report its state externally and monitor its environment. None of
+//! them provides input to the agent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use onemac_config::ClusterConfig;
+use onemac_core::node::{Event, Node};
+use onemac_core::report::HostState;
+use onemac_core::time::Time;
+use onemac_decisions::agent::Agent;
+
+use super::event_counts::EventCounts;
+use super::event_log::EventLog;
+use super::shares::Shares;
+use super::stop_wait::WaitLog;
+use super::traffic_history::TrafficHistory;
+use crate::config::setup;
+use crate::daemon::context::Context;
+use crate::daemon::detectors::local_checks::LocalChecks;
+use crate::daemon::network::announcements::Announcements;
+use crate::daemon::process::systemd::Systemd;
+use crate::daemon::services::roles::RoleReporter;
+use crate::exporters::Exporters;
+use crate::kernel::netfilter::UpdateStalls;
+use crate::kernel::service_addresses::AddressKeeper;
+use crate::kernel::{Announce, Kernel};
+use crate::observe::conditions::LocalFault;
+use crate::observe::log::Losses;
+use crate::observe::warnings::Warnings;
+use crate::storage::crash_marker;
+use crate::storage::short_runs::{self, SHORT_RUN};
+use crate::util::error::Result;
+use crate::util::panics::{self, Panic};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How long the status shows that a thread has restarted, or that an update has stalled the agent.
+const INCIDENT_WARNING_DURATION: Duration = Duration::from_secs(5 * 60);
+
+pub struct Housekeeping {
+    pub systemd: Systemd,
+    pub counts: EventCounts,
+    pub exporters: Exporters,
+    pub roles: RoleReporter,
+    pub wait_log: WaitLog,
+    pub traffic: TrafficHistory,
+    event_log: EventLog,
+    update_stalls: UpdateStalls,
+    local_checks: LocalChecks,
+    announcements: Announcements,
+    losses: Losses,
+    due: Time,
+    /// When this run ceases to be a short one, unless it has.
+    short_until: Option<Time>,
+}
+
+impl Housekeeping {
+    pub fn new(
+        now: Time,
+        context: &Context,
+        agent: &Agent,
+        kernel: &Arc<Kernel>,
+        continued: bool,
+    ) -> Result<Self> {
+        let events = context.warnings.events();
+        let mut exporters = Exporters::default();
+        exporters.start(
+            &context.config,
+            context.run_dir.clone(),
+            events.initial_id(),
+        );
+
+        let mut event_log = EventLog::new(events.clone())
+            .with_shares(Shares::current(agent))
+            .with_crash(crash_marker::set(&context.run_dir));
+        event_log.service_count = setup::services(&context.config).len();
+
+        Ok(Housekeeping {
+            roles: RoleReporter::new(
+                context,
+                AddressKeeper::spawn(kernel, &context.config),
+                continued,
+            )?,
+            systemd: Systemd::open(now),
+            counts: EventCounts::new(),
+            exporters,
+            wait_log: WaitLog::default(),
+            traffic: TrafficHistory::new(now),
+            event_log,
+            update_stalls: UpdateStalls::default(),
+            local_checks: LocalChecks::new(now, &context.warnings.inherited()),
+            announcements: Announcements::default(),
+            losses: Losses::default(),
+            due: now,
+            short_until: Some(now + SHORT_RUN),
+        })
+    }
+
+    /// Applies a new configuration, in which exporters, addresses and ports may have changed.
+    pub fn reconfigure(&mut self, now: Time, context: &Context, previous: &ClusterConfig) {
+        self.exporters.start(
+            &context.config,
+            context.run_dir.clone(),
+            context.warnings.events().last_id(),
+        );
+        self.event_log.report_config(previous, &context.config);
+        self.event_log.service_count = setup::services(&context.config).len();
+        self.roles.reconfigure(context);
+        self.local_checks.reconfigure(now, context);
+        self.announcements = Announcements::default();
+    }
+
+    /// Counts and logs an event from the core.
+    pub fn record_event(&mut self, now: Time, event: &Event, context: &Context, kernel: &Kernel) {
+        self.counts.record_event(event);
+
+        if matches!(
+            event,
+            Event::Paused { .. } | Event::Stalled { .. } | Event::RenewalFailed
+        ) {
+            self.record_stall(now, event, context, kernel);
+        } else {
+            self.event_log.record(now, event);
+        }
+    }
+
+    /// Logs a stall with its cause, which the core cannot know.
+    fn record_stall(&mut self, now: Time, event: &Event, context: &Context, kernel: &Kernel) {
+        self.sample_updates(now, context, kernel);
+        let is_from_update = match event {
+            Event::RenewalFailed => self.update_stalls.has_filled_lease(&context.config.timing),
+            _ => self.update_stalls.is_recent(now),
+        };
+        if !is_from_update {
+            self.event_log.record(now, event);
+            return;
+        }
+
+        self.event_log.record_update_stall(now, event);
+        let warnings = &context.warnings;
+        warnings.raise_for(INCIDENT_WARNING_DURATION, LocalFault::StalledByUpdate);
+    }
+
+    fn sample_updates(&mut self, now: Time, context: &Context, kernel: &Kernel) {
+        let cpu_time = kernel.netfilter.clock.cpu_time();
+        self.update_stalls
+            .sample(now, cpu_time, &context.config.timing);
+    }
+
+    /// Reports a change in this host's share of the clients. Call this after every step of the
+    /// agent.
+    pub fn report_shares(&mut self, now: Time, agent: &Agent) {
+        self.event_log
+            .report_shares(now, || agent.is_settled(), || Shares::current(agent));
+    }
+
+    /// Runs the once-per-second tasks if they are due, and returns whether they ran. Call this in
+    /// every iteration of the event loop.
+    pub fn tick(
+        &mut self,
+        now: Time,
+        context: &Context,
+        kernel: &Arc<Kernel>,
+        node: &Node,
+    ) -> bool {
+        self.sample_updates(now, context, kernel);
+        if self.short_until.take_if(|until| now >= *until).is_some() {
+            short_runs::clear(&context.run_dir);
+        }
+
+        if now < self.due {
+            return false;
+        }
+        self.due = now + INTERVAL;
+
+        self.losses = context.log.warn_of_losses(self.losses, &context.warnings);
+        context.warnings.expire(now);
+        warn_of_panics(&context.warnings);
+        self.event_log
+            .report_hold_down(node.grade_of(&context.host.name).is_held_down);
+        self.local_checks.tick(now, context, kernel, node);
+
+        let is_serving = node.state() == HostState::Serving;
+        let scope = announcement_scope(context, node);
+        self.announcements.tick(now, is_serving, scope, kernel);
+
+        self.exporters.check(&context.warnings);
+        true
+    }
+}
+
+fn warn_of_panics(warnings: &Warnings) {
+    for Panic {
+        thread,
+        is_recovered,
+    } in panics::take_unreported()
+    {
+        if is_recovered {
+            warnings.raise_for(
+                INCIDENT_WARNING_DURATION,
+                LocalFault::ThreadRestarted { thread },
+            );
+        } else {
+            warnings.raise(LocalFault::TaskFailed { thread });
+        }
+    }
+}
+
+fn announcement_scope(context: &Context, node: &Node) -> Announce {
+    let hosts = &context.config.hosts;
+    let is_vip_taken = hosts.iter().any(|host| {
+        let is_running = host.name == context.host.name || node.is_peer_alive(&host.name);
+        is_running && node.probe_results_for(&host.name).foreign_host.is_some()
+    });
+    if is_vip_taken {
+        return Announce::Nothing;
+    }
+
+    let is_earlier_host_serving = hosts
+        .iter()
+        .filter(|host| host.name < context.host.name)
+        .filter_map(|host| node.live_report(&host.name))
+        .any(|report| report.state == HostState::Serving);
+    if is_earlier_host_serving {
+        Announce::Checked
+    } else {
+        Announce::All
+    }
+}
