@@ -57,11 +57,7 @@ pub fn cut_connections(wanted: &DesiredState, names: &BTreeSet<String>) -> Close
 
 /// Resets and returns all local TCP connections on this service's VIPs and ports.
 fn reset_service(wanted: &DesiredState, service: &Service) -> io::Result<Vec<Connection>> {
-    let vips = if service.vips.is_empty() {
-        &wanted.vips
-    } else {
-        &service.vips
-    };
+    let vips = service.vips_among(&wanted.vips);
     let sockets = sock_diag::list(Transport::Tcp, States::CONNECTED, |socket| {
         vips.contains(&socket.local.ip()) && has_tcp_port(service, socket.local.port())
     })?;

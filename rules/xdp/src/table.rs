@@ -244,7 +244,7 @@ fn has_all_ports_service(wanted: &DesiredState, vip: &IpAddr) -> bool {
         .services
         .iter()
         .filter(|service| service.matches_all_ports())
-        .any(|service| service.vips.is_empty() || service.vips.contains(vip))
+        .any(|service| service.uses_vip(*vip))
 }
 
 fn words(address: IpAddr) -> [u32; 4] {

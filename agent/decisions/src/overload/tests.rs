@@ -1,4 +1,4 @@
-use onemac_config::{AllFailed, CheckKind, LoadSignal, Mode, PortRange};
+use onemac_config::{AllFailed, CheckKind, LoadSignal, Mode, PortRange, Service};
 use onemac_core::attempt::{Activity, Ending, SEVERAL, TcpRetry};
 
 use super::signal::UNQUANTIFIED_PER_MILLE;

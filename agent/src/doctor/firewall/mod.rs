@@ -369,11 +369,7 @@ fn service_requests(
     interface: &Interface,
     selection: &PortSelection,
 ) -> Vec<TestPacket> {
-    let vips = if service.vips.is_empty() {
-        &config.vips
-    } else {
-        &service.vips
-    };
+    let vips = service.vips_among(&config.vips);
 
     let mut tests = Vec::new();
     for protocol in [Protocol::Udp, Protocol::Tcp] {

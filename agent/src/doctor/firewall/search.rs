@@ -20,11 +20,7 @@ pub(super) struct Search<'a> {
 
 impl<'a> Search<'a> {
     pub fn vips(&self, service: &'a Service) -> &'a [IpAddr] {
-        if service.vips.is_empty() {
-            &self.site.config.vips
-        } else {
-            &service.vips
-        }
+        service.vips_among(&self.site.config.vips)
     }
 
     /// Returns the first ports of a service on which a server listens.

@@ -32,11 +32,7 @@ pub(crate) fn virtual_endpoints(
     wanted: &DesiredState,
     service: &Service,
 ) -> Option<VirtualEndpoints> {
-    let vips = if service.vips.is_empty() {
-        &wanted.vips
-    } else {
-        &service.vips
-    };
+    let vips = service.vips_among(&wanted.vips);
     let vips: BTreeSet<IpAddr> = vips.iter().copied().collect();
     let ipv4_count = vips.iter().filter(|vip| vip.is_ipv4()).count();
     let ipv6_count = vips.len() - ipv4_count;

@@ -139,9 +139,7 @@ impl Plan<'_> {
             .vips
             .iter()
             .filter(|vip| version.includes(**vip));
-        all.filter(|vip| service.vips.is_empty() || service.vips.contains(vip))
-            .copied()
-            .collect()
+        all.filter(|vip| service.uses_vip(**vip)).copied().collect()
     }
 
     /// Builds the VIP sets of services that list their own VIPs and have more than one of an IP

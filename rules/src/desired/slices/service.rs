@@ -171,6 +171,20 @@ impl Service {
             && self.vips == other.vips
     }
 
+    /// Returns this service's VIPs, given those of the cluster.
+    pub fn vips_among<'a>(&'a self, cluster_vips: &'a [IpAddr]) -> &'a [IpAddr] {
+        if self.vips.is_empty() {
+            cluster_vips
+        } else {
+            &self.vips
+        }
+    }
+
+    /// Returns whether this service is configured for one of the cluster's VIPs.
+    pub fn uses_vip(&self, vip: IpAddr) -> bool {
+        self.vips.is_empty() || self.vips.contains(&vip)
+    }
+
     /// Whether the two services have a VIP in common.
     pub(crate) fn shares_address(&self, other: &Self) -> bool {
         let all = self.vips.is_empty() || other.vips.is_empty();
