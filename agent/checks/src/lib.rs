@@ -52,7 +52,6 @@ pub use failure::Failure;
 pub use launch::{
     Account, Launch, command_environment, command_path, look_up_user, unsplit_command,
 };
-pub use onemac_linux::sys::drop_realtime_priority;
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
 pub use runner::{Job, Outcome, Runner};
 pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};

@@ -13,8 +13,9 @@ mod source;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use onemac_checks::{Hook, drop_realtime_priority};
+use onemac_checks::Hook;
 use onemac_config::ClusterConfig;
+use onemac_linux::sys::drop_realtime_priority;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::hook::Deliveries;

@@ -4,7 +4,6 @@ pub mod conntrack;
 pub mod frame_watch;
 pub(super) mod interference;
 pub mod ipv6_forwarding;
-pub mod netstat;
 pub(super) mod not_routed;
 pub mod return_path;
 pub mod reverse_path;

@@ -16,7 +16,6 @@ use self::scan::Attempt;
 use crate::config::setup;
 use crate::daemon::context::Context;
 use crate::kernel::Kernel;
-use crate::kernel::monitors::netstat;
 use crate::observe::conditions::ClientFault;
 use crate::observe::conditions::codes::service::CONNECTIONS_FROM_VIP;
 use crate::util::paced::{Pace, PacedJob};
@@ -76,7 +75,7 @@ impl FromVipWatch {
         if !self.scans.is_due(now, PACE) || !self.evidence.is_due(now) {
             return;
         }
-        let syn_retransmits = netstat::counter("TCPSynRetrans").unwrap_or(0);
+        let syn_retransmits = onemac_linux::net_counters::tcp("TCPSynRetrans").unwrap_or(0);
         if self.evidence.poll(now, syn_retransmits) {
             self.start_scan(context, kernel);
         }

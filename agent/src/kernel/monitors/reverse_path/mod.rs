@@ -113,7 +113,7 @@ impl ReversePath {
         };
 
         let failed_for_vip = netfilter.count_reverse_path_failures().await;
-        let dropped = super::netstat::counter("IPReversePathFilter");
+        let dropped = onemac_linux::net_counters::tcp("IPReversePathFilter").ok();
 
         let now = clock::now();
         let mut drops = self.drops.lock();

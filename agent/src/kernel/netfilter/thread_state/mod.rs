@@ -234,7 +234,7 @@ impl State {
     fn set_thread_priority(&self, wanted: &DesiredState) {
         // If the agent has no real-time priority or cannot regain it, the thread continues without it.
         let _ = if scheduling::has_many_slices(wanted) || self.is_slow {
-            onemac_checks::drop_realtime_priority()
+            onemac_linux::sys::drop_realtime_priority()
         } else {
             priority::raise()
         };
@@ -250,7 +250,7 @@ impl State {
             return self.change(services, elsewhere);
         }
 
-        let _ = onemac_checks::drop_realtime_priority();
+        let _ = onemac_linux::sys::drop_realtime_priority();
         let ok = self.change(services, elsewhere);
         self.set_thread_priority(&self.wanted);
         ok
