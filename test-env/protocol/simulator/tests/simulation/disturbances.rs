@@ -361,18 +361,22 @@ fn failover_during_a_promise_waits_for_the_notice() {
         advance(&mut world, 299);
         world.inject_fault(Fault::PowerCut { host: 1 - host });
         advance(&mut world, 1740);
-        if node(&world, host).incarnation() == incarnation {
+
+        let wait_before_notice_ms = if node(&world, host).incarnation() == incarnation {
             assert!(node(&world, host).is_peer_alive(&format!("ns{}", 1 - host)));
+            250
         } else {
             // A pause late in a heartbeat can end the lease before the peer counts as silent. The
-            // survivor then gives its notice as a joining host.
+            // survivor then stays out of the view for an expiry, and gives its notice as a joining
+            // host.
             assert_eq!(owned(&world)[host], 0);
-        }
+            870
+        };
+
+        let remaining_ms = (wait_before_notice_ms + 1740) * 3 / 2 - 1740;
+        let has_taken_over = |world: &World| owned(world)[host] == 16;
         assert_eq!(
-            world.run(
-                world.now + ((250 + 1740) * 3 / 2 - 1740) * MS,
-                |world| owned(world)[host] == 16
-            ),
+            world.run(world.now + remaining_ms * MS, has_taken_over),
             Ok(true)
         );
     }
