@@ -33,8 +33,8 @@ use onemac_core::time::{Time, Timing};
 pub use self::body::RunId;
 use self::body::{Body, Digest, digest};
 use self::fragments::PartialBody;
-pub use self::heartbeat::{FRAGMENT, HEARTBEAT};
-use self::heartbeat::{HEARTBEAT_WITH_BODY, Heartbeat, MISSING_MAX, Missing, tag};
+pub use self::heartbeat::{FRAGMENT, HEARTBEAT, HEARTBEAT_WITH_BODY};
+use self::heartbeat::{Heartbeat, MISSING_MAX, Missing, tag};
 use self::peer::Peer;
 use crate::message::{Header, MAX_PAYLOAD_LEN, Message, VERSION};
 

@@ -160,37 +160,54 @@ fn serving(frame: &[u8]) -> Option<(&str, ServingRole)> {
     (header.part != ServingRole::None).then_some((header.host, header.part))
 }
 
-/// The latest heartbeat of each host. Heartbeats from an earlier incarnation are still let through,
+/// The latest messages of each host. Heartbeats from an earlier incarnation are still let through,
 /// because they mean that the host's clock jumped backwards.
 #[derive(Default)]
-struct Newest(BTreeMap<String, Stamp>);
+struct Newest(BTreeMap<String, Stamps>);
+
+#[derive(Clone, Copy, Default)]
+struct Stamps {
+    /// That of the latest heartbeat, with or without a body.
+    heartbeat: Option<Stamp>,
+    /// That of the latest heartbeat with a body.
+    body: Option<Stamp>,
+}
 
 impl Newest {
-    /// Returns whether a message is newer than the latest heartbeat or is a fragment that belongs
-    /// to it. A fragment may arrive before its heartbeat.
+    /// Returns whether a message is newer than the latest heartbeat, or may have that heartbeat's
+    /// body. A fragment can arrive before its heartbeat, and the next heartbeat can overtake a body.
     fn accept_if_new(&mut self, message: &[u8]) -> bool {
         let Some((host, stamp, kind)) = exchange::origin(message) else {
             return false;
         };
-        let is_fragment = kind == Some(exchange::FRAGMENT);
 
-        match self.0.get_mut(host) {
-            Some(newest) if stamp.incarnation < newest.incarnation => true,
-            Some(newest) if is_fragment => stamp >= *newest,
-            Some(newest) if stamp <= *newest => false,
-            Some(newest) => {
-                *newest = stamp;
-                true
-            }
-            None if is_fragment => true,
-            None => {
-                if self.0.len() >= MAX_SENDERS {
-                    self.0.clear();
-                }
-                self.0.insert(host.to_owned(), stamp);
-                true
-            }
+        let newest = self.stamps_of(host);
+        let has_clock_jumped = newest
+            .heartbeat
+            .is_some_and(|it| stamp.incarnation < it.incarnation);
+        if has_clock_jumped {
+            return true;
         }
+
+        let stamp = Some(stamp);
+        let is_new = match kind {
+            Some(exchange::FRAGMENT) => return stamp >= newest.heartbeat,
+            Some(exchange::HEARTBEAT_WITH_BODY) => {
+                let has_new_body = stamp > newest.body;
+                newest.body = newest.body.max(stamp);
+                has_new_body
+            }
+            _ => stamp > newest.heartbeat,
+        };
+        newest.heartbeat = newest.heartbeat.max(stamp);
+        is_new
+    }
+
+    fn stamps_of(&mut self, host: &str) -> &mut Stamps {
+        if self.0.len() >= MAX_SENDERS && !self.0.contains_key(host) {
+            self.0.clear();
+        }
+        self.0.entry(host.to_owned()).or_default()
     }
 }
 
@@ -284,6 +301,11 @@ mod tests {
             newest.accept_if_new(&message(5, 2)) && newest.accept_if_new(&message(5, 0)),
             "a piece has overtaken"
         );
+
+        // A heartbeat has overtaken the one with its body, which then passes once.
+        let heard = [(7, 0), (6, 1), (6, 1), (7, 0)];
+        let news = heard.map(|(seq, kind)| newest.accept_if_new(&message(seq, kind)));
+        assert_eq!(news, [true, true, false, false]);
     }
 
     #[test]

@@ -60,6 +60,20 @@ fn host_that_wakes_up_before_it_is_declared_down_stays_active() {
     }
 }
 
+/// Such a host sends several reports at once, which the network may reorder.
+#[test]
+fn host_that_wakes_up_in_time_stays_active_in_every_schedule() {
+    for mut config in configs(2, 0).take(200) {
+        config.services[0].mode = Mode::Single { preempt: false };
+        let mut world = converged_cluster(&config);
+        make_standby(&mut world, 1);
+
+        pause_beyond_lease(&mut world, 0);
+        let has_moved = world.run(world.now + 1500 * MS, |world| owned(world)[1] > 0);
+        assert_eq!(has_moved, Ok(false), "seed {}", config.seed);
+    }
+}
+
 #[test]
 fn host_that_keeps_pausing_loses_the_role_only_with_preempt() {
     for (preempt, expected) in [(false, [16, 0]), (true, [0, 16])] {
