@@ -13,6 +13,10 @@ use crate::probe_results::{DefaultRouter, ProbeResults};
 use crate::report::{Details, EncodedFault};
 
 /// All fields, in their order on the wire.
+///
+/// A field that the previous release lacks goes last, and needs
+/// `#[serde(default, deserialize_with = "crate::recording::appended")]`. Otherwise the details of
+/// that release do not decode, and its hosts are refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     pub(crate) v8: V8Fields,

@@ -211,6 +211,9 @@ pub const PROTOCOL_VERSION: u8 = 15;
 /// with an older wire format, so the core never gets its reports.
 pub const PREVIOUS_PROTOCOL: u8 = 15;
 
+// All changes between two releases share one version.
+const _: () = assert!(PREVIOUS_PROTOCOL + 1 >= PROTOCOL_VERSION);
+
 /// A fault that affects clients. Only operators see it, so the core does not decode it. Each is
 /// encoded separately, so that one from a later release does not hide the others.
 pub type EncodedFault = Vec<u8>;

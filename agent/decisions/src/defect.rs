@@ -12,8 +12,6 @@ pub enum Defect {
     MissesTestPackets,
     /// The relay role keeps the first routes that it has computed.
     StaleRoutes,
-    /// The relay role sends the routes to a new host only after the slice states that need them.
-    LateRoutes,
 }
 
 impl Defect {

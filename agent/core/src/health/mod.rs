@@ -11,8 +11,6 @@
 
 use core::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use crate::time::Time;
 
 /// Maximum hold-down time. This bounds how long an operator has to wait after repairing a flapping
@@ -28,7 +26,7 @@ const FLAP_WINDOW: Duration = Duration::from_secs(60);
 const CHECK_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Health check thresholds for a service, taken from the config.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     /// Time between two checks.
     pub interval: Duration,
@@ -48,7 +46,7 @@ impl Rules {
 }
 
 /// Health state of a service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum State {
     /// No success and fewer than `fall` failures have been seen yet. Counts as unhealthy.
     #[default]
@@ -68,9 +66,8 @@ pub enum Change {
     BecameUnhealthy,
 }
 
-/// The health of one service. It can be saved and then restored by the next agent, provided that it
-/// uses the same clock.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The health of one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     rules: Rules,
     state: State,

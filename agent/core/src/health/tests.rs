@@ -231,12 +231,10 @@ fn late_result_reports_timeout_before_recovery() {
 }
 
 #[test]
-fn health_state_survives_restart() {
+fn health_state_survives_a_change_of_rules() {
     let mut service = Service::new();
     service.see(10, true);
-    let text = serde_json::to_string(&service.health).unwrap();
-    let saved: Health = serde_json::from_str(&text).unwrap();
-    service.health = saved.resume_with(RULES, at(200));
+    service.health = service.health.clone().resume_with(RULES, at(200));
     service.second = 200;
     assert!(service.health.is_healthy());
     assert_eq!(service.see(2, false), []);

@@ -12,6 +12,10 @@
 //!    different version is about to serve.
 //! 4. If a newer version is serving or about to, because it cannot hear the older one, the older
 //!    version yields.
+//!
+//! A peer that is older than the previous release is treated in the same way, but does not know it,
+//! and so follows none of these rules. "A refused peer" in docs/internals/safety.md explains why
+//! that is safe.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -28,8 +28,7 @@ use onemac_core::unhealthy::Unhealthy;
 pub use self::inheritance::Inheritance;
 pub use self::requests::Requester;
 use self::requests::Requests;
-pub use self::step::PROBE_TIMER_SLACK;
-use self::step::Stage;
+use self::step::Progress;
 use crate::commands::{AdminCommand, Edit};
 use crate::configs::Configs;
 use crate::core_config;
@@ -42,7 +41,7 @@ use crate::message::Message;
 use crate::overload::Overloads;
 use crate::reachability::{Probe, Reachability};
 use crate::refusal::CommandResult;
-use crate::relay::{Relay, RelayAction};
+use crate::relay::{Relay, RelayAction, Routes};
 use crate::resolution::{ResolutionMonitor, Transmit};
 use crate::roles::{Roles, SplitBrains, Transition, holds, single_services};
 use crate::shares::ShareRules;
@@ -72,6 +71,8 @@ pub enum Output {
     RouterProbe(Probe),
     /// Execute an action of relay mode.
     Relay(RelayAction),
+    /// Give the kernel these routes before the [`Action::Apply`] that follows.
+    RoutesForChange(Routes),
     /// The report is too large to send, so this host's lease will expire.
     TooLarge,
     /// Send a command with the given ID to the named host.
@@ -144,7 +145,7 @@ pub struct Agent {
     uninstalled_configs: u32,
     shares: ShareRules,
     requests: Requests,
-    stage: Stage,
+    progress: Progress,
     /// When the routers are next read from the sensors.
     routers_due: Time,
     /// Queued outputs. `early_outputs` are emitted before the core's actions, and `outputs` after them.
@@ -197,7 +198,8 @@ impl Agent {
             uninstalled_configs: 0,
             shares: ShareRules::default(),
             requests: Requests::new(now, u64::from_le_bytes(run)),
-            stage: Stage::Idle,
+            // The first heartbeat must not wait while the probes open their sockets.
+            progress: Progress::Deciding,
             routers_due: now,
             early_outputs: VecDeque::new(),
             outputs: VecDeque::new(),
@@ -438,7 +440,7 @@ impl Agent {
                 self.lease_until = change.lease_until;
                 if let Some(routes) = self.routes_before_change() {
                     self.early_outputs.push_back(Output::Action(action));
-                    return Some(Output::Relay(RelayAction::SetRoutes(routes)));
+                    return Some(Output::RoutesForChange(routes));
                 }
             }
             Action::Renew { lease_until } => self.lease_until = Some(lease_until),

@@ -5,7 +5,6 @@ use onemac_core::time::Time;
 
 use super::{Agent, Output};
 use crate::arp_budget::BACKGROUND;
-use crate::defect::Defect;
 use crate::relay::{LocalState, Relay, Routes};
 use crate::sensors::Sensors;
 
@@ -32,7 +31,7 @@ impl Agent {
 
     /// Returns the routes that the kernel must get before a change of slice states, if any.
     pub(super) fn routes_before_change(&mut self) -> Option<Routes> {
-        if !self.is_relay_mode() || Defect::LateRoutes.is(self.defect) {
+        if !self.is_relay_mode() {
             return None;
         }
 

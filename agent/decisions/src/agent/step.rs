@@ -10,11 +10,11 @@ use crate::sensors::Sensors;
 
 /// How late the resolution and delivery probes may run. That lets them share the wake-ups of the
 /// default heartbeat, which are most of an idle agent's CPU time.
-pub const PROBE_TIMER_SLACK: Duration = Duration::from_millis(100);
+const PROBE_TIMER_SLACK: Duration = Duration::from_millis(100);
 
 /// How far the current step has come. A step lasts until [`Agent::poll`] returns `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum Progress {
     /// The step has not begun.
     Idle,
     /// The probes have run, and the core is acting on their results and on the driver's inputs.
@@ -26,24 +26,24 @@ pub(super) enum Stage {
 impl Agent {
     /// Returns the next action to execute, or `None` once there are no more.
     pub fn poll(&mut self, now: Time, sensors: &mut impl Sensors) -> Option<Output> {
-        if self.stage == Stage::Idle {
+        if self.progress == Progress::Idle {
             self.run_probes(now, sensors);
-            self.stage = Stage::Deciding;
+            self.progress = Progress::Deciding;
         }
 
-        if self.stage == Stage::Deciding {
+        if self.progress == Progress::Deciding {
             if let Some(output) = self.decide(now) {
                 return Some(output);
             }
 
             // Relay mode needs the lease and the claims that the core has just settled on.
             self.run_relay(now, sensors);
-            self.stage = Stage::Finishing;
+            self.progress = Progress::Finishing;
         }
 
         let output = self.next_output(now);
         if output.is_none() {
-            self.stage = Stage::Idle;
+            self.progress = Progress::Idle;
         }
         output
     }

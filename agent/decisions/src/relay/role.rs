@@ -106,13 +106,14 @@ impl RelayRole {
         let has_waited = self.config.is_some_and(|(_, at)| now.since(at) >= lease);
 
         // While a host is down, a restarted agent hears the others long before it agrees with them.
+        let node = local.node;
         let has_heard_all = || {
             !local
                 .known_hosts()
-                .any(|host| local.node.awaits_first_report(host))
+                .any(|host| node.awaits_first_report(host))
         };
 
-        local.node.agreed() || has_waited || (self.has_resumed && has_heard_all())
+        node.agreed() || has_waited || (self.has_resumed && has_heard_all())
     }
 
     /// Updates the receivers, and marks the routes as outdated if the cluster has changed.
@@ -123,12 +124,8 @@ impl RelayRole {
             self.config = Some((local.node.config(), now));
         }
 
-        let me = local.name();
-        if has_new_config
-            || !self
-                .members
-                .are_current(local.node, me, local.known_hosts())
-        {
+        let hosts = local.known_hosts();
+        if has_new_config || !self.members.are_current(local.node, local.name(), hosts) {
             self.members = members(local);
             self.receivers = self.members.receivers(local.config());
             self.has_current_routes = false;

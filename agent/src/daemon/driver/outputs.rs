@@ -5,7 +5,7 @@ use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Output;
 use onemac_decisions::exchange::Outgoing;
-use onemac_decisions::relay::RelayAction;
+use onemac_decisions::relay::{RelayAction, Routes};
 use onemac_decisions::waking::hosts::Hosts;
 
 use super::Driver;
@@ -13,8 +13,7 @@ use super::activation::Ordered;
 use crate::daemon::connections::conntrack_scan::LiveConnections;
 use crate::daemon::context::Context;
 use crate::daemon::network::probes::report;
-use crate::daemon::network::relay;
-use crate::daemon::network::slice_states;
+use crate::daemon::network::{relay, slice_states};
 use crate::daemon::process::run_files;
 use crate::daemon::reporting::stop_wait::StopWait;
 use crate::gossip::peer_message::PeerMessage;
@@ -135,6 +134,7 @@ impl Driver {
                     .send_router_probe(probe, &self.context.config, &self.path)
             }
             Output::Relay(action) => self.act_for_relay(action),
+            Output::RoutesForChange(routes) => self.set_routes(routes),
             Output::Report(_, outgoing) => self.send_report(outgoing),
             Output::Unicast(unicast) => self.transports.send_unicast(&unicast),
             Output::TooLarge => {
@@ -153,8 +153,8 @@ impl Driver {
             Output::SavedStateChanged => self.persist_state(),
             Output::Ignored(host) => tracing::warn!(
                 "ignoring heartbeats from {host}, which has this cluster's secret but is not \
-                     in the configuration; add it to the config file and run `onemac apply`, or \
-                     stop its agent"
+                 in the configuration; add it to the config file and run `onemac apply`, or \
+                 stop its agent"
             ),
             Output::RevokeLease => self.kernel.netfilter.set_lease(None),
             Output::Role(transition) => {
@@ -171,7 +171,7 @@ impl Driver {
         match action {
             RelayAction::SetRoutes(routes) => {
                 self.relay.log_receivers(self.agent.relay().receivers());
-                self.run_in_order(Ordered::Routes(relay::kernel_routes(routes)));
+                self.set_routes(routes);
             }
             RelayAction::Answer(own) => self.relay.answer(own, &self.context, &self.path),
             RelayAction::Announce(vip) => self.relay.announce(vip),
@@ -179,6 +179,10 @@ impl Driver {
             RelayAction::SetNetworkRouted(is_routed) => netfilter.set_network_routed(is_routed),
             RelayAction::SetStrandedVips(vips) => self.connections.scanner.set_stranded_vips(vips),
         }
+    }
+
+    fn set_routes(&mut self, routes: Routes) {
+        self.run_in_order(Ordered::Routes(relay::kernel_routes(routes)));
     }
 
     fn send_report(&mut self, outgoing: Outgoing) {

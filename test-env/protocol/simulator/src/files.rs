@@ -83,6 +83,9 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
         if relay.has_one_ipv4_vip {
             file.vips.truncate(1);
         }
+        if relay.has_service_per_vip {
+            assign_whole_vips(&mut file.services);
+        }
     }
     if config.is_dual_stack {
         file.vips.push(IPV6_VIP);
@@ -120,6 +123,17 @@ fn inherit_modes(services: &mut [file::Service]) {
         if let Some(leader) = services.iter().find(|it| Some(&it.name) == follows) {
             services[index].mode = leader.mode;
         }
+    }
+}
+
+/// Gives each of the first services all ports of one VIP.
+fn assign_whole_vips(services: &mut [file::Service]) {
+    for (service, vip) in services.iter_mut().zip(VIPS) {
+        service.vips = vec![vip];
+        service.ports = vec![PortRange {
+            first: 1,
+            last: u16::MAX,
+        }];
     }
 }
 

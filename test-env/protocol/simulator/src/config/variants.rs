@@ -59,7 +59,8 @@ impl Config {
         if let Some(releases) = self.variants.releases {
             return releases;
         }
-        if !WITH_PREVIOUS_RELEASE.includes(self.seed) {
+        let fits_in_a_set = self.hosts <= HostSet::BITS as usize;
+        if !WITH_PREVIOUS_RELEASE.includes(self.seed) || !fits_in_a_set {
             return Releases::Current;
         }
 

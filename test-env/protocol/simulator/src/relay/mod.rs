@@ -4,12 +4,12 @@
 
 mod check;
 pub(crate) mod reach;
+pub mod receivers;
 pub(crate) mod trace;
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use onemac_core::node::Partition;
-use onemac_decisions::defect::Defect;
 
 use self::check::RelayChecker;
 use crate::check::Checks;
@@ -36,6 +36,8 @@ const LAST_ANNOUNCEMENT: SimTime = 8000 * MS;
 pub struct RelayMode {
     /// A part of relay mode to disable, if any.
     pub mutation: Option<Mutation>,
+    /// Whether each VIP has a service with all of its ports, as after the import of VRRP instances.
+    pub has_service_per_vip: bool,
     /// Whether the cluster has only the first of [`VIPS`].
     pub has_one_ipv4_vip: bool,
     /// Whether the router ignores all gratuitous ARP.
@@ -89,7 +91,6 @@ pub fn run(
             mutation,
             ..RelayMode::default()
         }),
-        defect: (mutation == Some(Mutation::LateRoutes)).then_some(Defect::LateRoutes),
         drift_ppm: rng.pick(&[0, 500]),
         reads_together: rng.chance(800),
         ..scenarios::config(hosts, Partition::Serve)

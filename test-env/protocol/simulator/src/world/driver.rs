@@ -14,6 +14,7 @@ use crate::clock::MS;
 use crate::kernel::{KernelRequest, Reconfiguration};
 use crate::name::name;
 use crate::network::{ConnectionRequest, Content};
+use crate::relay::Mutation;
 
 impl World {
     /// Passes an input to an agent and carries out its decisions.
@@ -78,6 +79,10 @@ impl World {
         match output {
             Output::Action(action) => self.act(host, action),
             Output::Relay(action) => self.act_for_relay(host, action),
+            Output::RoutesForChange(_) if self.is_mutated(Mutation::LateRoutes) => {}
+            Output::RoutesForChange(routes) => {
+                self.queue_kernel_request(host, KernelRequest::Routes(routes))
+            }
 
             Output::ResolutionProbes(frames) => self.send_resolution_probes(host, frames),
             Output::DeliveryProbes(round) => {

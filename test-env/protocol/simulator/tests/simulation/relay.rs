@@ -15,7 +15,7 @@ use onemac_sim::fault::{AdminCommand, Fault};
 use onemac_sim::files::{self, FEWER_HOSTS};
 use onemac_sim::kernel::Kernel;
 use onemac_sim::name::name;
-use onemac_sim::relay::{Mutation, RelayMode, VIPS, run};
+use onemac_sim::relay::{Mutation, RelayMode, VIPS, receivers, run};
 use onemac_sim::scenarios::{advance, at, config, converged_cluster, cut, owned, violations};
 use onemac_sim::world::World;
 
@@ -35,6 +35,14 @@ fn agent(world: &World, host: usize) -> &Agent {
 fn invariants_hold_with_two_and_four_hosts() {
     let violation = |seed| Some((seed, run(seed, None, None, false).1?));
     let violations: Vec<_> = (0..1000).filter_map(violation).collect();
+    assert_eq!(violations, []);
+}
+
+#[test]
+#[ignore = "slow; test-env/test --all runs it"]
+fn each_vip_is_received_by_the_active_host_of_its_service() {
+    let violation = |seed| Some((seed, receivers::run(seed).err()?));
+    let violations: Vec<_> = (0..100).filter_map(violation).collect();
     assert_eq!(violations, []);
 }
 

@@ -473,3 +473,26 @@ fn serving_hosts_share_no_slice_when_one_side_starts_to_refuse() {
         case.upgrade(&mut world);
     }
 }
+
+/// All hosts serve with a release that is too old, and then some of them skip a release in place.
+/// Those resume their slices before they have heard a peer.
+#[test]
+fn host_that_skips_a_release_in_place_shares_no_slice() {
+    for case in OneSidedRefusal::all() {
+        for config in [case.config(), case.config().in_relay_mode()] {
+            let all_hosts = bits(case.old) | bits(case.new);
+            let config = config.with_releases(Releases::Hosts(all_hosts, PREVIOUS_PROTOCOL - 1));
+            let mut world = converged_cluster(&config);
+
+            OneSidedRefusal::install_old_release(&mut world, case.old);
+            for &host in case.new {
+                world.inject_fault(Fault::Restart { host });
+            }
+
+            advance(&mut world, REST_MS);
+            case.assert_one_side_serves(&world);
+
+            case.upgrade(&mut world);
+        }
+    }
+}
