@@ -20,11 +20,17 @@ pub(crate) enum ParseDurationError {
     },
     /// The value is not a whole number of milliseconds.
     TooFine,
-    /// The text does not start with a valid number.
-    NoNumber,
+    /// The text is not one number followed by a unit.
+    Malformed {
+        /// The same duration in the accepted form, if one can be suggested.
+        right: Option<String>,
+    },
 }
 
 const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+
+/// The most digits before the decimal point. No duration with that many overflows.
+const MAX_WHOLE_DIGITS: usize = 12;
 
 /// Parses a duration on the command line, where a number without a unit means seconds.
 ///
@@ -39,40 +45,59 @@ pub fn parse_argument(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// Parses a duration.
+///
+/// The library reads many more spellings. They are refused, because the JSON Schema and the previous
+/// release refuse them, and that release must read the same file as a peer or after a rollback.
 pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
-    let duration = read(text).ok_or_else(|| explain(text))?;
-    if !duration.subsec_nanos().is_multiple_of(1_000_000) {
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let number = &text[..text.len() - unit.len()];
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+
+    let is_word = unit.trim().chars().all(char::is_alphabetic);
+    if !is_digits(whole) || whole.len() > MAX_WHOLE_DIGITS || !is_digits(fraction) || !is_word {
+        let right = respell(text);
+        return Err(ParseDurationError::Malformed { right });
+    }
+    if unit.is_empty() {
+        return Err(ParseDurationError::NoUnit);
+    }
+    if !UNITS.iter().any(|(name, _)| *name == unit) {
+        let right = respell(text).or_else(|| days_as_hours(number, unit));
+        return Err(ParseDurationError::Unit { right });
+    }
+
+    // The library would drop a fraction that is less than a nanosecond.
+    if unit == "ms" && fraction.contains(|digit| digit != '0') {
         return Err(ParseDurationError::TooFine);
     }
-    Ok(duration)
+    read_whole_milliseconds(text).ok_or(ParseDurationError::TooFine)
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// `humantime` would not do here, because it refuses fractions such as `0.001h`.
-fn read(text: &str) -> Option<Duration> {
-    // The parser takes a comma for a decimal point, so `1,000s` would be one second.
+fn read_whole_milliseconds(text: &str) -> Option<Duration> {
+    let duration = SpanParser::new().parse_unsigned_duration(text).ok()?;
+    let is_whole = duration.subsec_nanos().is_multiple_of(1_000_000);
+    is_whole.then_some(duration)
+}
+
+/// Returns the accepted form of another spelling, such as `5min` or `1h30m`.
+fn respell(text: &str) -> Option<String> {
+    // The library takes a comma for a decimal point, so `1,000s` would be one second.
     if text.contains(',') {
         return None;
     }
-    SpanParser::new().parse_unsigned_duration(text).ok()
-}
-
-/// Returns what is wrong with a text that is not a duration.
-fn explain(text: &str) -> ParseDurationError {
-    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-    let number = &text[..text.len() - unit.len()];
-
-    if read(&format!("{number}s")).is_none() {
-        ParseDurationError::NoNumber
-    } else if unit.is_empty() {
-        ParseDurationError::NoUnit
-    } else {
-        let right = days_as_hours(number, unit);
-        ParseDurationError::Unit { right }
-    }
+    read_whole_milliseconds(&text.to_ascii_lowercase()).map(print)
 }
 
 fn days_as_hours(number: &str, unit: &str) -> Option<String> {
-    if !matches!(unit.trim(), "d" | "day" | "days") {
+    if !matches!(
+        unit.trim().to_ascii_lowercase().as_str(),
+        "d" | "day" | "days"
+    ) {
         return None;
     }
     let hours = number.parse::<u16>().ok()?.checked_mul(24)?;
@@ -125,9 +150,6 @@ mod tests {
             ("0.001h", 3_600),
             ("1.000000000ms", 1),
             ("000000000005s", 5_000),
-            ("100 ms", 100),
-            ("5min", 300_000),
-            ("1h30m", 5_400_000),
         ] {
             assert_eq!(parse(text), Ok(Duration::from_millis(ms)), "{text}");
         }
@@ -158,20 +180,34 @@ mod tests {
         let unit = |right: Option<&str>| ParseDurationError::Unit {
             right: right.map(str::to_owned),
         };
+        let malformed = |right: Option<&str>| ParseDurationError::Malformed {
+            right: right.map(str::to_owned),
+        };
         for (text, why) in [
             ("100", ParseDurationError::NoUnit),
             ("1.5", ParseDurationError::NoUnit),
+            ("100 ms", unit(Some("100ms"))),
+            ("100 MS", unit(Some("100ms"))),
+            ("5min", unit(Some("5m"))),
+            ("1sec", unit(Some("1s"))),
+            ("2S", unit(Some("2s"))),
+            ("1000us", unit(Some("1ms"))),
             ("3d", unit(Some("72h"))),
-            ("5M", unit(None)),
-            ("1,000s", unit(None)),
-            ("3us", ParseDurationError::TooFine),
+            ("3us", unit(None)),
             ("0.5ms", ParseDurationError::TooFine),
-            ("", ParseDurationError::NoNumber),
-            ("ms", ParseDurationError::NoNumber),
-            ("-1s", ParseDurationError::NoNumber),
-            ("1.s", ParseDurationError::NoNumber),
-            (".5s", ParseDurationError::NoNumber),
-            ("1.2.3s", ParseDurationError::NoNumber),
+            ("1.000000001ms", ParseDurationError::TooFine),
+            ("0.0000000001h", ParseDurationError::TooFine),
+            ("1h30m", malformed(Some("90m"))),
+            ("1:30:00", malformed(Some("90m"))),
+            ("+5s", malformed(Some("5s"))),
+            ("0000000000005s", malformed(Some("5s"))),
+            ("1,000ms", malformed(None)),
+            ("", malformed(None)),
+            ("ms", malformed(None)),
+            ("-1s", malformed(None)),
+            ("1.s", malformed(None)),
+            (".5s", malformed(None)),
+            ("1.2.3s", malformed(None)),
         ] {
             assert_eq!(parse(text), Err(why), "{text}");
         }

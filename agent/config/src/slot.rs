@@ -225,8 +225,11 @@ impl<'n> Slot<'n> {
         sink: &mut Sink,
     ) {
         match error {
-            ParseDurationError::NoNumber => {
-                self.report_invalid_text(sink, text);
+            ParseDurationError::Malformed { right: suggestion } => {
+                let draft = self.report_invalid_text(sink, text);
+                if let Some(suggestion) = suggestion {
+                    draft.did_you_mean(suggestion);
+                }
             }
             ParseDurationError::NoUnit => {
                 let fits = duration::with_units(text, |duration| range.contains(&duration));
