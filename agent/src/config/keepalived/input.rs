@@ -123,9 +123,7 @@ impl Input {
         self.bytes_read += read.map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
 
         ensure_size(file, self.bytes_read)?;
-
-        // Invalid bytes are tolerated, because comments are often in another encoding.
-        let (text, _, _) = encoding_rs::UTF_8.decode(&bytes);
+        let text = decode(&bytes);
         if has_bare_cr_line_ends(&text) {
             return Err(usage!(
                 "nothing was imported: the lines of {} end in a bare carriage return (CR), so it \
@@ -133,7 +131,7 @@ impl Input {
                 file.display()
             ));
         }
-        Ok(text.into_owned())
+        Ok(text)
     }
 
     /// Records that the next lines come from `file`, starting at `file_line`.
@@ -307,6 +305,15 @@ fn ensure_size(file: &Path, bytes: usize) -> Result<()> {
     ))
 }
 
+/// Decodes UTF-8, or UTF-16 as saved by some editors. Comments in other encodings are tolerated.
+fn decode(bytes: &[u8]) -> String {
+    let text = match onemac_config::decode("", bytes.to_vec()) {
+        Ok(text) => text,
+        Err(_) => String::from_utf8_lossy(bytes).into_owned(),
+    };
+    text.trim_start_matches('\u{feff}').to_owned()
+}
+
 fn has_bare_cr_line_ends(text: &str) -> bool {
     let bare_count: usize = text
         .lines()
@@ -438,6 +445,8 @@ mod tests {
         let utf16 = "\u{feff}vrrp\n".encode_utf16().flat_map(u16::to_le_bytes);
         for (bytes, expected) in [
             (utf16.collect(), "vrrp\n"),
+            // A Unix tool has appended a newline of one byte to UTF-16.
+            (b"\xff\xfe}\0\n".to_vec(), "}\n"),
             (b"\xef\xbb\xbfvrrp\n".to_vec(), "vrrp\n"),
             (b"vrrp # caf\xe9\n".to_vec(), "vrrp # caf\u{fffd}\n"),
         ] {
