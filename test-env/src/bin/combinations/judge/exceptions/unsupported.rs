@@ -19,12 +19,6 @@ pub const UNSUPPORTED: &[Exception<Test>] = &[
         },
     },
     Exception {
-        name: "port-without-nat",
-        page: "reference/configuration.md",
-        sentence: "the agent refuses to run such a configuration",
-        applies: |setup| with_servers(setup, "port").any(is_direct),
-    },
-    Exception {
         name: "hosts-behind-gateway",
         page: "reference/director.md",
         sentence: "With `nat`, this requires `snat: true`.",
