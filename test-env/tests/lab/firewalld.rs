@@ -1,11 +1,7 @@
 //! Runs firewalld on a lab host.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, PrivateDirs, Process, poll_until};
-
-const PATIENCE: Duration = Duration::from_secs(20);
+use onemac_test_env::{Host, PATIENCE, PrivateDirs, Process, poll_until};
 
 /// A real firewalld with a private D-Bus instance.
 pub struct Firewalld {
@@ -47,7 +43,7 @@ impl Firewalld {
                 .run("firewall-cmd", &["--state"])
                 .map(|said| said.trim() == "running")
         };
-        let up = poll_until(PATIENCE * 3, || {
+        let up = poll_until(PATIENCE, || {
             Ok(state().unwrap_or(false) || !daemon.is_running())
         });
         ensure!(

@@ -2,12 +2,9 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
-use onemac_test_env::{AgentOptions, Host, Lab};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use onemac_test_env::{AgentOptions, Host, Lab, PATIENCE};
 
 /// An agent together with a recording of the inputs to its core.
 pub struct Recorded<'a> {

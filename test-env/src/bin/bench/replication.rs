@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use nix::time::{clock_getcpuclockid, clock_gettime};
 use onemac_test_env::network::frames::{Injector, mac};
-use onemac_test_env::{Host, Lab, Plan, RealServer, Server, addr, binary};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, RealServer, Server, addr, binary};
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
 use onemac_testkit::say;
 
@@ -19,7 +19,6 @@ const PORT: u16 = 5300;
 const SERVERS: [&str; 2] = ["192.0.2.151", "192.0.2.152"];
 /// Interval between the packets of each connection, so that all entries need renewals.
 const PACKET_INTERVAL: Duration = Duration::from_secs(30);
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Measures the CPU time of two directors while one shares many connections with the other.
 #[derive(Args)]

@@ -10,9 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, Plan, Server, addr, fetch_tcp};
+use onemac_test_env::{Host, Lab, Netns, PATIENCE, Plan, Server, addr, fetch_tcp};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// How long one attempt waits for a reply.
 const ATTEMPT: Duration = Duration::from_millis(100);
 const PORT: u16 = 9000;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::network::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Host, Lab, Process, Snapshot, addr, client_v4, has_warning};
+use onemac_test_env::{
+    Capture, Host, Lab, PATIENCE, Process, Snapshot, addr, client_v4, has_warning,
+};
 use onemac_testkit::frames::{ethernet_ip, icmp_packet};
 
 use super::support::*;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Netns, Plan, Server, client_v4, query_udp};
+use onemac_test_env::{Lab, Netns, PATIENCE, Plan, Server, client_v4, query_udp};
 
 use super::software::KUBE_PROXY;
 use super::support::*;

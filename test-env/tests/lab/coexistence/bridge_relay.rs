@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::{Host, Lab, Server, addr, client_v4, client_v6, fetch_tcp, query_udp};
+use onemac_test_env::{
+    Host, Lab, PATIENCE, Server, addr, client_v4, client_v6, fetch_tcp, query_udp,
+};
 
 use super::bridge::bridged;
 use super::support::*;

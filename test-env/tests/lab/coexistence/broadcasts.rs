@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Capture, Lab, Netns};
+use onemac_test_env::{Capture, Lab, Netns, PATIENCE};
 use socket2::SockRef;
 
 use super::support::*;

@@ -6,9 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::measure::watch::CpuUsage;
-use onemac_test_env::{Host, Lab, Plan, ensure_on_time};
-
-use super::support::PATIENCE;
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, ensure_on_time};
 
 const COMMITS: u8 = 15;
 

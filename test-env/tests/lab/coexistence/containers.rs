@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::network::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Host, Lab, Netns, Plan, addr, query_udp};
+use onemac_test_env::{Capture, Host, Lab, Netns, PATIENCE, Plan, addr, query_udp};
 
 use super::software::{PUBLISHED, ask_from_container, podman};
 use super::support::*;

@@ -10,14 +10,13 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::inventory::without_transient_chains;
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, PrivateDirs, Server, addr, client_v4, client_v6, fetch_tcp,
+    Host, Lab, Netns, PATIENCE, Plan, PrivateDirs, Server, addr, client_v4, client_v6, fetch_tcp,
     neighbour_v4, neighbour_v6, query_udp, warning_says,
 };
 
 use crate::firewalld::Firewalld;
 use crate::host_setup::ufw_files;
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const SSH: u16 = 22;
 
 /// A host firewall. SSH to the host's own addresses is always allowed.
@@ -616,7 +615,7 @@ fn all_hosts_report_rules_that_drop_service_traffic() -> Result<()> {
         .into();
     let lab = Lab::start(&plan)?;
     let wait_named = |words: &str| {
-        lab.wait_until(&format!("all hosts warn: {words}"), PATIENCE * 2, || {
+        lab.wait_until(&format!("all hosts warn: {words}"), PATIENCE, || {
             for host in lab.hosts() {
                 let status = host.status()?;
                 ensure!(

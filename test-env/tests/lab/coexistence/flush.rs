@@ -10,8 +10,8 @@ use nix::sys::signal::Signal;
 use onemac_test_env::clients::numbered::{Clients, Load};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
-    BackgroundSender, Host, Lab, Plan, Server, Snapshot, addr, ensure_on_time, neighbour_v4,
-    owned_slices,
+    BackgroundSender, Host, Lab, PATIENCE, Plan, Server, Snapshot, addr, ensure_on_time,
+    neighbour_v4, owned_slices,
 };
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 //! without a local endpoint.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Server};
+use onemac_test_env::{Lab, PATIENCE, Server};
 
 use super::containers::wait_served_by;
 use super::support::*;

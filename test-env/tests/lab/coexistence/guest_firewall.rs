@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::network::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Lab, Netns, addr, query_udp};
+use onemac_test_env::{Capture, Lab, Netns, PATIENCE, addr, query_udp};
 
 use super::containers::wait_served_by;
 use super::support::*;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, addr, client_v4, connect_from};
+use onemac_test_env::{Host, Lab, PATIENCE, addr, client_v4, connect_from};
 use socket2::{Domain, Socket, Type};
 
 use super::software::{CONNMARK_RESTORE, KUBE_PROXY, LAN_MASQUERADE};

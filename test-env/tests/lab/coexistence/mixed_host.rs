@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, Process, Snapshot, client_v4};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, Process, Snapshot, client_v4};
 
 use super::software::*;
 use super::support::*;

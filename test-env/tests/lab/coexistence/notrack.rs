@@ -1,7 +1,7 @@
 //! Tests the warning about firewall rules that exempt a service's connections from conntrack.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::Lab;
+use onemac_test_env::{Lab, PATIENCE};
 
 use super::support::*;
 

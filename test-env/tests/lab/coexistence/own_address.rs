@@ -3,13 +3,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::network::frames::{self, Injector, mac};
-use onemac_test_env::{Capture, Host, Lab, Pinger, Plan, addr, client_v4, client_v6};
+use onemac_test_env::{Capture, Host, Lab, PATIENCE, Pinger, Plan, addr, client_v4, client_v6};
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
 
 /// A long-lived connection to a host's own address that is used periodically.

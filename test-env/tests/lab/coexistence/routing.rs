@@ -1,7 +1,7 @@
 //! Tests that the agent works with any routing policy and leaves it unchanged.
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, addr, client_v4, fetch_tcp, has_warning};
+use onemac_test_env::{Host, Lab, PATIENCE, addr, client_v4, fetch_tcp, has_warning};
 
 use super::software::{BEHIND_TUNNEL, source_routing, wg_quick};
 use super::support::*;

@@ -4,9 +4,9 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, Process, addr};
+use onemac_test_env::{Host, Lab, Netns, PATIENCE, Process, addr};
 
-use super::support::{PATIENCE, shell};
+use super::support::shell;
 use crate::host_setup::ufw_files;
 
 /// The port that [`podman`] publishes.

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, Server, addr, client_v4, client_v6, connect_from, query_udp,
+    Host, Lab, Netns, PATIENCE, Plan, Server, addr, client_v4, client_v6, connect_from, query_udp,
 };
 
-pub const PATIENCE: Duration = Duration::from_secs(40);
 pub const PORT: u16 = 9000;
 pub const VIPS: [IpAddr; 2] = [IpAddr::V4(addr::VIP4), IpAddr::V6(addr::VIP6)];
 

@@ -7,18 +7,16 @@ use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::network::frames::{Injector, mac};
 use onemac_test_env::{
-    AgentOptions, Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from,
-    has_warning,
+    AgentOptions, Lab, PATIENCE, Plan, RealServer, Server, addr, client_v4, client_v6,
+    connect_from, has_warning,
 };
 use onemac_testkit::frames::{ACK, ethernet_ip, tcp_packet};
 use socket2::SockRef;
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 pub(super) const PORT: u16 = 5300;
 /// Addresses of the first two real servers, when on the service network and when behind the
 /// directors.

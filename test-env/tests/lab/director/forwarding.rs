@@ -10,12 +10,10 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::servers::web::{HttpClients, Identity, WebServer};
 use onemac_test_env::{
-    Lab, Plan, RealServer, Server, addr, client_v4, client_v6, fetch_tcp, known_event_kind,
-    query_udp,
+    Lab, PATIENCE, Plan, RealServer, Server, addr, client_v4, client_v6, fetch_tcp,
+    known_event_kind, query_udp,
 };
 use serde_json::Value;
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Builds two directors with `servers` real servers behind them. `backends` holds the config keys
 /// that precede the server list.

@@ -3,17 +3,15 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::servers::web::HttpClients;
 use onemac_test_env::{
-    GATEWAY4, GATEWAY6, Host, Lab, Plan, RealServer, Server, addr, client_v4, client_v6,
+    GATEWAY4, GATEWAY6, Host, Lab, PATIENCE, Plan, RealServer, Server, addr, client_v4, client_v6,
     connect_from, fetch_tcp, owned_slices, query_udp,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Example configuration with an IPv4 service named `web`.
 const EXAMPLE: &str = include_str!("../../../../examples/all-active-nat.yaml");
 const SERVERS: u8 = 2;

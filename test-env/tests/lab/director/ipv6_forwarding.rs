@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::{
-    Host, Lab, Plan, RealServer, Server, addr, client_v4, client_v6, fetch_tcp, has_warning,
+    Host, Lab, PATIENCE, Plan, RealServer, Server, addr, client_v4, client_v6, fetch_tcp,
+    has_warning,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const CODE: &str = "ipv6-forwarding-disabled";
 const SYSCTL: &str = "net.ipv6.conf.all.forwarding";
 const PORT: u16 = 9000;

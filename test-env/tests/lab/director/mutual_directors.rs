@@ -4,13 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::network::frames;
-use onemac_test_env::{Capture, Lab, Plan, addr, client_v4, fetch_tcp};
+use onemac_test_env::{Capture, Lab, PATIENCE, Plan, addr, client_v4, fetch_tcp};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 5300;
 /// Prefix of a host's secondary MAC address.
 const SECOND: [u8; 2] = [0x0a, 0xbf];

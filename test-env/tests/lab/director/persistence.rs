@@ -2,13 +2,10 @@
 //! to other servers, as with the kernel's IPVS.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan, RealServer, addr, client_v4, client_v6};
+use onemac_test_env::{Lab, PATIENCE, Plan, RealServer, addr, client_v4, client_v6};
 use serde_json::Value;
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Sends a request from each client in a single batch, and returns the server that handled each
 /// one.

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use onemac_director::replication::briefing::MAX_WAIT;
 use onemac_test_env::{
-    Direction, Host, Lab, Plan, RealServer, Server, TrafficClass, addr, client_v4, client_v6,
+    Direction, Host, Lab, PATIENCE, Plan, RealServer, Server, TrafficClass, addr, client_v4,
+    client_v6,
 };
 use socket2::{Domain, Socket, Type};
 
-use super::changed_servers::{ON_LAN, PATIENCE, PORT, Reader, connect, fetch_all, service, start};
+use super::changed_servers::{ON_LAN, PORT, Reader, connect, fetch_all, service, start};
 
 /// The addresses of s1 and of s2.
 const S1: [&str; 2] = [ON_LAN[0], "2001:db8:0:1::2:1"];

@@ -4,14 +4,14 @@
 
 use std::net::{IpAddr, TcpListener};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::network::frames;
 use onemac_test_env::servers::web::HttpClients;
-use onemac_test_env::{Capture, FatalError, Lab, Plan, RealServer, client_v4, known_phrase};
+use onemac_test_env::{
+    Capture, FatalError, Lab, PATIENCE, Plan, RealServer, client_v4, known_phrase,
+};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const GATEWAY: &str = include_str!("../../../../examples/all-active-nat.yaml");
 /// An address that is not assigned to any machine.
 const TEST_CLIENT: &str = "192.0.0.8";

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, known_code, warning_says};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, known_code, warning_says};
 
 /// Offset of a report's message type in a datagram, after the UDP header, the authentication
 /// header, and a message header with a host name of two letters. See
@@ -45,7 +45,6 @@ fn chitchat_delivers_a_body_that_heartbeats_cannot() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn host_keeps_serving_when_chitchat_panics() -> Result<()> {
-    const PATIENCE: Duration = Duration::from_secs(60);
     let lab = Lab::build(&Plan::hosts(2))?;
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     h1.start_agent_with_panics(&[])?;

@@ -8,12 +8,11 @@ use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames::{self, mac};
 use onemac_test_env::{
-    Capture, Frame, Host, Incident, Lab, Netns, Plan, Verdict, addr, delivery_failures,
+    Capture, Frame, Host, Incident, Lab, Netns, PATIENCE, Plan, Verdict, addr, delivery_failures,
     owned_slices, warning_says,
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
 
 const LOST: &str = "HOST is not receiving VIP traffic";

@@ -8,10 +8,11 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::clients::dns::{Log, Prober};
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{ArrivalCounters, LAB_LEASE, Lab, Plan, addr, ensure_on_time, owned_slices};
+use onemac_test_env::{
+    ArrivalCounters, LAB_LEASE, Lab, PATIENCE, Plan, addr, ensure_on_time, owned_slices,
+};
 
 const EVERY: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn prober(lab: &Lab) -> Prober {
     Prober::new(lab.clients(), 100, 100)

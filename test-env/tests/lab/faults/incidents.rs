@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
-use onemac_test_env::{Incident, Lab, Plan, Verdict, addr, has_event};
+use onemac_test_env::{Incident, Lab, PATIENCE, Plan, Verdict, addr, has_event};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Time after which the router has answered every host's probes.
 const PROBING: Duration = Duration::from_secs(4);
 /// Longer than a problem must last to get an event.

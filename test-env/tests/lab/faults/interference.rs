@@ -12,11 +12,10 @@ use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::network::frames;
 use onemac_test_env::{
-    AgentOptions, Capture, Direction, Host, LAB_LEASE, Lab, Plan, TrafficClass, addr,
+    AgentOptions, Capture, Direction, Host, LAB_LEASE, Lab, PATIENCE, Plan, TrafficClass, addr,
     ensure_on_time, has_warning, known_phrase, owned_slices, warning_says,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
 const OTHER_SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);

@@ -7,14 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, Plan, generation, has_warning, known_phrase};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, generation, has_warning, known_phrase};
 use parking_lot::Mutex;
 
 /// Runs these tests one at a time. While one test loads large rulesets, the kernel has no time to
 /// process another test's packets.
 static ALONE: Mutex<()> = Mutex::new(());
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Long enough for about thirty lease renewals.
 const QUIET: Duration = Duration::from_secs(3);
 

@@ -9,13 +9,12 @@ use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
-    Delay, Direction, LAB_LEASE, Lab, Plan, SlowLink, TrafficClass, addr, ensure_on_time,
+    Delay, Direction, LAB_LEASE, Lab, PATIENCE, Plan, SlowLink, TrafficClass, addr, ensure_on_time,
     owned_slices, warning_says,
 };
 use serde_json::Value;
 
 const EVERY: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Time after which the router has answered every host's probes.
 const PROBING: Duration = Duration::from_secs(2);
 

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
-use onemac_test_env::{LAB_LEASE, Lab, Plan, known_code, owned_slices};
+use onemac_test_env::{LAB_LEASE, Lab, PATIENCE, Plan, known_code, owned_slices};
 
 const EVERY: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn prober(lab: &Lab) -> Prober {
     Prober::new(lab.clients(), 100, 100)

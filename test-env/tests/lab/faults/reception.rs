@@ -7,11 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames::{Injector, mac};
-use onemac_test_env::{Host, Lab, PausedThread, Plan, addr, generation, owned_slices};
+use onemac_test_env::{Host, Lab, PATIENCE, PausedThread, Plan, addr, generation, owned_slices};
 
 use crate::recorded::Recorded;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
 /// Default heartbeat interval of lab hosts, in seconds.
 const HEARTBEAT: f64 = 0.1;

@@ -18,11 +18,10 @@ use onemac_test_env::faults::flood::{Flood, kinds};
 use onemac_test_env::measure::watch::memory_kib;
 use onemac_test_env::network::frames::{Injector, mac, udp_datagram};
 use onemac_test_env::{
-    AgentOptions, Host, Lab, Plan, addr, has_warning, neighbour_v4, warning_says,
+    AgentOptions, Host, Lab, PATIENCE, Plan, addr, has_warning, neighbour_v4, warning_says,
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Duration of a stall. It is longer than the lease used in these tests.
 const STALL_DURATION: Duration = Duration::from_secs(5);
 

@@ -12,11 +12,10 @@ use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::{RETRY_LOG, retry_on_disturbance};
 use onemac_test_env::network::frames::{Injector, arp_request, mac};
 use onemac_test_env::{
-    Capture, LAB_LEASE, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6,
-    fetch_tcp, ping_all, run,
+    Capture, LAB_LEASE, Lab, LossOrDelay, PATIENCE, Plan, SafetyViolation, addr, client_v4,
+    client_v6, fetch_tcp, ping_all, run,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Set in the child process that runs the test body.
 const CHILD: &str = "ONEMAC_RETRY_TEST_CHILD";
 const INTERVAL: Duration = Duration::from_millis(50);

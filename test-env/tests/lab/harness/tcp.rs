@@ -12,10 +12,7 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::tcp::{
     CloseReason, ConnectionGenerator, ConnectionPool, Load, PORT, Phase,
 };
-use onemac_test_env::{Host, Lab, Plan, addr};
-
-/// The timeout is generous because other work may occupy both CPUs.
-const PATIENCE: Duration = Duration::from_secs(60);
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr};
 
 /// Returns a load with few connections and a short stall timeout.
 fn load(connections: usize) -> Load {

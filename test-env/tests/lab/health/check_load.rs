@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, LAB_LEASE, Lab, Netns, ensure_on_time};
+use onemac_test_env::{Host, LAB_LEASE, Lab, Netns, PATIENCE, ensure_on_time};
 use socket2::{Domain, Socket, Type};
 
-use super::cluster::{DNS, PATIENCE, service_status, start, wait_owned};
+use super::cluster::{DNS, service_status, start, wait_owned};
 
 /// How long the leases must hold. Each command runs about thirty times in that period.
 const OBSERVATION: Duration = LAB_LEASE.saturating_mul(10);

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::servers::web::WebServer;
-use onemac_test_env::{Host, Lab, Plan};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan};
 use serde_json::Value;
 
 use super::certificates::Authority;
 
-pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Name in the web servers' certificates.
 pub const NAME: &str = "www.example.org";
 

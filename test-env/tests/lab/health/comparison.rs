@@ -8,15 +8,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
 use onemac_test_env::{
-    Incident, Lab, Plan, Server, Verdict, addr, client_v4, client_v6, connect_from, fetch_tcp,
-    has_warning, owned_slices, warning_says,
+    Incident, Lab, PATIENCE, Plan, Server, Verdict, addr, client_v4, client_v6, connect_from,
+    fetch_tcp, has_warning, owned_slices, warning_says,
 };
 
 use crate::host_setup::routed_container;
 
 const CODE: &str = "host-fails-clients";
 const PORT: u16 = 7;
-const PATIENCE: Duration = Duration::from_secs(60);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// No test sends requests for longer than this.
 const MAX_TRAFFIC_TIME: Duration = Duration::from_secs(400);

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use onemac_test_env::PATIENCE;
 use onemac_test_env::clients::dns::Prober;
 
-use super::cluster::{DNS, PATIENCE, service_status, start, wait_owned};
+use super::cluster::{DNS, service_status, start, wait_owned};
 
 /// Maximum number of failures to inject. The hold-down time doubles with each one. A machine stall
 /// may hide one hold-down, but the next is longer still.

@@ -12,11 +12,11 @@ use anyhow::{Context, Result, ensure};
 use onemac_linux::bpf;
 use onemac_linux::release::{Feature, Release};
 use onemac_linux::sock_diag::{self, States, Transport};
-use onemac_test_env::{AgentOptions, Host, Lab, Process, addr, warning_says};
+use onemac_test_env::{AgentOptions, Host, Lab, PATIENCE, Process, addr, warning_says};
 use serde_json::Value;
 use socket2::SockRef;
 
-use super::cluster::{DNS, ECHO, PATIENCE, build, start, wait_owned};
+use super::cluster::{DNS, ECHO, build, start, wait_owned};
 
 const DEFERRED_PORT: u16 = 9000;
 const FILTERED_PORT: u16 = 9001;

@@ -20,11 +20,11 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::clients::tcp::ConnectionPool;
 use onemac_test_env::servers::web::HttpClients;
-use onemac_test_env::{Host, Lab};
+use onemac_test_env::{Host, Lab, PATIENCE};
 
 use cluster::{
-    DNS, ECHO, PATIENCE, WEB, build, owned_per_host, reported_service_states, start,
-    start_web_servers, wait_owned, wait_service_moved_off,
+    DNS, ECHO, WEB, build, owned_per_host, reported_service_states, start, start_web_servers,
+    wait_owned, wait_service_moved_off,
 };
 
 #[test]

@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, ensure_on_time};
+use onemac_test_env::{Host, Lab, PATIENCE, ensure_on_time};
 use serde_json::Value;
 
 use super::cluster::{
-    DNS, ECHO, PATIENCE, block_health_checks, owned_per_host, service_status, start,
-    unblock_health_checks, wait_owned, wait_service_moved_off,
+    DNS, ECHO, block_health_checks, owned_per_host, service_status, start, unblock_health_checks,
+    wait_owned, wait_service_moved_off,
 };
 
 #[test]

@@ -4,9 +4,9 @@ use std::net::TcpListener;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{Host, Lab, ensure_on_time};
+use onemac_test_env::{Host, Lab, PATIENCE, ensure_on_time};
 
-use super::cluster::{ECHO, PATIENCE, build};
+use super::cluster::{ECHO, build};
 
 /// A check whose command forks, floods its output and never exits.
 const COMMAND: &str =

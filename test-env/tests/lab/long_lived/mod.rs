@@ -7,13 +7,9 @@ mod real_servers;
 mod stops;
 mod waking;
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::tcp::Session;
-use onemac_test_env::{Host, Lab, Plan, client_v4, client_v6};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, client_v4, client_v6};
 
 fn plan(hosts: u8, link: &str, timing: &str, services: &str) -> Plan {
     let mut plan = Plan::hosts(hosts).link(link);

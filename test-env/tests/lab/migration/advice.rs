@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, Server, addr, binary, known_phrase};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, Server, addr, binary, known_phrase};
 
 use super::probe::{PORT, Probe};
 use super::setups::Clients;
-use super::{PATIENCE, config_path, host_options, read_template, write_config};
+use super::{config_path, host_options, read_template, write_config};
 
 #[test]
 #[ignore = "needs root"]

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::{Host, Lab, Plan, Server, binary};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, Server, binary};
 
 use super::probe::{PORT, Probe};
 use super::setups::Clients;
@@ -47,7 +47,7 @@ fn rehearsal_and_agent_reject_a_port_of_the_bridge() -> Result<()> {
     ensure!(problems.any(|it| it.contains(CAUSE)), "{rehearsal:?}");
 
     host.start_agent()?;
-    host.wait_agent_exit(super::PATIENCE)?;
+    host.wait_agent_exit(PATIENCE)?;
     ensure!(host.agent_log(5).contains(CAUSE), "{}", host.agent_log(5));
     Ok(())
 }

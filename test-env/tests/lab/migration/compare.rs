@@ -11,11 +11,11 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, Process, Server, addr, binary};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, Process, Server, addr, binary};
 
 use super::probe::{PORT, Probe};
 use super::setups::{self, Clients, Fault, Setup};
-use super::{PATIENCE, Program, config_path, read_template, start_keepalived, write_config};
+use super::{Program, config_path, read_template, start_keepalived, write_config};
 
 /// The port that the setups' scripts probe.
 const HEALTH_PORT: u16 = 9001;

@@ -10,9 +10,9 @@ use std::{fs, thread};
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::clients::numbered::{Clients, Load};
-use onemac_test_env::{Host, Lab, Plan, Process, binary};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, Process, binary};
 
-use super::{PATIENCE, read_template, start_keepalived, write_config};
+use super::{read_template, start_keepalived, write_config};
 
 const GUIDE: &str = include_str!("../../../../docs/how-to/migrate-from-keepalived.md");
 const CLIENTS: u16 = 20;

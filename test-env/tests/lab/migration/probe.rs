@@ -7,9 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Lab, Netns, addr, client_v4, client_v6, fetch_tcp};
+use onemac_test_env::{Lab, Netns, PATIENCE, addr, client_v4, client_v6, fetch_tcp};
 
-use super::PATIENCE;
 use super::setups::Clients;
 
 pub const PORT: u16 = 9000;

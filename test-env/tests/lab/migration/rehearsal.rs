@@ -5,11 +5,11 @@ use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::{Host, Lab, Plan, addr, binary, known_phrase};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr, binary, known_phrase};
 
 use super::probe::{PORT, Probe};
 use super::setups::Clients;
-use super::{PATIENCE, config_path, read_template, start_keepalived, write_config};
+use super::{config_path, read_template, start_keepalived, write_config};
 
 #[test]
 #[ignore = "needs root"]

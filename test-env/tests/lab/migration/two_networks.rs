@@ -5,9 +5,9 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use onemac_test_env::{Host, binary};
+use onemac_test_env::{Host, PATIENCE, binary};
 
-use super::{PATIENCE, config_path, read_template, start_keepalived, write_config};
+use super::{config_path, read_template, start_keepalived, write_config};
 use crate::addresses::TwoNetworks;
 
 #[test]

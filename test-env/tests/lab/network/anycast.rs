@@ -5,13 +5,11 @@
 
 use std::fs;
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, Plan, Process, addr, binary};
+use onemac_test_env::{Host, Lab, Netns, PATIENCE, Plan, Process, addr, binary};
 use onemac_testkit::command;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const PAGE: &str = include_str!("../../../../docs/how-to/bgp.md");
 /// The address that both clusters serve. It is outside both segments' subnets.
 const ANYCAST: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 53);

@@ -1,12 +1,8 @@
 //! Tests the check for duplicate VIPs on a host whose kernel drops the probes, as it does when a
 //! queue is full.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, addr, known_phrase};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr, known_phrase};
 
 /// Makes the sending of the next `count` probes for the IPv4 VIP fail with ENOBUFS.
 fn drop_probes(host: &Host, count: u32) -> Result<()> {

@@ -13,12 +13,11 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::numbered::{Clients, Load};
 use onemac_test_env::measure::machine::is_user_mode_linux;
 use onemac_test_env::{
-    BackgroundSender, FdbWatch, Host, Lab, Plan, addr, has_event, has_warning, owned_slices,
-    warning_says,
+    BackgroundSender, FdbWatch, Host, Lab, PATIENCE, Plan, addr, has_event, has_warning,
+    owned_slices, warning_says,
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Linux 6.1 refuses to rename an interface that is up.
 const RENAME_VIP_INTERFACE: &str = "ip link set onemac0 name mine0 || { ip link set onemac0 down; ip link set onemac0 name mine0; }";
 

@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, Plan, Server, addr, client_v4, has_warning, query_udp};
+use onemac_test_env::{
+    Host, Lab, Netns, PATIENCE, Plan, Server, addr, client_v4, has_warning, query_udp,
+};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 9000;
 
 /// Returns the comment and the hook of each base chain in the netdev table.

@@ -7,9 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use onemac_test_env::{Lab, Plan, RealServer, addr, connect_from, owned_slices};
+use onemac_test_env::{Lab, PATIENCE, Plan, RealServer, addr, connect_from, owned_slices};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Number of LAN clients. They have their own subnet on the same segment.
 const CLIENTS: u8 = 200;
 const PORT: u16 = 443;

@@ -8,11 +8,10 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames::{self, Injector, mac};
 use onemac_test_env::{
-    ArrivalCounters, Capture, Host, Lab, Netns, Plan, addr, client_v4, client_v6, neighbour_v4,
-    neighbour_v6,
+    ArrivalCounters, Capture, Host, Lab, Netns, PATIENCE, Plan, addr, client_v4, client_v6,
+    neighbour_v4, neighbour_v6,
 };
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const SECOND_MAC: &str = "02:00:00:00:02:01";
 const REQUESTERS: u8 = 20;
 

@@ -10,12 +10,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, Process, Server, Snapshot, addr, client_v4, client_v6, connect_from,
-    fetch_tcp, known_event_kind, query_udp,
+    Host, Lab, Netns, PATIENCE, Plan, Process, Server, Snapshot, addr, client_v4, client_v6,
+    connect_from, fetch_tcp, known_event_kind, query_udp,
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const PORT: u16 = 7000;
 const DMZ_VIPS: [&str; 2] = ["198.51.100.53", "2001:db8:0:2::53"];

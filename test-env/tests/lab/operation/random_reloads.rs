@@ -5,10 +5,9 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, Rng, addr, generation};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, Rng, addr, generation};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const RELOADS: usize = 40;
 
 /// Only h1 runs, so that every reload takes effect at once.

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
-use onemac_test_env::{Browser, Host, Lab, Plan, Terminal};
+use onemac_test_env::{Browser, Host, Lab, PATIENCE, Plan, Terminal};
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const PAGE: &str = "http://127.0.0.1:9946/";
 
 /// A script that returns the age of the page's latest host-down event, or null if there is none.

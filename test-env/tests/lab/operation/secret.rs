@@ -12,11 +12,10 @@ use onemac_test_env::clients::numbered::{self, Clients};
 use onemac_test_env::clients::tcp::{ConnectionPool, Load};
 use onemac_test_env::measure::machine::{is_user_mode_linux, retry_on_disturbance};
 use onemac_test_env::{
-    CommandOutput, Host, Lab, Plan, ensure_on_time, has_warning, owned_slices, run,
+    CommandOutput, Host, Lab, PATIENCE, Plan, ensure_on_time, has_warning, owned_slices, run,
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// Returns a plan with a lease long enough to survive a stall of a second or two.

@@ -5,10 +5,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan};
+use onemac_test_env::{Lab, PATIENCE, Plan};
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// The restart and the commands after it have the second half, which is ample on a busy machine.
 const LEASE: Duration = Duration::from_secs(20);
 const SERVICE_OF_H2: &str = "services: [{ name: db, ports: [5432], mode: single, hosts: [h2, h1], \

@@ -15,9 +15,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, addr, client_v4, fetch_tcp};
+use onemac_test_env::{Host, Lab, PATIENCE, addr, client_v4, fetch_tcp};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 9000;
 
 /// Runs a command that must succeed, and returns its output.

@@ -5,16 +5,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, command_with_mounts, poll_until,
-    run,
+    Host, Lab, Netns, PATIENCE, Plan, Process, addr, client_v4, client_v6, command_with_mounts,
+    poll_until, run,
 };
 use serde_json::Value;
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Builds a lab with the services from an example file, in which the hosts have names such as
 /// `web1`.

@@ -5,11 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, addr, fetch_tcp, query_udp};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr, fetch_tcp, query_udp};
 
 use crate::host_setup::routed_container;
 
-const PATIENCE: Duration = Duration::from_secs(40);
 const SHARED: u16 = 9000;
 const SINGLE: u16 = 9001;
 

@@ -4,9 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Pinger, Plan, addr, client_v4, client_v6, fetch_tcp};
+use onemac_test_env::{Lab, PATIENCE, Pinger, Plan, addr, client_v4, client_v6, fetch_tcp};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 9000;
 const SECOND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 54);
 

@@ -10,13 +10,12 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::clients::tcp::{ConnectionPool, Load};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
-    Host, Lab, Plan, Server, addr, client_v4, fetch_tcp, find_warnings, known_code, owned_slices,
-    query_udp,
+    Host, Lab, PATIENCE, Plan, Server, addr, client_v4, fetch_tcp, find_warnings, known_code,
+    owned_slices, query_udp,
 };
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
-const PATIENCE: Duration = Duration::from_secs(30);
 const PUBLIC: u16 = 53;
 const INSIDE: u16 = 5353;
 
@@ -333,7 +332,7 @@ fn with_a_full_table() -> Result<()> {
     ensure_full_table_is_reported(&lab, &mut filler, full, other)?;
 
     // Refill on each attempt, because an expired entry may have left room for a new connection.
-    lab.wait_until("no new connection to come about", PATIENCE * 4, || {
+    lab.wait_until("no new connection to come about", PATIENCE * 2, || {
         filler.fill()?;
         let through = to_full
             .iter()

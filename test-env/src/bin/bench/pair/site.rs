@@ -13,11 +13,12 @@ use nix::sys::signal::Signal;
 use onemac_test_env::clients::numbered::Responder;
 use onemac_test_env::clients::tcp::{self, EchoServer, Session};
 use onemac_test_env::faults::pair::{drop_at_switch, repair_switch, with_exact_timing};
-use onemac_test_env::{Hypervisor, Lab, Netns, Plan, Process, Queue, Vrrp, addr, client_v4};
+use onemac_test_env::{
+    Hypervisor, Lab, Netns, PATIENCE, Plan, Process, Queue, Vrrp, addr, client_v4,
+};
 
 use super::series::{Fault, Kind};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// The queue length of a tap device.
 const TAP_QUEUE: Queue = Queue(1000);
 /// For how long a host runs between two stalls.

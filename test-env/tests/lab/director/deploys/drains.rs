@@ -4,8 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
+use onemac_test_env::PATIENCE;
 
-use super::site::{self, DIRECT, DNS, PATIENCE, Resolvers, SNAT, WEB, onemac, service};
+use super::site::{self, DIRECT, DNS, Resolvers, SNAT, WEB, onemac, service};
 
 #[test]
 #[ignore = "needs root"]

@@ -7,9 +7,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, addr, client_v4};
+use onemac_test_env::{Lab, PATIENCE, addr, client_v4};
 
-use super::site::{self, GATEWAY, Machine, PATIENCE, onemac, service};
+use super::site::{self, GATEWAY, Machine, onemac, service};
 
 const PORT: u16 = 9000;
 const GAME: &str = "name: game, ports: [80, 9000], protocols: [tcp, udp]";

@@ -5,9 +5,11 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream};
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from};
+use onemac_test_env::{
+    Lab, PATIENCE, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from,
+};
 
-use super::site::{self, PATIENCE, onemac};
+use super::site::{self, onemac};
 
 const PORT: u16 = 9000;
 const VIPS: [IpAddr; 2] = [IpAddr::V4(addr::VIP4), IpAddr::V6(addr::VIP6)];

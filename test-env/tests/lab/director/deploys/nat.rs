@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::servers::web::HttpClients;
-use onemac_test_env::{addr, client_v4, has_warning};
+use onemac_test_env::{PATIENCE, addr, client_v4, has_warning};
 use socket2::{Domain, Socket, Type};
 
-use super::site::{self, DNS, PATIENCE, Resolvers, SNAT, WEB, onemac, service};
+use super::site::{self, DNS, Resolvers, SNAT, WEB, onemac, service};
 
 #[test]
 #[ignore = "needs root"]

@@ -5,9 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use onemac_test_env::Lab;
+use onemac_test_env::{Lab, PATIENCE};
 
-use super::site::{self, DIRECT, DNS, GATEWAY, Machine, PATIENCE, Resolvers, SNAT, WEB, service};
+use super::site::{self, DIRECT, DNS, GATEWAY, Machine, Resolvers, SNAT, WEB, service};
 
 const GUIDE: &str = include_str!("../../../../../docs/how-to/director-mode.md");
 const CLIENTS: u16 = 30;

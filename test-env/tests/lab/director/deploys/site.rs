@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::servers::web::HttpClients;
-use onemac_test_env::{Lab, Plan, Process, RealServer, addr, client_v4};
+use onemac_test_env::{Lab, PATIENCE, Plan, Process, RealServer, addr, client_v4};
 use serde_json::Value;
 
-pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const DIRECT: &str = "method: direct";
 pub const SNAT: &str = "method: nat, snat: true";
 pub const GATEWAY: &str = "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }";

@@ -6,11 +6,11 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab};
+use onemac_test_env::{Host, Lab, PATIENCE};
 
 use super::models::{Model, PORT, Workers, start_pool};
 use super::{start_clients_of, wait_for_status};
-use crate::health::cluster::{PATIENCE, build, service_status, wait_owned, wait_service_moved_off};
+use crate::health::cluster::{build, service_status, wait_owned, wait_service_moved_off};
 
 const MODEL: Model = Model::AcceptQueue;
 const SLOW_MS: u64 = 700;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use onemac_test_env::clients::dns::Prober;
-use onemac_test_env::{Host, Lab, known_code, known_phrase};
+use onemac_test_env::{Host, Lab, PATIENCE, known_code, known_phrase};
 use serde_json::Value;
 
 use self::models::{Model, PORT, SERVICE_TIME, Workers};
 use super::cluster::{
-    DNS, PATIENCE, build, owned_per_host, service_status, start, wait_owned, wait_service_moved_off,
+    DNS, build, owned_per_host, service_status, start, wait_owned, wait_service_moved_off,
 };
 
 /// Starts the reason of a host that leaves although its timeouts could be excused.

@@ -7,14 +7,12 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Process, Server, binary, fetch_tcp, has_warning};
+use onemac_test_env::{Lab, PATIENCE, Process, Server, binary, fetch_tcp, has_warning};
 
 use super::client::address_for;
 use super::layout::{Kind, Layout, health_port};
 use crate::migration::probe::PORT;
-use crate::migration::{
-    PATIENCE, Program, config_path, host_options, start_keepalived, write_config,
-};
+use crate::migration::{Program, config_path, host_options, start_keepalived, write_config};
 
 /// How long the instances must stay on their hosts to count as settled. A host that has just booted
 /// or recovered needs up to four seconds to preempt.

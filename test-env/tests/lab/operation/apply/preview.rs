@@ -1,12 +1,10 @@
 //! Tests what `onemac apply` says about a cluster that has had a failover.
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan};
+use onemac_test_env::{Lab, PATIENCE, Plan};
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const ORDER: &str = "hosts: [h1, h2]";
 
 /// Starts a pair whose services have moved to h2, so that h1 has no slices.

@@ -5,13 +5,10 @@ mod events;
 mod owner;
 mod report;
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Plan};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const DNS: &str = "services: [{ name: dns, ports: [53], protocols: [udp, tcp] }]\n";
 
 /// Starts a cluster of nameservers whose configuration ends with `more`.

@@ -6,15 +6,12 @@ mod half_closed;
 
 use std::fs;
 use std::net::{IpAddr, TcpListener};
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Process, addr};
+use onemac_test_env::{Host, Lab, PATIENCE, Process, addr};
 use serde_json::Value;
 
 use super::{edit_config, init};
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running cluster with nginx on port 80 of every host.
 struct Site {

@@ -14,12 +14,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use onemac_test_env::{
-    FatalError, Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, neighbour_v4,
-    neighbour_v6, run,
+    FatalError, Host, Lab, Netns, PATIENCE, Plan, Process, addr, client_v4, client_v6,
+    neighbour_v4, neighbour_v6, run,
 };
 use serde_json::Value;
 
@@ -27,7 +26,6 @@ use primary::{DownstreamSecondary, Primary};
 use program::{BIND, KNOT, NSD, Nameserver, POWERDNS, UNBOUND};
 use suite::Query;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// Conntrack timeouts, in seconds, that are long enough to keep entries until the test reads them.
 const CONNTRACK_TIMEOUTS: &[(&str, &str)] = &[
     ("net.netfilter.nf_conntrack_udp_timeout", "3600"),
