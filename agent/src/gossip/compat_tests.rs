@@ -51,6 +51,13 @@ const RELEASES: [Release; 2] = [
     },
 ];
 
+/// Peer messages that are only sent after a host has failed, and are missing from the files.
+const AFTER_A_FAILURE: [&str; 2] = [
+    "ListConnections 0702b299ca8cad340001036170700601c102288e04",
+    "Connections 0703b299ca8cad3400036170700601c102288e04\
+     03000a4e010dc1e002000a4e011393b002000a4e0109bdc603",
+];
+
 fn bytes(digits: &str) -> Vec<u8> {
     let digits: Vec<u8> = digits
         .bytes()
@@ -119,7 +126,7 @@ fn released_peer_messages_keep_their_encoding() {
     let lines: Vec<&str> = recorded.flat_map(str::lines).collect();
     assert_eq!(lines.len(), 26);
 
-    for line in lines {
+    for line in lines.into_iter().chain(AFTER_A_FAILURE) {
         let (variant, digits) = line.split_once(' ').unwrap();
         let message = PeerMessage::decode(&bytes(digits)).expect(variant);
 
