@@ -78,8 +78,8 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
                 "{} serving with an incompatible protocol version",
                 hosts_with_verb(hosts)
             ),
-            "upgrade all hosts to the same release; the upgraded hosts take over when you stop \
-             the last host of the old release",
+            "upgrade all hosts to the same release; the upgraded hosts take over at the latest \
+             when you stop the last host of the old release",
         ),
         HoldReason::Secret { hosts } => not_serving(
             format!(

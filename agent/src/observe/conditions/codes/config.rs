@@ -98,8 +98,8 @@ codes! {
         "Hosts use incompatible protocol versions"
         "The hosts run releases that cannot form one cluster, so only the hosts of one release \
          serve."
-        "Upgrade all hosts to the same release. The upgraded hosts take over when the last host of \
-         the old release stops.";
+        "Upgrade all hosts to the same release. Clients can be interrupted when the upgraded \
+         hosts take over, at the latest when the last old host stops.";
 
     MESSAGES_UNDECODABLE "messages-undecodable" ["unreadable messages"]
         { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
