@@ -12,7 +12,8 @@ use jiff::tz::TimeZone;
 pub fn parse(text: &str) -> Result<SystemTime, &'static str> {
     resolve(text.trim(), SystemTime::now(), &TimeZone::system()).ok_or(
         "expected an age such as 30m, 2h or 1d, a time in UTC such as 03:00, \"yesterday 03:00\" or \
-         \"2027-01-31 03:00\", or a local time such as \"03:00 local\"",
+         \"2027-01-31 03:00\", a local time such as \"03:00 local\", or a time with an offset such as \
+         03:00+02:00",
     )
 }
 
