@@ -1,5 +1,7 @@
 //! Validates and applies operator commands for real servers.
 
+use std::net::{Ipv4Addr, Ipv6Addr};
+
 use onemac_config::{Backends, Method, Quorum, ServerAddress, Service};
 use onemac_core::delivery::IpVersion;
 use onemac_decisions::refusal::Refusal;
@@ -277,8 +279,12 @@ fn substitutes_per_version<'a>(
 }
 
 fn has_vip(service: &Service, version: IpVersion) -> bool {
+    // The cluster's VIPs are not known here, so assume that it has both IP versions.
+    let cluster_vips = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    let vips = service.vips_among(&cluster_vips);
+
     let is_ipv4 = version == IpVersion::V4;
-    service.vips.is_empty() || service.vips.iter().any(|vip| vip.is_ipv4() == is_ipv4)
+    vips.iter().any(|vip| vip.is_ipv4() == is_ipv4)
 }
 
 fn quorum_refusal(service: &str, server: &str, quorum: Quorum, others: &[Server]) -> Refusal {
