@@ -489,7 +489,6 @@ fn import_produces_valid_config_and_reports_omissions() {
     assert!(run_err(2, &["import", "ipvsadm", &dir.file("none")]).contains("none"));
 }
 
-/// Returns the shell completions for these words, where the last word is the one being typed.
 #[test]
 fn import_escapes_control_characters_of_its_input() {
     let dir = Dir::new();
@@ -520,6 +519,7 @@ fn import_escapes_control_characters_of_its_input() {
     }
 }
 
+/// Returns the shell completions for these words, where the last word is the one being typed.
 fn complete(words: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_onemac"));
     command

@@ -122,6 +122,8 @@ fn has_all_checks_of(service: &Service, other: &Service) -> bool {
     check_targets(other).all(|wanted| check_targets(service).any(|own| own == wanted))
 }
 
+/// This compares less than [`ClusterConfig::tests_of`] on purpose: the note's advice must silence
+/// it even if the services have different VIPs or timeouts.
 fn check_targets(service: &Service) -> impl Iterator<Item = (&CheckKind, Option<u16>)> {
     service.check.iter().map(|check| match check.kind {
         CheckKind::Exec { .. } => (&check.kind, None),

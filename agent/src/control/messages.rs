@@ -17,7 +17,7 @@ pub use crate::observe::status::*;
 /// Returns the text that `onemac --version` prints after the binary name.
 ///
 /// Before `onemac restart`, the running agent reads the new binary's version to check that it can
-/// take over. It looks for `(protocol 7)`, so those words must stay.
+/// take over. It looks for the wire format in the form `(protocol N)`, so those words must stay.
 pub fn version_text() -> String {
     let release = env!("CARGO_PKG_VERSION");
     let xdp = if onemac_xdp::BUILT {

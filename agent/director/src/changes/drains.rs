@@ -1,5 +1,5 @@
-//! The details of drains. Releases before protocol version 12 know a drain only as weight 0, so the
-//! details are sent and stored separately from the changes.
+//! The details of drains. The changes hold a drain only as weight 0, and their format is fixed, so
+//! the details are sent and stored separately.
 
 use onemac_config::Service;
 use serde::{Deserialize, Serialize};

@@ -59,7 +59,6 @@ fn apply_plan(runtime: &Runtime, args: &RealserverServiceArgs) -> Result<()> {
 }
 
 fn undo_changes(runtime: &Runtime, args: &RealserverServiceArgs) -> Result<()> {
-    // Only the cluster name is needed, so accept a configuration that an agent would reject.
     let name = full_name(&setup::load_config(&args.file)?, &args.service);
 
     let changes = runtime.block_on(clean(&name, &args.run_dir))?;
