@@ -187,6 +187,11 @@ impl World {
 
     /// Schedules the agent starts, the planned faults and the periodic checks.
     fn schedule_initial_events(&mut self) {
+        // A machine that has the VIP from the beginning must already answer an agent's first request.
+        let (foreign_owners, other_faults): (Vec<_>, Vec<_>) = (0..self.plan.len())
+            .partition(|index| matches!(self.plan[*index].fault, Fault::ForeignOwner { .. }));
+        self.schedule_faults(foreign_owners);
+
         let start_spread_ms = match self.rng.below(3) {
             _ if self.config.kind != RunKind::AnyFault => 100,
             0 => 1,
@@ -199,9 +204,7 @@ impl World {
             self.schedule(at, Event::Start { host, incarnation });
         }
 
-        for index in 0..self.plan.len() {
-            self.schedule(self.plan[index].at, Event::Fault(index));
-        }
+        self.schedule_faults(other_faults);
 
         if self.config.frames_every_ms > 0 {
             self.schedule(self.config.frames_every_ms * MS, Event::Client);
@@ -209,6 +212,12 @@ impl World {
         self.schedule(CHECK_INTERVAL, Event::Check);
         if self.config.probes {
             self.schedule(CHECK_INTERVAL, Event::Network);
+        }
+    }
+
+    fn schedule_faults(&mut self, indexes: Vec<usize>) {
+        for index in indexes {
+            self.schedule(self.plan[index].at, Event::Fault(index));
         }
     }
 
