@@ -21,6 +21,10 @@ use crate::message::Header;
 /// requires the secret.
 const MAX_SENDERS: usize = 1024;
 
+/// How many heartbeats may overtake a fragment. A step sends only a few, and the limit keeps a
+/// replayed fragment from causing work for long.
+const OVERTAKING_MAX: u64 = 4;
+
 /// Builds and parses the frames of one host.
 pub struct Frames {
     authenticator: FrameAuthenticator,
@@ -173,6 +177,16 @@ struct Stamps {
     body: Option<Stamp>,
 }
 
+impl Stamps {
+    fn may_need_fragment(self, stamp: Stamp) -> bool {
+        let last_overtaker = Stamp {
+            seq: stamp.seq.saturating_add(OVERTAKING_MAX),
+            ..stamp
+        };
+        Some(stamp) >= self.body && Some(last_overtaker) >= self.heartbeat
+    }
+}
+
 impl Newest {
     /// Returns whether a message is newer than the latest heartbeat, or may have that heartbeat's
     /// body. A fragment can arrive before its heartbeat, and the next heartbeat can overtake a body.
@@ -189,15 +203,17 @@ impl Newest {
             return true;
         }
 
+        if kind == Some(exchange::FRAGMENT) {
+            return newest.may_need_fragment(stamp);
+        }
+
         let stamp = Some(stamp);
-        let is_new = match kind {
-            Some(exchange::FRAGMENT) => return stamp >= newest.heartbeat,
-            Some(exchange::HEARTBEAT_WITH_BODY) => {
-                let has_new_body = stamp > newest.body;
-                newest.body = newest.body.max(stamp);
-                has_new_body
-            }
-            _ => stamp > newest.heartbeat,
+        let is_new = if kind == Some(exchange::HEARTBEAT_WITH_BODY) {
+            let has_new_body = stamp > newest.body;
+            newest.body = newest.body.max(stamp);
+            has_new_body
+        } else {
+            stamp > newest.heartbeat
         };
         newest.heartbeat = newest.heartbeat.max(stamp);
         is_new
@@ -306,6 +322,11 @@ mod tests {
         let heard = [(7, 0), (6, 1), (6, 1), (7, 0)];
         let news = heard.map(|(seq, kind)| newest.accept_if_new(&message(seq, kind)));
         assert_eq!(news, [true, true, false, false]);
+
+        // Its fragments pass until more heartbeats have overtaken them.
+        let heard = [(9, 0), (8, 2), (8, 2), (9 + OVERTAKING_MAX, 0), (8, 2)];
+        let news = heard.map(|(seq, kind)| newest.accept_if_new(&message(seq, kind)));
+        assert_eq!(news, [true, true, true, true, false]);
     }
 
     #[test]
