@@ -55,7 +55,7 @@ pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
 
     let is_word = unit.trim().chars().all(char::is_alphabetic);
     if !is_digits(whole) || whole.len() > MAX_WHOLE_DIGITS || !is_digits(fraction) || !is_word {
-        let right = respell(text);
+        let right = respell(text).filter(|right| right != text);
         return Err(ParseDurationError::Malformed { right });
     }
     if unit.is_empty() {

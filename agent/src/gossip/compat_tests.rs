@@ -1,4 +1,4 @@
-//! Tests that this version can read the messages of the last two releases.
+//! Tests that this version can read the messages of the releases whose protocol it accepts.
 //!
 //! The files in `released` hold what that release's agents sent in a lab, in hexadecimal, with one
 //! frame or message on each line.

@@ -17,7 +17,8 @@ const PROBE_TIMER_SLACK: Duration = Duration::from_millis(100);
 pub(super) enum Progress {
     /// The step has not begun.
     Idle,
-    /// The probes have run, and the core is acting on their results and on the driver's inputs.
+    /// The core is acting on the driver's inputs and the probes' results. An agent's first step
+    /// begins here.
     Deciding,
     /// Relay mode has run too, and only queued outputs remain.
     Finishing,

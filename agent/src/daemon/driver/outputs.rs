@@ -131,7 +131,7 @@ impl Driver {
             }
             Output::RouterProbe(probe) => {
                 self.probes
-                    .send_router_probe(probe, &self.context.config, &self.path)
+                    .send_router_probe(probe, &self.context.config, &self.path);
             }
             Output::Relay(action) => self.act_for_relay(action),
             Output::RoutesForChange(routes) => self.set_routes(routes),

@@ -8,6 +8,7 @@ use onemac_core::time::Time;
 use onemac_decisions::agent::{Agent, Output, Requester};
 use onemac_decisions::core_config::connection_tracking;
 use onemac_decisions::refusal::CommandResult;
+use onemac_decisions::relay::RelayAction;
 
 use super::{Event, World};
 use crate::clock::MS;
@@ -81,7 +82,7 @@ impl World {
             Output::Relay(action) => self.act_for_relay(host, action),
             Output::RoutesForChange(_) if self.is_mutated(Mutation::LateRoutes) => {}
             Output::RoutesForChange(routes) => {
-                self.queue_kernel_request(host, KernelRequest::Routes(routes))
+                self.act_for_relay(host, RelayAction::SetRoutes(routes))
             }
 
             Output::ResolutionProbes(frames) => self.send_resolution_probes(host, frames),
