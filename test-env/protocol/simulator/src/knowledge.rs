@@ -2,7 +2,7 @@
 //! hosts are partitioned.
 
 use crate::clock::SimTime;
-use crate::config::{Config, on_fastest_clock};
+use crate::config::{Config, on_fastest_clock, on_slowest_clock};
 
 /// An update about a host, consisting of its incarnation and the time of its report. The
 /// incarnation comes first in the ordering, because a report is ignored once a later incarnation is
@@ -32,7 +32,8 @@ impl PartitionThresholds {
         PartitionThresholds {
             ack_timeout: on_fastest_clock(timing.silence_timeout()),
             expiry: on_fastest_clock(timing.expiry()),
-            confirmation: on_fastest_clock(timing.heartbeat / 2),
+            // This one ends an excuse, so it must have passed on every host's clock.
+            confirmation: on_slowest_clock(timing.heartbeat / 2),
             unnoticed: on_fastest_clock(timing.heartbeat),
         }
     }
