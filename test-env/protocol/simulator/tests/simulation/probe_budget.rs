@@ -7,7 +7,9 @@ use onemac_core::node::Partition;
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Releases};
 use onemac_sim::fault::Fault;
+use onemac_sim::run::run;
 use onemac_sim::scenarios::{advance, at, config, converged_cluster, owned, violations};
+use onemac_sim::world::{NoopObserver, World};
 
 /// The period to which the limit applies.
 const BUDGET_PERIOD_MS: u64 = 1000;
@@ -21,21 +23,42 @@ fn pair_with_short_lease() -> Config {
     config
 }
 
-/// A host needs three lost probes to suspect its own link, and may have spent two on starting.
-#[test]
-fn short_receive_fault_disrupts_the_peer_only_just_after_startup() {
-    let config = pair_with_short_lease();
-    let failed_runs = |start_ms| {
-        let plan = [at(start_ms, Fault::CannotReceive { host: 0, ms: 207 })];
-        violations(30, None, &plan, &config).len()
-    };
+/// Returns whether the hosts send only their regular router probes in the period before `end_ms`.
+fn has_spare_probes(config: &Config, end_ms: u64) -> bool {
+    let mut world = World::new(config.clone(), &[], NoopObserver);
+    advance(&mut world, end_ms - BUDGET_PERIOD_MS);
 
-    let just_after_startup = failed_runs(887);
-    let later = failed_runs(887 + BUDGET_PERIOD_MS);
-    assert!(
-        just_after_startup > 0 && later == 0,
-        "{just_after_startup} and {later} runs"
+    let before = world.counts.router_probes;
+    advance(&mut world, BUDGET_PERIOD_MS);
+    world.counts.router_probes - before <= config.hosts as u64
+}
+
+/// A host needs three lost probes to suspect its own link, and may have spent two on starting, or
+/// on a late heartbeat.
+#[test]
+fn short_receive_fault_disrupts_the_peer_only_while_probes_are_spent() {
+    const RUNS: u64 = 30;
+    let config = pair_with_short_lease();
+    let plan = |start_ms| [at(start_ms, Fault::CannotReceive { host: 0, ms: 207 })];
+
+    let just_after_startup_ms = 887;
+    assert_ne!(
+        violations(RUNS, None, &plan(just_after_startup_ms), &config),
+        []
     );
+
+    let later_ms = just_after_startup_ms + BUDGET_PERIOD_MS;
+    let configs = (0..RUNS).map(|seed| Config {
+        seed,
+        ..config.clone()
+    });
+    let quiet = Vec::from_iter(configs.filter(|config| has_spare_probes(config, later_ms)));
+    assert!(quiet.len() as u64 > RUNS / 2, "{} quiet runs", quiet.len());
+
+    for config in quiet {
+        let violation = run(&config, &plan(later_ms), false).violation;
+        assert_eq!(violation, None, "seed {}", config.seed);
+    }
 }
 
 /// The survivor spends its probes on detecting the failure, and needs more to trust the router
