@@ -24,7 +24,7 @@ pub struct PartitionThresholds {
 }
 
 impl PartitionThresholds {
-    /// Computes the thresholds in real time, assuming the fastest clocks. One host must have had no
+    /// Computes the thresholds in real time, allowing for clock drift. One host must have had no
     /// update about the other for half a lease, which is how long it waits for acknowledgements.
     /// The other must have had none for the expiry period, after which it considers its peer down.
     pub fn of(config: &Config) -> Self {
