@@ -9,7 +9,7 @@ use onemac_sim::config::{Config, Releases};
 use onemac_sim::fault::Fault;
 use onemac_sim::run::run;
 use onemac_sim::scenarios::{advance, at, config, converged_cluster, owned, violations};
-use onemac_sim::world::{NoopObserver, World};
+use onemac_sim::world::{NoopObserver, Severity, World};
 
 /// The period to which the limit applies.
 const BUDGET_PERIOD_MS: u64 = 1000;
@@ -52,8 +52,21 @@ fn short_receive_fault_disrupts_the_peer_only_while_probes_are_spent() {
         seed,
         ..config.clone()
     });
-    let quiet = Vec::from_iter(configs.filter(|config| has_spare_probes(config, later_ms)));
-    assert!(quiet.len() as u64 > RUNS / 2, "{} quiet runs", quiet.len());
+    let (quiet, busy): (Vec<_>, Vec<_>) =
+        configs.partition(|config| has_spare_probes(config, later_ms));
+    assert!(quiet.len() > busy.len(), "{} quiet runs", quiet.len());
+
+    for config in busy {
+        let violation = run(&config, &plan(later_ms), false).violation;
+        let is_at_most_a_disruption = violation
+            .as_ref()
+            .is_none_or(|it| it.severity == Severity::Disruption);
+        assert!(
+            is_at_most_a_disruption,
+            "seed {}: {violation:?}",
+            config.seed
+        );
+    }
 
     for config in quiet {
         let violation = run(&config, &plan(later_ms), false).violation;
