@@ -12,6 +12,7 @@ mod header;
 mod input_rules;
 mod merge;
 mod shared_scripts;
+mod startup_delay;
 mod text;
 mod validate;
 
@@ -32,6 +33,7 @@ use crate::subnet::common_bits;
 use allocate::Taken;
 use merge::Draft;
 pub(crate) use shared_scripts::{TrackedScript, TrackedScripts};
+pub(crate) use startup_delay::StartupDelay;
 pub(crate) use text::{is_valid_interface, valid_hostname};
 
 /// The parsed contents of a source file, before conversion to a config.
@@ -59,6 +61,8 @@ pub(crate) struct Source {
     pub(crate) port_offset: u16,
     /// Whether a script stops keepalived when a real server fails.
     pub(crate) notify_down_stops_keepalived: bool,
+    /// How long the nodes wait before they take part in the election.
+    pub(crate) startup_delays: Vec<StartupDelay>,
     pub(crate) globals: GlobalSettings,
     /// The notes for [`Imported::to_review`].
     pub(crate) to_review: Vec<Note>,
@@ -197,6 +201,7 @@ pub(crate) fn assemble(mut source: Source) -> Result<Imported, ImportErrors> {
         &mut source.lost,
     ));
     drop_excess_services(&mut built, &mut source.lost);
+    startup_delay::apply(&mut source, &mut built);
 
     gateways::finalize(
         &mut built,

@@ -110,6 +110,7 @@ fn merge_sources(nodes: &mut [Node]) -> (Source, Vec<Vec<VirtualService>>) {
         nodes::merge_notes(&mut source.lost, other.lost);
         nodes::merge_notes(&mut source.to_review, other.to_review);
         nodes::merge_notes(&mut source.unknown, other.unknown);
+        source.startup_delays.extend(other.startup_delays);
         other_services.push(other.services);
     }
     (source, other_services)

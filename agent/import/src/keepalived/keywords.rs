@@ -11,10 +11,12 @@ pub(super) enum Handling {
     Read,
     /// onemac has no equivalent. The note explains what happens instead and what to do.
     Unsupported(&'static str),
+    /// onemac protects clients in a way of its own, which the note asks the operator to review.
+    Replaced(&'static str),
     /// Ignored, because it makes no difference to clients.
     Irrelevant,
 }
-use Handling::{Irrelevant, Read, Unsupported};
+use Handling::{Irrelevant, Read, Replaced, Unsupported};
 
 const EVENTS: &str = "not supported. Use `on_event`, which runs a command for every cluster event";
 const TRACKING_NOTE: &str = "not supported, so it will not cause a failover. Add an equivalent \
@@ -31,6 +33,16 @@ pub(super) const ACCEPT_MODE_NOTE: &str =
     "onemac accepts traffic to the VIPs. To block it, use the hosts' firewall";
 const BODY: &str =
     "not supported. A check can test the status code, and require a literal string with `body`";
+const LINK_DELAYS: &str = "not supported, so a host gives up a service as soon as a tracked link goes \
+                           down. To ride out a short loss, test the link in a `check` with \
+                           `fall`. To delay the failback, set `preempt_delay`";
+const LINK_POLLING: &str = "onemac relies on the link state that the driver reports. Make sure \
+                            that `ip link` shows NO-CARRIER when the cable is pulled";
+const ANNOUNCEMENTS: &str = "onemac has its own schedule. In relay mode, it announces a VIP for 8 \
+                             s after a move, and then every 10 s while a host is down or \
+                             stopped. In the other modes, a VIP's MAC address never changes";
+const FIRST_SUCCESS: &str = "a check always counts as failed when the agent starts, but only until \
+                             its first success, regardless of `rise`";
 
 /// Each row has a block name, the handling, and a space-separated list of keywords.
 const TABLE: &[(&str, Handling, &str)] = &[
@@ -46,15 +58,16 @@ const TABLE: &[(&str, Handling, &str)] = &[
         Irrelevant,
         "vrrp_track_file track_file bfd_instance track_group",
     ),
+    ("top", Unsupported(LINK_DELAYS), "interface_up_down_delays"),
     (
         "top",
-        Irrelevant,
-        "garp_group linkbeat_interfaces linkbeat_use_polling interface_up_down_delays",
+        Replaced(LINK_POLLING),
+        "linkbeat_interfaces linkbeat_use_polling",
     ),
     (
         "top",
         Irrelevant,
-        "instance use_pid_dir child_wait_time namespace_with_ipsets",
+        "garp_group instance use_pid_dir child_wait_time namespace_with_ipsets",
     ),
     (
         "top",
@@ -74,7 +87,8 @@ const TABLE: &[(&str, Handling, &str)] = &[
         "global_defs",
         Read,
         "lvs_sync_daemon lvs_timeouts script_user enable_script_security default_interface \
-         vrrp_strict vrrp_down_timer_adverts set_supplementary_groups",
+         vrrp_strict vrrp_down_timer_adverts set_supplementary_groups \
+         vrrp_startup_delay vrrp_delay_after_boot",
     ),
     (
         "global_defs",
@@ -220,8 +234,8 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ),
     (
         "global_defs",
-        Irrelevant,
-        "vrrp_garp_master_delay vrrp_garp_master_repeat vrrp_garp_master_refresh",
+        Replaced(ANNOUNCEMENTS),
+        "vrrp_garp_master_delay vrrp_garp_master_refresh vrrp_garp_extra_if vrrp_vmac_garp_intvl",
     ),
     (
         "global_defs",
@@ -231,22 +245,17 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "global_defs",
         Irrelevant,
-        "vrrp_garp_interval vrrp_gna_interval vrrp_min_garp",
+        "vrrp_garp_interval vrrp_gna_interval vrrp_min_garp vrrp_garp_master_repeat",
     ),
     (
         "global_defs",
         Irrelevant,
-        "vrrp_garp_extra_if vrrp_vmac_garp_intvl vrrp_lower_prio_no_advert",
+        "vrrp_skip_check_adv_addr vrrp_lower_prio_no_advert",
     ),
     (
         "global_defs",
         Irrelevant,
         "vrrp_higher_prio_send_advert vrrp_version vrrp_check_unicast_src",
-    ),
-    (
-        "global_defs",
-        Irrelevant,
-        "vrrp_skip_check_adv_addr vrrp_startup_delay vrrp_delay_after_boot",
     ),
     (
         "global_defs",
@@ -334,6 +343,16 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ("vrrp_instance", Unsupported(ACCEPT_MODE_NOTE), "no_accept"),
     (
         "vrrp_instance",
+        Replaced(ANNOUNCEMENTS),
+        "garp_master_delay garp_master_refresh garp_extra_if vmac_garp_intvl",
+    ),
+    (
+        "vrrp_instance",
+        Replaced(LINK_POLLING),
+        "linkbeat_use_polling",
+    ),
+    (
+        "vrrp_instance",
         Irrelevant,
         "vmac_xmit_base use_ipvlan unicast_fault_no_peer",
     ),
@@ -350,17 +369,17 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "vrrp_instance",
         Irrelevant,
-        "promote_secondaries linkbeat_use_polling v3_checksum_as_v2 accept",
+        "promote_secondaries v3_checksum_as_v2 accept",
     ),
     (
         "vrrp_instance",
         Irrelevant,
-        "skip_check_adv_addr debug notify_priority_changes garp_master_delay",
+        "skip_check_adv_addr debug notify_priority_changes",
     ),
     (
         "vrrp_instance",
         Irrelevant,
-        "garp_master_refresh garp_master_repeat garp_master_refresh_repeat",
+        "garp_master_repeat garp_master_refresh_repeat",
     ),
     (
         "vrrp_instance",
@@ -370,7 +389,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "vrrp_instance",
         Irrelevant,
-        "timer_expired_backup thread_timer_expired garp_extra_if vmac_garp_intvl",
+        "timer_expired_backup thread_timer_expired",
     ),
     (
         "vrrp_instance",
@@ -388,7 +407,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
         Read,
         "script interval timeout rise fall user weight",
     ),
-    ("vrrp_script", Irrelevant, "init_fail"),
+    ("vrrp_script", Replaced(FIRST_SUCCESS), "init_fail"),
     (
         "vrrp_track_process",
         Read,

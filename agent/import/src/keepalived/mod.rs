@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use onemac_config::{ClientCertificate, Link};
 
-use crate::assemble::{Source, assemble};
+use crate::assemble::{Source, StartupDelay, assemble};
 use crate::limits::{self, MAX_INSTANCES, Usage};
 use crate::notes::{ImportErrors, Note};
 use crate::scripts::FindFile;
@@ -44,6 +44,9 @@ use command::NodeFiles;
 use keywords::Handling;
 use nodes::Node;
 use syntax::Statement;
+
+/// keepalived counts its startup delay in 32 bits of microseconds.
+const MAX_STARTUP_DELAY_SECONDS: f64 = 4294.0;
 
 /// One node's keepalived.conf, or a file that several nodes share through `@HOST` lines.
 #[derive(Clone, Copy, Debug)]
@@ -375,7 +378,11 @@ impl<'a> Reader<'a> {
                         format_args!("`{}`: {instead}", statement.words.join(" ")),
                     );
                 }
-                Some(Handling::Read | Handling::Unsupported(_) | Handling::Irrelevant) => {}
+                Some(Handling::Replaced(instead)) if !is_off(statement) => {
+                    let what = format!("`{}`: {instead}", statement.words.join(" "));
+                    self.add_review_note_once(Note::new(statement.line, what));
+                }
+                Some(_) => {}
             }
 
             self.report_extra_words(statement);
@@ -460,8 +467,28 @@ impl<'a> Reader<'a> {
                     }
                 }
                 "lvs_timeouts" => self.read_lvs_timeouts(statement),
+                "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
+                    self.read_startup_delay(statement)
+                }
                 _ => {}
             }
+        }
+    }
+
+    fn read_startup_delay(&mut self, statement: &Statement) {
+        let text = statement.words.join(" ");
+        let Some(seconds @ 0.0..=MAX_STARTUP_DELAY_SECONDS) = statement.seconds() else {
+            let what = format_args!("`{text}`: expected a number of seconds; it is skipped");
+            self.report_unsupported(statement, what);
+            return;
+        };
+
+        if seconds > 0.0 {
+            self.source.startup_delays.push(StartupDelay {
+                line: statement.line,
+                text,
+                duration: round_to_millis(seconds),
+            });
         }
     }
 

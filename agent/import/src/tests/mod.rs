@@ -6,6 +6,7 @@ use onemac_config::{
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
 
 mod checks;
+mod delays;
 mod failover;
 mod hosts;
 mod limits;

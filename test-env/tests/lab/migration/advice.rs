@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::Ipv4Addr;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, PATIENCE, Plan, Server, addr, binary, known_phrase};
@@ -110,6 +111,33 @@ fn broken_host_preempts_only_once_until_it_is_needed() -> Result<()> {
 
     let _repaired = serve(preferred, PORT)?;
     drop(server);
+    wait_for_clients(&lab, "h1")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn startup_delay_postpones_the_failback_of_a_rebooted_master() -> Result<()> {
+    const DELAY: Duration = Duration::from_secs(15);
+
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let setting = format!("global_defs {{\nvrrp_startup_delay {}", DELAY.as_secs());
+    let template = read_template("master-backup")?.replace("global_defs {", &setting);
+    install(&lab, &import(&lab, &template)?)?;
+    let _backup = serve(lab.host(2), PORT)?;
+    lab.host(2).start_agent()?;
+    wait_for_clients(&lab, "h2")?;
+
+    let booted_at = Instant::now();
+    let _master = serve(lab.host(1), PORT)?;
+    lab.host(1).start_agent()?;
+    lab.wait_until("h1 to become active", DELAY + PATIENCE, || {
+        Ok(lab
+            .host(1)
+            .agent_log(1000)
+            .contains("this host is active for service"))
+    })?;
+    let waited = booted_at.elapsed();
+    ensure!(waited >= DELAY, "h1 took the VIP after {waited:?}");
     wait_for_clients(&lab, "h1")
 }
 
