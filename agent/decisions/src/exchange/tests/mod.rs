@@ -1,9 +1,12 @@
 mod links;
 
+use super::fragments::PartialBody;
 use super::*;
 use super::{body, fragments};
 use crate::message::{MAX_BODY_LEN, MAX_PAYLOAD_LEN};
-use onemac_core::report::{Claims, INCARNATION_MAX, Promised, ReceivedReport, ServingRole};
+use onemac_core::report::{
+    Claims, INCARNATION_MAX, PREVIOUS_PROTOCOL, Promised, ReceivedReport, ServingRole,
+};
 use onemac_core::slices::SliceSet;
 use onemac_core::view::{ConfigId, ViewId};
 
