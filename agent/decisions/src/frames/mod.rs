@@ -21,8 +21,8 @@ use crate::message::Header;
 /// requires the secret.
 const MAX_SENDERS: usize = 1024;
 
-/// How many heartbeats may overtake a fragment. A step sends only a few, and the limit keeps a
-/// replayed fragment from causing work for long.
+/// How many heartbeats may overtake a fragment. A step sends only a few. Older fragments are dropped
+/// here, so only the last ones of a host can be replayed to the exchange.
 const OVERTAKING_MAX: u64 = 4;
 
 /// Builds and parses the frames of one host.
@@ -195,7 +195,11 @@ impl Newest {
             return false;
         };
 
-        let newest = self.stamps_of(host);
+        self.track(host);
+        let Some(newest) = self.0.get_mut(host) else {
+            return false;
+        };
+
         let has_clock_jumped = newest
             .heartbeat
             .is_some_and(|it| stamp.incarnation < it.incarnation);
@@ -219,11 +223,16 @@ impl Newest {
         is_new
     }
 
-    fn stamps_of(&mut self, host: &str) -> &mut Stamps {
-        if self.0.len() >= MAX_SENDERS && !self.0.contains_key(host) {
+    /// Adds a host if it is new. Unlike `entry`, this allocates nothing for a known one.
+    fn track(&mut self, host: &str) {
+        if self.0.contains_key(host) {
+            return;
+        }
+
+        if self.0.len() >= MAX_SENDERS {
             self.0.clear();
         }
-        self.0.entry(host.to_owned()).or_default()
+        self.0.insert(host.to_owned(), Stamps::default());
     }
 }
 
@@ -324,7 +333,13 @@ mod tests {
         assert_eq!(news, [true, true, false, false]);
 
         // Its fragments pass until more heartbeats have overtaken them.
-        let heard = [(9, 0), (8, 2), (8, 2), (9 + OVERTAKING_MAX, 0), (8, 2)];
+        let heard = [
+            (8 + OVERTAKING_MAX, 0),
+            (8, 2),
+            (8, 2),
+            (9 + OVERTAKING_MAX, 0),
+            (8, 2),
+        ];
         let news = heard.map(|(seq, kind)| newest.accept_if_new(&message(seq, kind)));
         assert_eq!(news, [true, true, true, true, false]);
     }
