@@ -25,21 +25,29 @@ pub(crate) struct BoundedStream {
 
 impl BoundedStream {
     pub(crate) async fn connect(ends: Endpoints, deadline: Deadline) -> Result<Self, Cause> {
-        let socket = open_socket(ends)?;
-        let stream = deadline
-            .step(Step::Connection, socket.connect(ends.to))
-            .await??;
-
-        // A socket may connect to itself if the target port is in the ephemeral range and has no
-        // listener.
-        if stream.local_addr().ok() == stream.peer_addr().ok() {
-            return Err(Cause::Refused);
-        }
+        let stream = connect(open_socket(ends)?, ends, deadline).await?;
         Ok(BoundedStream { stream, read: 0 })
     }
 }
 
-fn open_socket(ends: Endpoints) -> io::Result<TcpSocket> {
+pub(crate) async fn connect(
+    socket: TcpSocket,
+    ends: Endpoints,
+    deadline: Deadline,
+) -> Result<TcpStream, Cause> {
+    let stream = deadline
+        .step(Step::Connection, socket.connect(ends.to))
+        .await??;
+
+    // A socket may connect to itself if the target port is in the ephemeral range and has no
+    // listener.
+    if stream.local_addr().ok() == stream.peer_addr().ok() {
+        return Err(Cause::Refused);
+    }
+    Ok(stream)
+}
+
+pub(crate) fn open_socket(ends: Endpoints) -> io::Result<TcpSocket> {
     let socket = match ends.to {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,

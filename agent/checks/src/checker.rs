@@ -13,7 +13,7 @@ use crate::deadline::Deadline;
 use crate::exec::{self, CommandInput, Running};
 use crate::failure::{Cause, Failure};
 use crate::feedback::percentage;
-use crate::{dns, http, smtp, tls, udp};
+use crate::{dns, http, smtp, tcp, tls, udp};
 
 /// The addresses and timeout of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -193,7 +193,7 @@ impl Checker {
 
         let mut success = Success::default();
         match &self.kind {
-            CheckKind::Tcp => drop(BoundedStream::connect(ends, deadline).await?),
+            CheckKind::Tcp => tcp::probe(ends, deadline).await?,
             CheckKind::Tls { tls } => {
                 let stream = BoundedStream::connect(ends, deadline).await?;
                 let stream = tls::handshake(stream, to.ip(), tls, base, None, deadline).await?;

@@ -42,6 +42,7 @@ mod smtp;
 mod sockets;
 mod spare_reader;
 mod stop_jobs;
+mod tcp;
 mod tls;
 mod udp;
 mod watch;

@@ -10,7 +10,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::support::{LONG, SHORT, closed_port, failure, read_until_closed, serve, target};
+use super::support::{
+    LOCALHOST, LONG, SHORT, closed_port, failure, read_until_closed, serve, target,
+};
 
 fn tls() -> TlsOptions {
     TlsOptions {
@@ -78,6 +80,33 @@ async fn tcp_check_only_requires_a_connection() {
         failure(&CheckKind::Tcp, &target(closed_port().await, LONG)).await,
         "connection refused"
     );
+}
+
+/// A check reaches the server only if its thread is 200 ms late, which most are not.
+#[tokio::test]
+async fn tcp_check_gives_the_server_no_connection() {
+    const CHECKS: usize = 40;
+    let listener = std::net::TcpListener::bind((LOCALHOST, 0)).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let target = target(listener.local_addr().unwrap().port(), LONG);
+
+    for _ in 0..CHECKS {
+        assert_eq!(failure(&CheckKind::Tcp, &target).await, "");
+    }
+    let accepted = listener.incoming().map_while(Result::ok).count();
+    assert!(accepted < CHECKS / 2, "{accepted} connections");
+}
+
+#[tokio::test]
+async fn tcp_check_times_out_on_a_full_queue() {
+    let listener = std::net::TcpListener::bind((LOCALHOST, 0)).unwrap();
+    let address = listener.local_addr().unwrap();
+    // Linux queues one connection more than the backlog.
+    socket2::SockRef::from(&listener).listen(0).unwrap();
+    let _client = TcpStream::connect(address).await.unwrap();
+
+    let said = failure(&CheckKind::Tcp, &target(address.port(), SHORT)).await;
+    assert!(said.contains("within 300 ms"), "{said}");
 }
 
 #[tokio::test]

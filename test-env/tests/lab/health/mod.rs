@@ -11,6 +11,7 @@ mod overload;
 mod restart;
 mod server_faults;
 mod slow_checks;
+mod tcp_checks;
 
 use std::collections::BTreeMap;
 use std::thread::sleep;

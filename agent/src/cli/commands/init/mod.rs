@@ -48,12 +48,6 @@ const TCP_CHECK_LIMITS: &str = "A `tcp` check only connects, so the status stays
                                 hangs or returns errors. docs/reference/health-checks.md has \
                                 checks that wait for a reply.";
 
-const MYSQL_PORT: u16 = 3306;
-const MYSQL_CHECK_RISK: &str = "The check for port 3306 connects without logging in. MariaDB and \
-                                MySQL count that as an error, even through a proxy, and block the \
-                                host after `max_connect_errors`. Set `skip_name_resolve` on the \
-                                database, or use the check in docs/reference/applications.md.";
-
 /// Describes the new cluster.
 #[derive(Args, Debug)]
 pub struct InitArgs {
@@ -270,7 +264,6 @@ fn print_service_notes(settings: &Settings, config: &ClusterConfig) {
         match service {
             Preset::Dns => print_paragraph(DNS_CHECK_LIMITS),
             Preset::Site(_) | Preset::HttpsSite(_) => print_paragraph(SITE_CHECK_START),
-            Preset::Tcp(MYSQL_PORT) => print_paragraph(MYSQL_CHECK_RISK),
             _ => {}
         }
     }
