@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use onemac_config::ClusterConfig;
 use onemac_core::node::Input;
+use onemac_decisions::configs::needs_restart;
 
 use super::Driver;
 use crate::config::secret::Secrets;
 use crate::config::setup;
-use crate::daemon::process::{restart, run_files, secrets};
+use crate::daemon::process::restart::{self, CheckResult, Initiator};
+use crate::daemon::process::{run_files, secrets};
 use crate::kernel::PathState;
 use crate::kernel::interfaces::bridge_filter::Obstacle;
 use crate::observe::conditions::codes::network::BRIDGE_FILTERED;
@@ -114,8 +116,34 @@ impl Driver {
         self.agent.set_dedicated_network(!is_shared);
     }
 
+    /// Begins a restart by validating the binary, unless it must be refused.
+    pub(super) fn request_restart(&mut self, initiator: Initiator) {
+        match self.can_restart() {
+            Ok(()) => self.requests.restart.check(&self.context, initiator),
+            Err(why) => self.refuse_restart(initiator, why),
+        }
+    }
+
+    pub(super) fn handle_binary_check(&mut self, (result, initiator): CheckResult) {
+        match result {
+            Ok(()) => self.requests.restart.schedule(clock::now(), initiator),
+            Err(why) => self.refuse_restart(initiator, why),
+        }
+    }
+
+    fn refuse_restart(&mut self, initiator: Initiator, why: Failure) {
+        match initiator {
+            Initiator::Operator(reply_to) => restart::refuse(reply_to, why),
+            Initiator::Systemd => self.hand_over_for_restart(&why),
+        }
+    }
+
     /// Returns an error if a new agent would be unable to resume this incarnation.
-    pub(super) fn can_restart(&self) -> Result<()> {
+    fn can_restart(&self) -> Result<()> {
+        if self.requests.restart.is_systemd_waiting() {
+            self.ensure_no_fresh_start_is_wanted()?;
+        }
+
         self.agent
             .ensure_restartable(clock::now(), setup::load_config(&self.context.file).ok())?;
 
@@ -142,26 +170,48 @@ impl Driver {
         self.validate_secrets(&Secrets::load(&self.context.secret_path())?)
     }
 
-    /// Carries out the pending restart request, if any: re-executes the binary, keeping the same
-    /// incarnation. Does not return if that succeeds. While the log or the recording is blocked,
-    /// the request stays pending until its deadline.
+    /// Returns an error if the secret or a key that cannot be reloaded has changed. Operators put
+    /// those into effect with `systemctl restart`.
+    fn ensure_no_fresh_start_is_wanted(&self) -> Result<()> {
+        let file = setup::load_config(&self.context.file)?;
+        let active = self.agent.configs().active();
+        if let Some(key) = needs_restart(active, &file, &self.context.host.name).first() {
+            return Err(failed!("{key} has changed, and cannot be reloaded"));
+        }
+
+        if Secrets::load(&self.context.secret_path())? != self.context.secrets {
+            return Err(Failure::failed("the secret file has changed"));
+        }
+        Ok(())
+    }
+
+    /// Carries out the pending restart request, if any: re-executes the binary, or exits if systemd
+    /// is waiting to start it. The next agent keeps the incarnation. Does not return if that
+    /// succeeds. While the log or the recording is blocked, the request stays pending until its
+    /// deadline.
     pub(super) async fn restart(&mut self) {
-        let Some((deadline, reply_to)) = self.requests.restart.pending.take() else {
+        let Some((deadline, initiator)) = self.requests.restart.pending.take() else {
             return;
         };
 
+        let is_systemd_waiting = self.requests.restart.is_systemd_waiting();
+        let is_cancelled = matches!(initiator, Initiator::Systemd) && !is_systemd_waiting;
+        if is_cancelled {
+            return;
+        }
+
         // A shutdown or a configuration change may have started since the request was accepted.
         if let Err(why) = self.can_restart() {
-            restart::refuse(reply_to, why);
+            self.refuse_restart(initiator, why);
             return;
         }
 
         self.kernel.netfilter.finish().await;
         if let Err(why) = self.flush_writers() {
             if clock::now() < deadline {
-                self.requests.restart.pending = Some((deadline, reply_to));
+                self.requests.restart.pending = Some((deadline, initiator));
             } else {
-                restart::refuse(reply_to, Failure::failed(why));
+                self.refuse_restart(initiator, Failure::failed(why));
             }
             return;
         }
@@ -169,17 +219,22 @@ impl Driver {
         let checkpoint = self.agent.checkpoint();
         if checkpoint.is_some() && !self.files.checkpoint.save(checkpoint) {
             let why = "cannot write the checkpoint for the new agent to the run directory";
-            restart::refuse(reply_to, Failure::failed(why));
+            self.refuse_restart(initiator, Failure::failed(why));
             return;
         }
 
-        let _ = reply_to.send(Ok("restarting".into()));
-        // Give the reply time to be sent before exec closes its socket.
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        if let Initiator::Operator(reply_to) = initiator {
+            let _ = reply_to.send(Ok("restarting".into()));
+            // Give the reply time to be sent before exec closes its socket.
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
 
         self.context.warnings.events().flush(FLUSH_TIMEOUT);
         crash_marker::clear(&self.context.run_dir);
         short_runs::clear(&self.context.run_dir);
+        if is_systemd_waiting {
+            restart::exit(&self.context.run_dir);
+        }
         restart::execute(&self.context.binary, &self.context.host.name);
 
         // The exec failed. Restore the earlier checkpoint so that a later agent does not resume

@@ -39,8 +39,10 @@ pub enum Notice {
     Request(ControlRequest),
     /// SIGHUP was received.
     Hangup,
-    /// SIGTERM or SIGINT was received.
+    /// SIGTERM was received.
     Terminate,
+    /// SIGINT was received.
+    Interrupt,
     /// A component that the agent cannot run without has stopped.
     Failed(Failure),
 }
@@ -94,7 +96,7 @@ impl NoticeSources {
                 .map(|()| Notice::Terminate)
                 .boxed_local(),
             caught(signals.interrupt)
-                .map(|()| Notice::Terminate)
+                .map(|()| Notice::Interrupt)
                 .boxed_local(),
         ])
     }

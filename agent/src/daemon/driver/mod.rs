@@ -10,6 +10,7 @@ mod outputs;
 mod requests;
 mod roles;
 mod sensors;
+mod signals;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -18,7 +19,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use onemac_core::node::{ConntrackScan, Input};
-use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 use onemac_decisions::agent::Agent;
@@ -43,7 +43,6 @@ use super::network::relay::{Misdirected, RelayIo};
 use super::network::transports::Transports;
 use super::process::restart::CheckResult;
 use super::process::run_files::RunFiles;
-use super::process::signals::{TerminationSignal, TerminationTracker};
 use super::reporting::housekeeping::Housekeeping;
 use super::services::checks::{Checks, Measurement};
 use super::services::link_watch::LinkWatch;
@@ -152,7 +151,6 @@ impl Driver {
     /// the agent's decisions, unless the wake-up has brought nothing new.
     async fn run(&mut self, mut inputs: Inputs) -> Result<()> {
         let mut datagrams = Vec::new();
-        let mut terminations = TerminationTracker::default();
         self.process_outputs();
 
         while !self.should_exit() {
@@ -177,7 +175,7 @@ impl Driver {
                 }
                 Event::Datagrams => self.receive(datagrams.drain(..), &inputs.gossip_in),
                 Event::Notice(notice) => {
-                    if self.handle_notice(notice, &mut terminations)?.is_break() {
+                    if self.handle_notice(notice)?.is_break() {
                         return Ok(());
                     }
                 }
@@ -193,9 +191,10 @@ impl Driver {
                     let result = result.map_err(cannot!("access the config file"))?;
                     self.continue_job(*result);
                 }
-                Event::BinaryChecked(result) => self.requests.restart.decide(clock::now(), result),
+                Event::BinaryChecked(result) => self.handle_binary_check(result),
             }
 
+            self.hand_over_if_restart_is_overdue();
             self.finish_iteration().await;
             self.checks.follow_roles(self.agent.healths());
         }
@@ -277,11 +276,7 @@ impl Driver {
     }
 
     /// Handles a notice. Returns `Break` if the agent must exit immediately.
-    fn handle_notice(
-        &mut self,
-        notice: Notice,
-        terminations: &mut TerminationTracker,
-    ) -> Result<ControlFlow<()>> {
+    fn handle_notice(&mut self, notice: Notice) -> Result<ControlFlow<()>> {
         match notice {
             Notice::GossipBody(body) => {
                 let now = self.now();
@@ -302,14 +297,8 @@ impl Driver {
             Notice::Path(path) => self.handle_path_change(path),
             Notice::Request(request) => self.run_in_order(Ordered::Request(request)),
             Notice::Hangup => self.reload_and_log(),
-            Notice::Terminate => {
-                let is_leaving = matches!(self.agent.state(), HostState::Leaving | HostState::Left);
-                match terminations.record(clock::now(), is_leaving) {
-                    TerminationSignal::First => self.leave(),
-                    TerminationSignal::Duplicate => {}
-                    TerminationSignal::Second => return Ok(self.stop_now()),
-                }
-            }
+            Notice::Terminate => return Ok(self.handle_termination()),
+            Notice::Interrupt => return Ok(self.handle_interrupt()),
             Notice::Failed(failure) => return Err(failure),
         }
         Ok(ControlFlow::Continue(()))

@@ -14,7 +14,8 @@ use super::Driver;
 use super::config_jobs::ConfigJobs;
 use crate::control::messages::CommandRequest;
 use crate::control::server::{ControlRequest, ReplySender};
-use crate::daemon::process::restart::{self, Restart};
+use crate::daemon::process::restart::{Initiator, Restart};
+use crate::daemon::process::signals::TerminationTracker;
 use crate::daemon::reporting::leaving::quorum_loss_warning;
 use crate::daemon::status::Snapshot;
 use crate::gossip::peer_message::PeerMessage;
@@ -32,6 +33,7 @@ pub struct Requests {
     /// Reply channels of pending commands, keyed by the command ID that the agent assigned.
     commands: HashMap<u64, ReplySender>,
     pub restart: Restart,
+    pub terminations: TerminationTracker,
     /// When to exit at the latest, after a second termination signal.
     pub exit_by: Option<Time>,
 }
@@ -52,10 +54,9 @@ impl Driver {
                 self.requests.commands.insert(id, reply_to);
             }
             ControlRequest::Reload(force, reply_to) => self.reload(force, reply_to),
-            ControlRequest::Restart(reply_to) => match self.can_restart() {
-                Ok(()) => self.requests.restart.check(&self.context, reply_to),
-                Err(why) => restart::refuse(reply_to, why),
-            },
+            ControlRequest::Restart(reply_to) => {
+                self.request_restart(Initiator::Operator(reply_to))
+            }
             ControlRequest::Status(reply_to) => {
                 let _ = reply_to.send(self.snapshot().status());
             }

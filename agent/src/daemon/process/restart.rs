@@ -1,5 +1,5 @@
-//! In-place restart of the agent at an operator's request, from validating the new binary to
-//! executing it.
+//! Restarts during which the kernel keeps serving, from validating the new binary to executing it
+//! or exiting for systemd to start it.
 
 use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
@@ -13,6 +13,7 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use tokio::task::JoinSet;
 
+use crate::control;
 use crate::control::messages::{VERSION, is_compatible_version};
 use crate::control::server::ReplySender;
 use crate::daemon::context::Context;
@@ -22,23 +23,36 @@ use crate::util::priority::without_realtime;
 /// Maximum time that a restart waits for handovers to finish.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// Result of validating the binary, and the operator's reply channel.
-pub type CheckResult = (Result<()>, ReplySender);
+/// Time allowed for validating the binary while systemd waits.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Who has requested a restart.
+pub enum Initiator {
+    /// `onemac restart`, which waits for a reply and can be refused.
+    Operator(ReplySender),
+    /// `systemctl restart`, which waits for the agent to exit.
+    Systemd,
+}
+
+/// Result of validating the binary, and whose request it belongs to.
+pub type CheckResult = (Result<()>, Initiator);
 
 /// State of the restart in progress, if any.
 #[derive(Default)]
 pub struct Restart {
-    /// Deadline for handovers to finish, and the operator's reply channel.
-    pub pending: Option<(Time, ReplySender)>,
+    /// Deadline for handovers to finish, and who has requested the restart.
+    pub pending: Option<(Time, Initiator)>,
     /// Whether the lease was renewed in this loop iteration.
     pub renewed: bool,
     /// Binary validations in progress.
     pub checks: JoinSet<CheckResult>,
+    /// When to hand the clients over after all, if systemd is waiting.
+    systemd_deadline: Option<Time>,
 }
 
 impl Restart {
     /// Validates the binary on a separate thread.
-    pub fn check(&mut self, context: &Context, reply_to: ReplySender) {
+    pub fn check(&mut self, context: &Context, initiator: Initiator) {
         let program = context.binary.clone();
         let file = context.file.clone();
         let gossip = context.host.gossip.ip();
@@ -46,17 +60,13 @@ impl Restart {
         self.checks.spawn_blocking(move || {
             let result =
                 ensure_local_address(gossip).and_then(|()| validate_binary(&program, &file));
-            (result, reply_to)
+            (result, initiator)
         });
     }
 
-    /// If validation succeeded, schedules the restart for when all handovers have finished.
-    /// Otherwise rejects the request.
-    pub fn decide(&mut self, now: Time, (result, reply_to): CheckResult) {
-        match result {
-            Ok(()) => self.pending = Some((now + SETTLE, reply_to)),
-            Err(why) => refuse(reply_to, why),
-        }
+    /// Schedules the restart for when all handovers have finished.
+    pub fn schedule(&mut self, now: Time, initiator: Initiator) {
+        self.pending = Some((now + SETTLE, initiator));
     }
 
     /// Returns whether to restart at the end of this loop iteration. A restart only happens right
@@ -67,6 +77,25 @@ impl Restart {
             return false;
         };
         was_renewed && (settled || now >= deadline)
+    }
+
+    /// Records that systemd is waiting for the agent to exit. The deadline leaves time for each
+    /// step, of which the last is the lease renewal.
+    pub fn begin_for_systemd(&mut self, now: Time, lease: Duration) {
+        self.systemd_deadline = Some(now + VALIDATION_TIMEOUT + SETTLE + lease);
+    }
+
+    pub fn cancel_for_systemd(&mut self) {
+        self.systemd_deadline = None;
+    }
+
+    pub fn is_systemd_waiting(&self) -> bool {
+        self.systemd_deadline.is_some()
+    }
+
+    pub fn has_systemd_waited_too_long(&self, now: Time) -> bool {
+        self.systemd_deadline
+            .is_some_and(|deadline| now >= deadline)
     }
 }
 
@@ -90,6 +119,12 @@ pub fn execute(program: &Path, host: &str) {
         "cannot execute {}: {error}; the current agent keeps running",
         program.display()
     );
+}
+
+/// Exits without touching the kernel, for the agent that systemd starts next to resume.
+pub fn exit(run_dir: &Path) -> ! {
+    control::remove_sockets(run_dir);
+    std::process::exit(0)
 }
 
 /// Appends `--host` to the agent's arguments unless it is already present.

@@ -14,8 +14,9 @@ const SAME_SIGNAL: Duration = Duration::from_millis(500);
 
 /// The signals that the agent handles.
 pub struct Signals {
-    /// SIGTERM and SIGINT, which make the agent leave the cluster gracefully.
+    /// SIGTERM, which makes the agent leave the cluster gracefully.
     pub terminate: Signal,
+    /// SIGINT, which requests a restart under systemd, and is the same as SIGTERM elsewhere.
     pub interrupt: Signal,
     /// SIGHUP, which makes the agent reload the configuration.
     pub hangup: Signal,
@@ -36,8 +37,8 @@ fn watch(kind: SignalKind) -> Result<Signal> {
     signal(kind).map_err(cannot!("watch for signals"))
 }
 
-/// Detects that systemd is stopping the agent in order to start it again. The unit's
-/// `RestartKillSignal` is SIGINT, which otherwise has the same effect as SIGTERM.
+/// Tells an agent that is leaving the cluster that systemd will start it again. The unit's
+/// `RestartKillSignal` is SIGINT.
 #[derive(Default)]
 pub struct RestartWatch {
     interrupts: Option<Signal>,

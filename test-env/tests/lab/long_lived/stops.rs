@@ -1,5 +1,6 @@
 //! Tests which ways of ending an agent leave idle connections open.
 
+use std::fs;
 use std::os::unix::net::UnixDatagram;
 
 use anyhow::{Result, ensure};
@@ -8,7 +9,7 @@ use onemac_test_env::{AgentOptions, Lab, owned_slices};
 
 use super::{PATIENCE, ensure_alive, ensure_closed, open_sessions, plan, start};
 
-/// Restarts h1's agent and then stops it, with the signals that systemd uses.
+/// Restarts h1's agent with a handover and then stops it, with the signals that systemd uses.
 fn only_a_stop_closes(hosts: u8, link: &str, timing: &str) -> Result<()> {
     let lab = Lab::build(&plan(hosts, link, timing, ""))?;
     let h1 = lab.host(1);
@@ -29,8 +30,11 @@ fn only_a_stop_closes(hosts: u8, link: &str, timing: &str) -> Result<()> {
     start_unit()?;
     let (mut on_h1, mut others) = open_sessions(&lab)?;
 
+    // The agent hands over because its config file is invalid.
+    fs::write(h1.config_path(), "")?;
     h1.signal_agent(Signal::SIGINT)?;
     ensure!(h1.wait_agent_exit(PATIENCE)?.success());
+    h1.write_config(lab.config())?;
     start_unit()?;
 
     // The other half stays idle, and so may have no conntrack entries.

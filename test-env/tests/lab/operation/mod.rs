@@ -14,3 +14,4 @@ mod reload;
 mod screenshots;
 mod secret;
 mod unheard_peer;
+mod unit_restart;

@@ -1,5 +1,6 @@
 //! Tests `slow_start` and `balance: load`, and how they are shown.
 
+use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -42,10 +43,13 @@ fn start_begins_a_ramp_but_restart_does_not() -> Result<()> {
     let lab = start("slow_start: 9s")?;
     let host = lab.host(2);
     host.stop_agent()?;
-    host.start_agent_with(AgentOptions {
-        environment: vec![("NOTIFY_SOCKET".into(), host.dir().join("notify").into())],
-        ..AgentOptions::default()
-    })?;
+    let start_unit = || {
+        host.start_agent_with(AgentOptions {
+            environment: vec![("NOTIFY_SOCKET".into(), host.dir().join("notify").into())],
+            ..AgentOptions::default()
+        })
+    };
+    start_unit()?;
     wait_for_reason(&lab, &json!("slow-start"))?;
     wait_for_reason(&lab, &Value::Null)?;
 
@@ -56,7 +60,16 @@ fn start_begins_a_ramp_but_restart_does_not() -> Result<()> {
     // This is how systemd restarts the agent.
     host.signal_agent(Signal::SIGINT)?;
     host.wait_agent_exit(LIMIT)?;
-    host.start_agent()?;
+    start_unit()?;
+    lab.wait_settled()?;
+    assert_eq!(second_host(&lab)?["slices"]["main"], 512);
+
+    // With an invalid config file, the agent hands over before it is restarted.
+    fs::write(host.config_path(), "")?;
+    host.signal_agent(Signal::SIGINT)?;
+    host.wait_agent_exit(LIMIT)?;
+    host.write_config(lab.config())?;
+    start_unit()?;
     lab.wait_settled()?;
     assert_eq!(second_host(&lab)?["slices"]["main"], 512);
     Ok(())

@@ -1,0 +1,250 @@
+//! Tests `systemctl restart`, by sending the unit's signal and starting the next agent after the
+//! exit. `test-env/release-tests/restart` does so under a booted systemd, with the default lease.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use onemac_test_env::clients::tcp::ConnectionPool;
+use onemac_test_env::{AgentOptions, Host, Lab, PATIENCE, Plan, binary};
+
+/// The unit's `RestartKillSignal`.
+const RESTART_SIGNAL: Signal = Signal::SIGINT;
+
+/// The hook waits while the file `block` exists, and then logs its role. The hosts share a file
+/// system and a configuration, so it finds its directory through the network namespace.
+const SERVICES: &str = "services:
+  - name: app
+    ports: [9000]
+    mode: single
+    preempt: true
+    role_hooks:
+      - when: [active, standby, stopped]
+        command: [/bin/sh, -c, 'cd $(cat /sys/class/net/lo/ifalias) && while test -e block; do sleep 0.05; done; echo $ONEMAC_ROLE >>roles']
+";
+
+#[test]
+#[ignore = "needs root"]
+fn keeps_slices_roles_and_connections() -> Result<()> {
+    restarts_change_nothing(Plan::hosts(2).link("unicast"))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn keeps_everything_in_relay_mode() -> Result<()> {
+    restarts_change_nothing(Plan::hosts(2).link("relay"))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn keeps_everything_with_xdp() -> Result<()> {
+    let mut plan = Plan::hosts(2);
+    plan.config.more += "xdp: generic\n";
+    restarts_change_nothing(plan)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hands_over_if_a_file_has_changed() -> Result<()> {
+    let lab = start(Plan::hosts(2))?;
+    let host = lab.host(1);
+
+    let mut other_weight = lab.config().clone();
+    other_weight.hosts[0].weight = 3;
+    let mut other_lease = lab.config().clone();
+    other_lease.lease = Some("4s".into());
+    for (reason, text) in [
+        ("differs from the active", other_weight.to_string()),
+        ("timing.lease has changed", other_lease.to_string()),
+        ("cluster.yaml:1", "hosts: [".to_owned()),
+    ] {
+        fs::write(host.config_path(), text)?;
+        host.signal_agent(RESTART_SIGNAL)?;
+        ensure_handover_because(&lab, reason)?;
+
+        host.write_config(lab.config())?;
+        start_unit(host)?;
+        lab.wait_settled()?;
+    }
+
+    // `onemac restart` would accept this file, which still has the old secret too.
+    let secret = host.dir().join("secret.key");
+    let mut keygen = Command::new(binary()?);
+    let added = keygen.args(["keygen", "--add"]).arg(secret).output()?;
+    ensure!(added.status.success(), "{added:?}");
+    host.signal_agent(RESTART_SIGNAL)?;
+    ensure_handover_because(&lab, "the secret file has changed")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hands_over_unless_the_new_binary_passes_its_check() -> Result<()> {
+    let lab = start(Plan::hosts(2))?;
+    let host = lab.host(1);
+    let copy = host.dir().join("copy");
+    fs::copy(binary()?, &copy)?;
+
+    let start_with_own_binary = || {
+        fs::remove_file(host.dir().join("roles"))?;
+        host.install_binary(&copy)?;
+        start_unit(host)?;
+        wait_for_hooks(&lab, host, "standby active")?;
+        lab.wait_settled()
+    };
+    host.stop_agent()?;
+
+    start_with_own_binary()?;
+    install_script(host, "echo 'onemac 99.0.0 (protocol 99)'")?;
+    host.signal_agent(RESTART_SIGNAL)?;
+    ensure_handover_because(&lab, "is not compatible")?;
+
+    // This binary hangs until the test removes it.
+    start_with_own_binary()?;
+    let hanging = host.binary_path()?;
+    install_script(host, "while test -e \"$0\"; do sleep 0.2; done")?;
+    host.signal_agent(RESTART_SIGNAL)?;
+    wait_for_h2_to_own_all(&lab)?;
+    fs::remove_file(hanging)?;
+    ensure_handover_because(&lab, "has not finished")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hands_over_while_a_hook_runs_and_on_ctrl_c() -> Result<()> {
+    let lab = start(Plan::hosts(2))?;
+    let host = lab.host(1);
+
+    let block = host.dir().join("block");
+    fs::write(&block, "")?;
+    let drained = host.onemac(&["drain", "--service", "app"])?;
+    ensure!(drained.code == 0, "{drained:?}");
+    wait_for_hooks(&lab, lab.host(2), "standby active")?;
+
+    host.signal_agent(RESTART_SIGNAL)?;
+    wait_for_h2_to_own_all(&lab)?;
+    fs::remove_file(block)?;
+    ensure_handover_because(&lab, "a role hook is running")?;
+    ensure!(hooks(host) == "standby active standby stopped");
+
+    // Without systemd, the same signal is Ctrl-C, and no agent follows.
+    host.start_agent()?;
+    lab.wait_settled()?;
+    wait_for_hooks(&lab, host, "standby active standby stopped standby")?;
+    host.signal_agent(Signal::SIGINT)?;
+    ensure_handover(&lab)
+}
+
+/// Restarts one host after the other, and then both at once.
+fn restarts_change_nothing(plan: Plan) -> Result<()> {
+    let lab = start(plan)?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let incarnations = [h1.incarnation()?, h2.incarnation()?];
+    let connections = ConnectionPool::open(&lab, 40)?;
+
+    for hosts in [&[h1][..], &[h2], &[h1, h2]] {
+        for host in hosts {
+            host.signal_agent(RESTART_SIGNAL)?;
+        }
+        for host in hosts {
+            ensure!(host.wait_agent_exit(PATIENCE)?.success());
+            start_unit(host)?;
+        }
+
+        lab.wait_settled()?;
+        connections.wait_unbroken("after a restart", PATIENCE)?;
+    }
+
+    ensure!(
+        [h1.incarnation()?, h2.incarnation()?] == incarnations,
+        "a host has left the cluster and rejoined"
+    );
+    let logs = [hooks(h1), hooks(h2)];
+    ensure!(logs == ["standby active", "standby"], "{logs:?}");
+    Ok(())
+}
+
+/// Starts a pair in which h1 is active for `app`.
+fn start(mut plan: Plan) -> Result<Lab> {
+    plan.config.more += SERVICES;
+    let lab = Lab::build(&plan)?;
+    lab.start_echo_servers()?;
+
+    for (host, expected) in lab.hosts().iter().zip(["standby active", "standby"]) {
+        let dir = host.dir().display();
+        host.netns().ip(&format!("link set lo alias {dir}"))?;
+        start_unit(host)?;
+        wait_for_hooks(&lab, host, expected)?;
+    }
+
+    lab.wait_settled()?;
+    Ok(lab)
+}
+
+/// Starts an agent that takes itself to be run by systemd.
+fn start_unit(host: &Host) -> Result<()> {
+    host.start_agent_with(AgentOptions {
+        environment: vec![("NOTIFY_SOCKET".into(), host.dir().join("notify").into())],
+        ..AgentOptions::default()
+    })
+}
+
+/// Replaces a host's binary with a shell command.
+fn install_script(host: &Host, command: &str) -> Result<()> {
+    let script = host.dir().join("script");
+    fs::write(&script, format!("#!/bin/sh\n{command}\n"))?;
+    fs::set_permissions(&script, PermissionsExt::from_mode(0o755))?;
+    host.install_binary(&script)?;
+    Ok(fs::remove_file(script)?)
+}
+
+fn ensure_handover_because(lab: &Lab, reason: &str) -> Result<()> {
+    ensure_handover(lab).with_context(|| format!("no handover for `{reason}`"))?;
+
+    let log = lab.host(1).agent_log(100);
+    let explanation = log.lines().rfind(|line| line.contains("hands them over"));
+    ensure!(
+        explanation.is_some_and(|line| line.contains(reason)),
+        "`{reason}` is not the reason in:\n{log}"
+    );
+    Ok(())
+}
+
+/// Waits for h1's agent to exit, and checks that it has left the cluster in order.
+fn ensure_handover(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    ensure!(host.wait_agent_exit(PATIENCE)?.success());
+
+    let interfaces = host.netns().ip("link show")?;
+    ensure!(!interfaces.contains("onemac0"), "h1 still has the VIPs");
+    ensure!(hooks(host).ends_with("stopped"), "{}", hooks(host));
+    wait_for_h2_to_own_all(lab)
+}
+
+fn wait_for_h2_to_own_all(lab: &Lab) -> Result<()> {
+    let all = lab.config().slices;
+    let owns_all = || {
+        let status = lab.host(2).status()?;
+        let services = status["services"].as_array().context("no services")?;
+        Ok(services.iter().all(|service| service["owned"] == all))
+    };
+    lab.wait_until("h2 to own every slice", PATIENCE, owns_all)
+        .map(drop)
+}
+
+/// Returns the roles for which a host's hook has run, separated by spaces.
+fn hooks(host: &Host) -> String {
+    let log = fs::read_to_string(host.dir().join("roles")).unwrap_or_default();
+    Vec::from_iter(log.lines()).join(" ")
+}
+
+fn wait_for_hooks(lab: &Lab, host: &Host, expected: &str) -> Result<()> {
+    let have_run = || {
+        let found = hooks(host);
+        ensure!(found == expected, "found `{found}`");
+        Ok(true)
+    };
+    let what = format!("the hooks `{expected}` on {}", host.name());
+    lab.wait_until(&what, PATIENCE, have_run).map(drop)
+}
