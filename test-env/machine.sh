@@ -40,6 +40,22 @@ mkdir "$dir/machine" "$dir/h2"
 
 # --- what is on the machine -----------------------------------------------------------------------------
 
+# Gives the machine this one's files, but none of its services. Sets `etc` to its directory of units.
+overlay_machine() {
+    local unit
+    mount -t tmpfs -o mode=755 machine "$dir/machine"
+    mkdir "$dir/machine/upper" "$dir/machine/work" "$root"
+    mount -t overlay -o "lowerdir=/,upperdir=$dir/machine/upper,workdir=$dir/machine/work" overlay "$root" || return
+    etc=$root/etc/systemd/system
+    rm -rf "$etc"/*.wants "$etc"/*.requires "$root"/etc/rc?.d/* "$root/etc/fstab"
+    ln -sf /lib/systemd/system/multi-user.target "$etc/default.target"
+    for unit in systemd-logind getty.target systemd-udevd systemd-tmpfiles-setup systemd-update-utmp; do
+        case $unit in *.target) ;; *) unit=$unit.service ;; esac
+        ln -sf /dev/null "$etc/$unit"
+    done
+    mkdir -p "$root/etc/onemac"
+    echo h1 >"$root/etc/hostname"
+}
 # Every byte comes back.
 echo_server() {
     local etc=$root/etc/systemd/system

@@ -33,6 +33,7 @@ jobs:
           - VM_CPUS=1 VM_CLOCK=1 test-env/vm -- test-env/vm.d/failover --quick
           - test-env/vm.d/nics
           - test-env/release-tests/booted
+          - test-env/release-tests/restart
           - test-env/release-tests/package
           - test-env/release-tests/native-packages
           - test-env/release-tests/migration
