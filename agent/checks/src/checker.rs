@@ -13,6 +13,7 @@ use crate::deadline::Deadline;
 use crate::exec::{self, CommandInput, Running};
 use crate::failure::{Cause, Failure};
 use crate::feedback::percentage;
+use crate::zone::{ZoneVersion, checked_zone};
 use crate::{dns, http, smtp, tcp, tls, udp};
 
 /// The addresses and timeout of a check.
@@ -73,6 +74,7 @@ pub struct Checker {
     /// A command that was killed but may not have exited yet.
     lingering: Option<Running>,
     percentage: Option<u8>,
+    zone_version: Option<ZoneVersion>,
     has_retransmitted: bool,
 }
 
@@ -85,6 +87,7 @@ impl Checker {
             target,
             lingering: None,
             percentage: None,
+            zone_version: None,
             has_retransmitted: false,
         }
     }
@@ -102,6 +105,13 @@ impl Checker {
         self.percentage
     }
 
+    /// Returns the version of the zone that the last attempt received, if it passed. If there were
+    /// several responses, the first endpoint's is used.
+    #[must_use]
+    pub fn zone_version(&self) -> Option<ZoneVersion> {
+        self.zone_version
+    }
+
     /// Returns whether the last attempt got a response only to a retransmitted DNS query.
     pub(crate) fn has_retransmitted(&self) -> bool {
         self.has_retransmitted
@@ -115,6 +125,7 @@ impl Checker {
     pub async fn check_once(&mut self) -> Result<(), Failure> {
         let deadline = Deadline::start(self.target.timeout);
         self.percentage = None;
+        self.zone_version = None;
 
         if let CheckKind::Exec { command, user } = &self.kind {
             let input = match self.target.addresses.first() {
@@ -135,13 +146,15 @@ impl Checker {
             })?;
             self.percentage = percentage(&output);
         } else {
-            self.percentage = self.check_endpoints(deadline).await?;
+            let successes = self.check_endpoints(deadline).await?;
+            self.percentage = successes.iter().filter_map(|it| it.percentage).min();
+            self.zone_version = successes.iter().find_map(|it| it.zone_version);
         }
         Ok(())
     }
 
-    /// Checks all endpoints concurrently, and returns the lowest percentage that any reported.
-    async fn check_endpoints(&mut self, deadline: Deadline) -> Result<Option<u8>, Failure> {
+    /// Checks all endpoints concurrently.
+    async fn check_endpoints(&mut self, deadline: Deadline) -> Result<Vec<Success>, Failure> {
         let endpoints = self.target.endpoints(&self.kind);
         if endpoints.is_empty() {
             return Err(Cause::Setup("there is no address to check".to_owned()).into());
@@ -159,18 +172,18 @@ impl Checker {
         let (results, endings): (Vec<_>, Vec<_>) = join_all(attempts).await.into_iter().unzip();
         self.has_retransmitted = endings.contains(&Some(Ending::Retransmitted));
 
-        let mut percentages = Vec::new();
+        let mut successes = Vec::new();
         let mut failures = Vec::new();
         for result in results {
             match result {
-                Ok(success) => percentages.push(success.percentage),
+                Ok(success) => successes.push(success),
                 Err(failure) => failures.push(failure),
             }
         }
 
         let mut failures = failures.into_iter();
         match failures.next() {
-            None => Ok(percentages.into_iter().flatten().min()),
+            None => Ok(successes),
             Some(first) => Err(first
                 .with_others(failures)
                 .with_ending(combine_failures(&endings))),
@@ -238,22 +251,23 @@ impl Checker {
                 } else {
                     query
                 };
-                let dns_query = dns::DnsQuery::new(name, *record)?;
+                let dns_query = match checked_zone(&self.kind) {
+                    Some(_) => dns::DnsQuery::for_zone(name)?,
+                    None => dns::DnsQuery::new(name, *record)?,
+                };
                 let wanted = dns::Expected {
                     rcode,
                     answer: answer.as_deref(),
                 };
 
-                match protocol {
-                    Protocol::Udp => {
-                        let retry_answered =
-                            dns::query_udp(ends, &dns_query, wanted, deadline).await?;
-                        // A random label makes a resolver wait for its upstream, after which it may
-                        // answer either query first.
-                        success.has_lost_query = retry_answered && !random_label;
-                    }
+                let reply = match protocol {
+                    Protocol::Udp => dns::query_udp(ends, &dns_query, wanted, deadline).await?,
                     Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, deadline).await?,
-                }
+                };
+                success.zone_version = reply.zone_version;
+                // A random label makes a resolver wait for its upstream, after which it may answer
+                // either query first.
+                success.has_lost_query = reply.is_to_retransmission && !random_label;
             }
             CheckKind::Udp { send, reply } => {
                 udp::probe(ends, send, reply.as_ref(), deadline).await?;
@@ -269,13 +283,14 @@ impl Checker {
     }
 }
 
-/// What an endpoint that has passed shows about its load.
+/// What an endpoint that has passed shows about its server.
 #[derive(Default)]
 struct Success {
     /// The percentage that an HTTP server reported.
     percentage: Option<u8>,
     /// Whether a DNS server answered only the retransmission.
     has_lost_query: bool,
+    zone_version: Option<ZoneVersion>,
 }
 
 /// Classifies the result that one endpoint has just returned. See [`Cause::ending`].

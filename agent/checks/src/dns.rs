@@ -16,6 +16,7 @@ use crate::bounded::{BoundedStream, Endpoints};
 use crate::deadline::Deadline;
 use crate::failure::{Cause, DnsError, Note, Step, excerpt};
 use crate::own_address::{keep_local, own_address};
+use crate::zone::{self, ZoneVersion};
 
 /// Maximum UDP response size that we advertise, in bytes, as recommended by DNS Flag Day 2020.
 const PAYLOAD: u16 = 1232;
@@ -40,8 +41,36 @@ pub(crate) struct Expected<'a> {
     pub answer: Option<&'a str>,
 }
 
+/// What a valid response shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Reply {
+    /// Whether it answers the retransmission. That is not so if the response is merely late.
+    pub is_to_retransmission: bool,
+    pub zone_version: Option<ZoneVersion>,
+}
+
+/// Whether a query asks for DNSSEC signatures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Signatures {
+    Wanted,
+    NotWanted,
+}
+
 impl DnsQuery {
     pub(crate) fn new(name: &str, record: onemac_config::RecordType) -> Result<Self, Cause> {
+        Self::build(name, record, Signatures::NotWanted)
+    }
+
+    /// Creates a query for the SOA record and its signatures, which make up a [`ZoneVersion`].
+    pub(crate) fn for_zone(zone: &str) -> Result<Self, Cause> {
+        Self::build(zone, onemac_config::RecordType::Soa, Signatures::Wanted)
+    }
+
+    fn build(
+        name: &str,
+        record: onemac_config::RecordType,
+        signatures: Signatures,
+    ) -> Result<Self, Cause> {
         let fail = |why: &dyn std::fmt::Display| {
             Cause::Setup(format!("cannot build a query for {name} {record}: {why}"))
         };
@@ -59,6 +88,7 @@ impl DnsQuery {
 
         let mut edns = Edns::new();
         edns.set_max_payload(PAYLOAD);
+        edns.set_dnssec_ok(signatures == Signatures::Wanted);
         message.set_edns(edns);
 
         let bytes = message.to_vec().map_err(|error| fail(&error))?;
@@ -95,6 +125,15 @@ impl DnsQuery {
 
         let is_response = metadata.id == self.id && metadata.message_type == MessageType::Response;
         (is_response && echoed).then_some(message)
+    }
+
+    /// Validates a response, and returns what it shows.
+    fn accept(&self, response: &Message, wanted: Expected<'_>) -> Result<Reply, Cause> {
+        self.validate(response, wanted)?;
+        Ok(Reply {
+            is_to_retransmission: response.metadata.id != self.id,
+            zone_version: zone::version(response, &self.query.name),
+        })
     }
 
     /// Validates a response. The error describes what is wrong with it.
@@ -174,20 +213,19 @@ fn authority(message: &Message, kind: RecordType) -> Option<&Record> {
 }
 
 /// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was
-/// lost. Returns whether that has happened, which is not so if the response is merely late.
+/// lost.
 pub(crate) async fn query_udp(
     ends: Endpoints,
     dns_query: &DnsQuery,
     wanted: Expected<'_>,
     deadline: Deadline,
-) -> Result<bool, Cause> {
+) -> Result<Reply, Cause> {
     let mut unrelated = 0;
     let exchange = exchange_udp(ends, dns_query, deadline, &mut unrelated);
     let outcome = deadline.step(Step::Response, exchange).await.flatten();
 
     let response = finish(outcome, unrelated)?;
-    dns_query.validate(&response, wanted)?;
-    Ok(response.metadata.id != dns_query.id)
+    dns_query.accept(&response, wanted)
 }
 
 /// Sends the query, retransmits it once after half of the timeout, and returns the first response
@@ -274,7 +312,7 @@ pub(crate) async fn query_tcp(
     dns_query: &DnsQuery,
     wanted: Expected<'_>,
     deadline: Deadline,
-) -> Result<(), Cause> {
+) -> Result<Reply, Cause> {
     let mut stream = BoundedStream::connect(ends, deadline).await?;
 
     let mut unrelated = 0;
@@ -282,7 +320,7 @@ pub(crate) async fn query_tcp(
     let outcome = deadline.step(Step::Response, exchange).await.flatten();
 
     let response = finish(outcome, unrelated)?;
-    dns_query.validate(&response, wanted)
+    dns_query.accept(&response, wanted)
 }
 
 /// Sends the query and waits for its response. Returns `None` after too many `unrelated` messages.
@@ -464,6 +502,7 @@ mod tests {
             answer: None,
         };
         let deadline = Deadline::start(std::time::Duration::from_secs(10));
-        tokio::join!(query_udp(ends, &query, expected, deadline), server).0
+        let (reply, ()) = tokio::join!(query_udp(ends, &query, expected, deadline), server);
+        Ok(reply?.is_to_retransmission)
     }
 }

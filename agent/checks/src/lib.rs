@@ -46,6 +46,7 @@ mod tcp;
 mod tls;
 mod udp;
 mod watch;
+mod zone;
 
 pub use checker::{Checker, Target, check_once};
 pub use exec::{Hook, run_role_hook};
@@ -57,6 +58,7 @@ pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
 pub use runner::{Job, Outcome, Runner};
 pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};
 pub use sockets::{Overflow, OverflowMeter, ServicePorts};
+pub use zone::{ZoneVersion, checked_zone};
 
 #[cfg(fuzzing)]
 pub use dns::fuzz::reply as fuzz_dns;

@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::checker::{Checker, Target};
 use crate::sockets::ServicePorts;
 use crate::watch::{self, Watch};
+use crate::zone::ZoneVersion;
 
 /// Maximum number of sockets that all checks may have open at once. By default the agent may open
 /// 1,024 files, and it needs a few dozen itself.
@@ -103,6 +104,8 @@ pub struct Outcome {
     pub at: Time,
     /// See [`Checker::percentage`].
     pub percentage: Option<u8>,
+    /// See [`Checker::zone_version`].
+    pub zone_version: Option<ZoneVersion>,
     /// How the attempt ended, and what the server did meanwhile.
     pub attempt: Attempt,
 }
@@ -243,6 +246,7 @@ impl SharedResources {
                 result: result.map_err(|failure| failure.to_string()),
                 at: (self.clock)(),
                 percentage: checker.percentage(),
+                zone_version: checker.zone_version(),
                 attempt,
             };
             match self.results.try_send(outcome) {

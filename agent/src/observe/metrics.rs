@@ -138,6 +138,11 @@ const METRICS: &[Metric] = &[
         host_service_health,
     ),
     metric(
+        "onemac_host_zone_serial",
+        "Serial of a DNS zone, as a host's SOA check receives it",
+        zone_serials,
+    ),
+    metric(
         "onemac_host_blind",
         "Whether a host cannot receive or reply to VIP traffic although other hosts can",
         |status| per_host(status, |host| Some(host.no_delivery)),
@@ -452,6 +457,21 @@ fn host_service_health(status: &Status) -> Samples {
     per_host_and_service(status, |state| {
         Some(state.healthy || state.check == CheckState::NoEndpoint)
     })
+}
+
+fn zone_serials(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for host in &status.hosts {
+        for entry in &host.zones {
+            let labels = [
+                ("host", host.name.as_str()),
+                ("service", &entry.service),
+                ("zone", &entry.zone),
+            ];
+            samples.push(sample(&labels, entry.serial));
+        }
+    }
+    samples
 }
 
 fn probe_ages(status: &Status) -> Samples {

@@ -15,3 +15,4 @@ pub mod status;
 pub mod summary;
 pub mod traffic;
 pub mod warnings;
+pub mod zones;

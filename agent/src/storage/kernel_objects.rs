@@ -29,6 +29,12 @@ struct Written<T> {
 }
 
 impl<T: Default + Serialize + DeserializeOwned> Persisted<T> {
+    /// Returns a value that replaces the saved one, without reading that.
+    pub fn new(dir: &Path, name: &str, value: T) -> Self {
+        let file = dir.join(name);
+        Persisted { file, value }
+    }
+
     /// Loads the value saved during the current boot, or the default if there is none.
     pub fn load(dir: &Path, name: &str) -> Result<Self> {
         let file = dir.join(name);

@@ -289,6 +289,9 @@ impl Driver {
         self.housekeeping
             .traffic
             .tick(now, &self.context, &self.agent, gossip);
+        self.checks
+            .zones
+            .tick(now, &self.context, &self.agent, gossip);
 
         if self.agent.abandoned_slices().is_empty() {
             let wait = self.stop_wait(now);

@@ -211,6 +211,7 @@ impl Snapshot<'_> {
             peer_secrets: transports.socket.peer_secrets(),
             real_servers: real_servers.collect(),
             findings: self.findings,
+            stale_zones: self.checks.zones.stale(),
         };
         detector.detect()
     }
@@ -323,6 +324,7 @@ impl Snapshot<'_> {
                 && report::has_vip_traffic(self.agent, self.now, &host.name),
             slices,
             packets_per_second,
+            zones: self.checks.zones.serials_of(&host.name),
             moving: live.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
             connections: remaining.connections,
             oldest_s: remaining.oldest_s,

@@ -1,9 +1,10 @@
 //! Anti-entropy protocol, implemented by running chitchat over the gossip socket.
 //!
 //! It ensures that every report body eventually reaches every host despite packet loss, through
-//! other hosts if necessary. It also carries each host's measured traffic, and its counts of
-//! given-up connections. Liveness is decided only by heartbeats and the core. chitchat's own failure
-//! detector is used only to choose gossip partners and to discard stale measurements.
+//! other hosts if necessary. It also carries each host's measured traffic, the serials of its
+//! DNS zones, and its counts of given-up connections. Liveness is decided only by heartbeats and
+//! the core. chitchat's own failure detector is used only to choose gossip partners and to discard
+//! stale measurements.
 
 mod digest;
 mod runs;
@@ -21,6 +22,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use chitchat::{Chitchat, ChitchatHandle};
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -29,12 +31,15 @@ use self::supervisor::Supervisor;
 use self::transport::ChitchatTransport;
 use super::socket::{Datagram, GossipSocket};
 use crate::observe::status::{GivenUp, PacketRates};
+use crate::observe::zones::ZoneReport;
 
 /// Key under which chitchat stores each host's report body.
 const BODY_KEY: &str = "body";
 /// Key of the measured traffic, as JSON. Every release takes any key that starts with [`BODY_KEY`]
 /// for a report body.
 const TRAFFIC_KEY: &str = "traffic";
+/// Key of the versions of the DNS zones, as JSON.
+const ZONES_KEY: &str = "zones";
 /// Key of the counts of given-up connections, as JSON.
 const GIVEN_UP_KEY: &str = "given_up";
 
@@ -145,11 +150,27 @@ impl AntiEntropy {
 
     /// Returns the traffic that a host's current agent has published, if any.
     pub fn traffic_of(&self, host: &str) -> Option<PacketRates> {
+        self.live_value(host, TRAFFIC_KEY)
+    }
+
+    /// Publishes the versions of this host's zones in the next gossip round.
+    pub fn publish_zones(&self, reports: &[ZoneReport]) {
+        let shared = Arc::clone(&self.shared);
+        let value = serde_json::json!(reports).to_string();
+        tokio::spawn(async move { shared.publish(ZONES_KEY, value).await });
+    }
+
+    /// Returns the versions of zones that a host's current agent has published, if any.
+    pub fn zones_of(&self, host: &str) -> Option<Vec<ZoneReport>> {
+        self.live_value(host, ZONES_KEY)
+    }
+
+    fn live_value<T: DeserializeOwned>(&self, host: &str, key: &str) -> Option<T> {
         self.shared.inspect(|chitchat| {
             let runs = chitchat.live_nodes().filter(|id| *id.node_id == *host);
             let latest_run = runs.max_by_key(|id| id.generation_id)?;
             let state = chitchat.node_state(latest_run)?;
-            serde_json::from_str(state.get(TRAFFIC_KEY)?).ok()
+            serde_json::from_str(state.get(key)?).ok()
         })
     }
 

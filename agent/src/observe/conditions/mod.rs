@@ -7,8 +7,8 @@
 //!   prints.
 //! - `text` formats the conditions of the cluster as text, delegating two groups of them to `hold`
 //!   and `rotation`.
-//! - `local`, `kernel`, `client`, `address`, `firewall`, `load`, `comparison`, `probe` and
-//!   `server` each have the conditions and messages of one area.
+//! - `local`, `kernel`, `client`, `address`, `firewall`, `load`, `comparison`, `probe`,
+//!   `server` and `zone` each have the conditions and messages of one area.
 //! - `peer` encodes and decodes the faults that hosts report to each other.
 //! - `policy` has the few cases in which a condition departs from its code's row.
 //! - `status` converts conditions to the entries of the status.
@@ -33,6 +33,7 @@ mod rotation;
 mod server;
 mod status;
 mod text;
+mod zone;
 
 use onemac_core::node::HoldReason;
 
@@ -54,6 +55,7 @@ pub use self::probe::relay::switch_to_relay_mode;
 pub use self::rotation::RotationStage;
 pub use self::server::ServerFault;
 pub use self::text::{Text, subject_state};
+pub use self::zone::StaleZone;
 use crate::config::secret::SecretId;
 
 /// A problem with the cluster or with this host.
@@ -150,6 +152,8 @@ pub enum Condition {
     },
     /// A host fails its clients while its peers serve theirs.
     FailsClients(FailingHost),
+    /// A host serves an older version of a DNS zone than a peer.
+    ZoneBehind(StaleZone),
     /// A real server's health check is failing.
     RealServerUnhealthy {
         service: String,
@@ -272,6 +276,7 @@ impl Condition {
             Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
             Self::RealServerUnhealthy { .. } => &service::REAL_SERVER_UNHEALTHY,
             Self::FailsClients(_) => &service::HOST_FAILS_CLIENTS,
+            Self::ZoneBehind(_) => &service::ZONE_BEHIND,
             Self::Load(fault) => fault.code(),
             Self::Local(fault) => fault.code(),
             Self::Kernel(fault) => fault.code(),

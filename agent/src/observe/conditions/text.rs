@@ -42,6 +42,7 @@ impl Condition {
             Self::Server(fault) => fault.text(),
             Self::Load(fault) => fault.text(),
             Self::FailsClients(failing) => failing.text(),
+            Self::ZoneBehind(stale) => stale.text(),
             Self::Peer { hosts, fault } => fault.text(hosts),
             Self::ConfigAdvice(text) => text.clone(),
             Self::SecretRotation {

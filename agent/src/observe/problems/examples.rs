@@ -14,6 +14,7 @@ use onemac_decisions::overload::SignalError;
 use onemac_rules::{MacAddr, Protocol};
 
 use crate::observe::conditions::*;
+use crate::observe::zones::{NewerPeer, ZoneId};
 use crate::util::container::Environment;
 
 const VIP: [u8; 4] = [192, 0, 2, 53];
@@ -218,6 +219,12 @@ fn services() -> Vec<Condition> {
             port: Port { service: web(), number: 80, is_udp: false, is_ipv6: false },
             evidence: Default::default(),
             other_ports: Vec::new(),
+        }),
+        ZoneBehind(StaleZone {
+            host: peer(),
+            id: ZoneId { service: web(), zone: text() },
+            serial: 1,
+            newer: NewerPeer { host: text(), serial: 2 },
         }),
         overloaded(false),
         overloaded(true),

@@ -140,6 +140,10 @@ impl<'a> Scope<'a> {
             Condition::FailsClients(failing) => {
                 whole.host(&failing.host).service(&failing.port.service)
             }
+            Condition::ZoneBehind(stale) => whole
+                .host(&stale.host)
+                .service(&stale.id.service)
+                .subject(&stale.id.zone),
             Condition::RealServerUnhealthy {
                 service, server, ..
             } => whole.service(service).subject(server),

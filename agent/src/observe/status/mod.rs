@@ -305,6 +305,9 @@ pub struct Host {
     /// The measured traffic. `None` if the host is not running, has just started or runs an older
     /// release.
     pub packets_per_second: Option<PacketRates>,
+    /// The serials that the host's SOA checks receive.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<ZoneSerial>,
     /// Number of slices that have been handed over but may still have connections on the host.
     pub moving: u32,
     /// Number of connections in those slices, according to the host's last conntrack scan.
@@ -324,6 +327,14 @@ pub struct Host {
     /// IDs of the secrets that the host accepts, preferred one first. Empty if the host has not
     /// reported them.
     pub secrets: Vec<String>,
+}
+
+/// The serial of a DNS zone on one host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ZoneSerial {
+    pub service: String,
+    pub zone: String,
+    pub serial: u32,
 }
 
 /// Packets per second that a host has recently accepted, by service.

@@ -332,6 +332,45 @@ fn heading_says_which_ports_are_checked() {
 }
 
 #[test]
+fn stale_zone_names_both_serials() {
+    use crate::observe::conditions::StaleZone;
+    use crate::observe::zones::{NewerPeer, ZoneId};
+
+    let stale = StaleZone {
+        host: "b".into(),
+        id: ZoneId {
+            service: "dns".into(),
+            zone: "example.org".into(),
+        },
+        serial: 7,
+        newer: NewerPeer {
+            host: "a".into(),
+            serial: 9,
+        },
+    };
+    let mut status = healthy();
+    status.warnings.push(Condition::ZoneBehind(stale).into());
+
+    let text = text(&status, None, false);
+    assert!(text.starts_with("WARNING: "), "{text}");
+    assert!(text.contains("it has serial 7, and a has 9"), "{text}");
+}
+
+#[test]
+fn unusable_config_file_gets_no_all_clear() {
+    let note = Condition::ConfigFileChanged {
+        file: "cluster.yaml".into(),
+        change: crate::observe::conditions::FileChange::Unusable,
+    };
+    let mut status = healthy();
+    status.notes.push(note.into());
+
+    let text = text(&status, None, false);
+    assert!(text.contains("would not start after a reboot"), "{text}");
+    assert!(!text.contains("No action is needed"), "{text}");
+}
+
+#[test]
 fn standby_is_called_a_standby() {
     let mut status = healthy();
     status.services[0].mode = ServiceMode::Single;

@@ -1,6 +1,7 @@
 //! Manages the threads that check this host's services and measure their load.
 
 mod load_meter;
+mod zones;
 
 use std::path::Path;
 
@@ -13,6 +14,7 @@ use onemac_decisions::overload::{READING_INTERVAL, SignalError};
 use tokio::sync::mpsc::Receiver;
 
 use self::load_meter::Readings;
+use self::zones::Zones;
 use crate::daemon::context::Context;
 use crate::daemon::reporting::event_counts::EventCounts;
 use crate::util::clock;
@@ -62,6 +64,7 @@ pub struct Checks {
     /// Every configured check.
     jobs: Vec<ConfiguredJob>,
     readings: Option<Receiver<Readings>>,
+    pub zones: Zones,
 }
 
 struct ConfiguredJob {
@@ -72,7 +75,10 @@ struct ConfiguredJob {
 
 impl Checks {
     /// Starts or updates the health checks to match the configured services.
-    pub fn reconfigure(&mut self, Context { config, file, .. }: &Context) -> Result<()> {
+    pub fn reconfigure(&mut self, context: &Context) -> Result<()> {
+        self.zones.reconfigure(context);
+
+        let Context { config, file, .. } = context;
         let base = file.parent().unwrap_or(Path::new("."));
         let services = config
             .services
@@ -139,7 +145,10 @@ impl Checks {
                 Some(outcome) if outcome.index == LOAD_COMMAND => {
                     Ok(Measurement::LoadCommand(outcome))
                 }
-                Some(outcome) => Ok(Measurement::Check(outcome)),
+                Some(outcome) => {
+                    self.zones.record_check(&outcome);
+                    Ok(Measurement::Check(outcome))
+                }
                 None => Err(Failure::failed("the health check thread exited unexpectedly")),
             },
             Some(readings) = receive(self.readings.as_mut()) => Ok(Measurement::Sockets(readings)),

@@ -29,7 +29,7 @@ use crate::daemon::network::probes::resolution;
 use crate::daemon::process::secrets;
 use crate::gossip::auth::PeerSecrets;
 use crate::kernel::PathState;
-use crate::observe::conditions::{Condition, FailingHost, Severity};
+use crate::observe::conditions::{Condition, FailingHost, Severity, StaleZone};
 use crate::observe::problems::Detected;
 use onemac_director::status::Servers;
 
@@ -62,6 +62,7 @@ pub(super) struct Detector<'a> {
     pub real_servers: Vec<(&'a str, Servers)>,
     /// The result of the comparison of hosts.
     pub findings: &'a [Finding],
+    pub stale_zones: Vec<StaleZone>,
 }
 
 impl Detector<'_> {
@@ -80,6 +81,7 @@ impl Detector<'_> {
             self.unhealthy_services(),
             self.unhealthy_real_servers(),
             self.load_faults(),
+            self.zones_behind(),
             self.pending_config(),
             self.rejected_messages(),
             departed_hosts(self.core).collect(),
@@ -107,6 +109,11 @@ impl Detector<'_> {
             self.core,
             &self.peer_secrets,
         )
+    }
+
+    fn zones_behind(&self) -> Vec<Condition> {
+        let zones = self.stale_zones.iter().cloned();
+        zones.map(Condition::ZoneBehind).collect()
     }
 
     fn failing_hosts(&self) -> Vec<Condition> {

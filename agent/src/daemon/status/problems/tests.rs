@@ -76,6 +76,7 @@ impl Cluster {
             peer_secrets: HashMap::new(),
             real_servers: Vec::new(),
             findings,
+            stale_zones: Vec::new(),
         };
         change(&mut detector);
         detector.detect()

@@ -41,6 +41,18 @@ codes! {
          - `tcpdump -ni INTERFACE host CLIENT` shows requests but no replies: the server may \
          ignore clients from other networks, as dnsmasq does with `local-service`.";
 
+    ZONE_BEHIND "zone-behind" ["zone behind"]
+        { delay: Short, effect: MayFail, nature: Cause, detection: Slow }
+        "A host serves an old version of a DNS zone"
+        "The serial that a host's SOA check receives has not changed for five minutes, while a \
+         peer that once had the same version has had a newer one for as long. The host keeps its \
+         clients, which get old answers. Hosts that sign or number the zone independently are not \
+         compared."
+        "Refresh the zone on that host, for example with `knotc zone-refresh` or `rndc refresh`, \
+         and look for a failed transfer in the server's log. A NOTIFY over TCP, which Knot sends, \
+         reaches only one host through a VIP, so let the primary notify each host's own address. \
+         `onemac drain --host NAME` moves the clients meanwhile.";
+
     SERVICE_OVERLOADED "service-overloaded" ["overloaded"]
         { delay: Short, effect: MayFail, nature: Cause, detection: Fast }
         "A server does not keep up with its clients"
