@@ -1,4 +1,4 @@
-"""Follows one path of docs/how-to/nameservers.md, and then cuts a host off from the primary. Run it as root."""
+"""Follows one path of docs/how-to/nameservers.md, and then breaks one host's server. Run it as root."""
 
 import argparse
 import contextlib
@@ -7,20 +7,24 @@ import pathlib
 import re
 import shlex
 import tempfile
+import textwrap
 import uuid
+from collections.abc import Callable
 
-from guides import fenced, sections
+from guides import fenced, named_file, sections
 from lab import ADDRESSES, CLIENTS, Lab, Machine, expect, use_binary, wait_for
 
 GUIDE = sections("nameservers.md")
 HOSTS = ["ns1", "ns2", "ns3"]
 CONFIG = "/etc/onemac/cluster.yaml"
 VIP = "192.0.2.53"
+VIP6 = "2001:db8::53"
+CLIENTS6 = [f"2001:db8:100::{number}" for number in range(1, len(CLIENTS) + 1)]
 
 PRIMARY_CONFIG = """\
 server:
     rundir: /run
-    listen: 192.0.2.200
+    listen: [192.0.2.200, 2001:db8::200]
 database:
     storage: /run
 acl:
@@ -43,6 +47,8 @@ forward-zone:
     name: .
     forward-addr: 192.0.2.200
 """
+# Moves that Unbound behind dnsmasq.
+UNBOUND_BEHIND_DNSMASQ = "server:\n    interface: 127.0.0.1@5335\n"
 # Stands in for the listener of systemd-resolved.
 STUB_LISTENER = "dnsmasq -d -C /dev/null --no-resolv --bind-interfaces --listen-address=127.0.0.53"
 
@@ -51,11 +57,21 @@ def write(machine: Machine, path: str, text: str) -> None:
     machine.run(f"printf %s {shlex.quote(text)} >{path}")
 
 
-def boot(lab: Lab) -> None:
+def address6(name: str) -> str:
+    return "2001:db8::" + ADDRESSES[name].rsplit(".", 1)[1]
+
+
+def for_host(block: str, name: str) -> str:
+    """Adapts a file that the guide shows for ns1."""
+    return block.replace(ADDRESSES["ns1"], ADDRESSES[name]).replace(address6("ns1"), address6(name)).replace("ns1", name)
+
+
+def boot(lab: Lab, primary_config: str = PRIMARY_CONFIG, zone: str = ZONE) -> None:
     ADDRESSES.update(ns1="192.0.2.11", ns2="192.0.2.12", ns3="192.0.2.13", primary="192.0.2.200")
     primary = lab.boot("primary")
-    write(primary, "/run/zone", ZONE)
-    write(primary, "/run/knot.conf", PRIMARY_CONFIG)
+    primary.run(f"ip address add {address6('primary')}/64 dev eth0 nodad")
+    write(primary, "/run/zone", zone)
+    write(primary, "/run/knot.conf", primary_config)
     primary.spawn("knot", "knotd -c /run/knot.conf")
     wait_for("the primary", lambda: "NOERROR" in primary.attempt("kdig +tcp @192.0.2.200 example.org SOA").stdout)
 
@@ -68,12 +84,21 @@ def boot(lab: Lab) -> None:
         host.spawn("resolved", STUB_LISTENER)
 
 
+def restart(host: Machine, service: str, line: str) -> None:
+    if service in host.services:
+        host.stop(service)
+    host.spawn(service, line)
+
+
 def run_command(lab: Lab, host: Machine, line: str) -> None:
     """Runs a command of the guide. The packages are installed already, and there is no systemd."""
     if line == "systemctl restart knot":
-        host.spawn("knot", "knotd")
+        restart(host, "knot", "knotd")
     elif line == "systemctl restart unbound":
-        host.spawn("unbound", "unbound -d -d -p")
+        restart(host, "unbound", "unbound -d -d -p")
+    elif line == "systemctl restart systemd-resolved":
+        host.run("grep -rx DNSStubListener=no /etc/systemd/resolved.conf.d")
+        host.stop("resolved")
     elif line == "systemctl enable --now onemac":
         # A busy test machine cannot keep the default lease.
         host.run(f"sed -i '1i timing: {{ lease: 3s }}' {CONFIG}")
@@ -110,27 +135,78 @@ def follow(lab: Lab, heading: str) -> None:
     for language, path, block in re.findall(r"```(\w+) ?(\S*)\n(.*?)```", GUIDE[heading], re.DOTALL):
         if path:
             for name in HOSTS:
-                write(lab.machines[name], path, block.replace(ADDRESSES["ns1"], ADDRESSES[name]))
+                write(lab.machines[name], path, for_host(block, name))
         elif language == "yaml":
             wait_until_served_by(lab, HOSTS)
             write(ns1, CONFIG, with_services(ns1, block))
         else:
             run_commands(lab, block)
 
+    wait_until_healthy(lab)
+
+
+def wait_until_healthy(lab: Lab) -> None:
     wait_until_served_by(lab, HOSTS)
-    wait_for("a healthy cluster", lambda: ns1.run("onemac status").startswith("OK"))
+    wait_for("a healthy cluster", lambda: lab.machines["ns1"].run("onemac status").startswith("OK"))
 
 
-def wait_until_served_by(lab: Lab, hosts: list[str]) -> None:
+def wait_until_served_by(lab: Lab, hosts: list[str], vip: str = VIP) -> None:
     """Waits until every client gets an answer for an uncached name, from exactly these hosts."""
+    clients = CLIENTS6 if vip == VIP6 else CLIENTS
 
     def is_served() -> bool:
-        queries = " ".join(f"{uuid.uuid4().hex}.any.example.org -b {client}" for client in CLIENTS)
-        output = lab.machines["router"].attempt(f"timeout 5 kdig @{VIP} +nsid +retry=0 {queries}").stdout
+        queries = " ".join(f"{uuid.uuid4().hex}.any.example.org -b {client}" for client in clients)
+        output = lab.machines["router"].attempt(f"timeout 5 kdig @{vip} +nsid +retry=0 {queries}").stdout
         servers = set(re.findall(r'NSID: \w+ "(\w+)"', output))
-        return output.count("192.0.2.80") == len(CLIENTS) and servers == set(hosts)
+        return output.count("192.0.2.80") == len(clients) and servers == set(hosts)
 
-    wait_for(f"answers from {hosts}", is_served)
+    wait_for(f"answers from {hosts} at {vip}", is_served)
+
+
+def connect_ipv6(lab: Lab) -> None:
+    router = lab.machines["router"]
+    router.run("echo 1 >/proc/sys/net/ipv6/conf/all/forwarding")
+    router.run(f"ip address add {address6('router')}/64 dev eth0 nodad")
+    router.run(" && ".join(f"ip address add {client}/128 dev lo" for client in CLIENTS6))
+
+    for name in HOSTS:
+        lab.machines[name].run(f"ip address add {address6(name)}/64 dev eth0 nodad")
+        lab.machines[name].run(f"ip route add default via {address6('router')}")
+
+
+def add_ipv6(lab: Lab, heading: str, service: str) -> None:
+    """Appends a server's complete configuration, and adds the IPv6 VIP."""
+    introduction, *servers = GUIDE["Complete configurations"].split("\n### ")
+    (section,) = (text for text in servers if text.startswith(f"{heading}\n"))
+    path, block = named_file(section)
+
+    connect_ipv6(lab)
+    for name in HOSTS:
+        host = lab.machines[name]
+        write(host, path, host.run(f"cat {path}") + for_host(block, name))
+        key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key"
+        host.run(f"cd /etc/{service} && openssl req -x509 {key} -subj /CN=ns.example.org -out tls.pem")
+        run_command(lab, host, f"systemctl restart {service}")
+    wait_until_healthy(lab)
+
+    ns1 = lab.machines["ns1"]
+    (vips,) = re.findall(r"`(vips: .*?)`", introduction)
+    ns1.run(f"sed -i 's/^vips:.*/{vips}/' {CONFIG} && onemac apply")
+    wait_until_served_by(lab, HOSTS, VIP6)
+    expect_passing_checks(lab, "the checks pass with IPv6")
+
+
+def expect_passing_checks(lab: Lab, what: str) -> None:
+    """The status is also OK until a check has failed several times, so this waits for new results."""
+    ns1 = lab.machines["ns1"]
+
+    def passed() -> int:
+        return int(json.loads(ns1.run("onemac status --json"))["counters"]["checks"]["dns"]["passed"])
+
+    before = passed()
+    wait_for(what, lambda: passed() >= before + 5)
+    wait_until_healthy(lab)
+    print(f"ok      {what}", flush=True)
 
 
 def check_examples(host: Machine) -> None:
@@ -150,29 +226,87 @@ def check_examples(host: Machine) -> None:
 
 def check_notrack(lab: Lab) -> None:
     host = lab.machines["ns1"]
-    upstream_entries = f"-p udp -d {ADDRESSES['primary']}"
+    upstream_entries = "-p udp --dport 53"
     write(host, "/run/notrack.nft", fenced(GUIDE["Conntrack"], "text")[0])
     # The deletion fails if the cache misses have made no entries so far.
     host.run(f"nft -f /run/notrack.nft && conntrack -D {upstream_entries}")
 
-    wait_until_served_by(lab, HOSTS)
-    entries = host.run(f"conntrack -L {upstream_entries}")
+    expect_passing_checks(lab, "the checks pass without conntrack")
+    wait_until_served_by(lab, HOSTS, VIP6)
+    upstreams = ADDRESSES["primary"], address6("primary")
+    entries = "".join(host.run(f"conntrack -L {upstream_entries} -d {upstream}") for upstream in upstreams)
     expect("cache misses make no conntrack entries", not entries, entries)
 
 
 def cut_off_ns3(lab: Lab) -> None:
     """This lets a secondary's zone expire, and takes a resolver's upstream away."""
-    lab.machines["primary"].run(f"ip route add blackhole {ADDRESSES['ns3']}")
+    for address in ADDRESSES["ns3"], address6("ns3"):
+        lab.machines["primary"].run(f"ip route add blackhole {address}")
+    expect_failover_from_ns3(lab)
+
+
+def expect_failover_from_ns3(lab: Lab) -> None:
     wait_until_served_by(lab, ["ns1", "ns2"])
 
     warnings = json.loads(lab.machines["ns1"].run("onemac status --json"))["warnings"]
     expect("the clients have moved, and the status says why", "unhealthy on ns3" in str(warnings), warnings)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def authoritative(lab: Lab) -> None:
+    boot(lab)
+    follow(lab, "Authoritative servers")
+    follow(lab, "Test the cluster")
+    check_examples(lab.machines["ns1"])
+    add_ipv6(lab, "Knot DNS", "knot")
+    cut_off_ns3(lab)
+
+
+def resolvers(lab: Lab) -> None:
+    boot(lab)
+    follow(lab, "Resolvers")
+    follow(lab, "Test the cluster")
+    check_examples(lab.machines["ns1"])
+    add_ipv6(lab, "Unbound", "unbound")
+    check_notrack(lab)
+    cut_off_ns3(lab)
+
+
+def dnsmasq(lab: Lab) -> None:
+    """Runs dnsmasq in front of a local Unbound, and then stops that on one host."""
+    path, config = named_file(GUIDE["dnsmasq"])
+    addition = GUIDE["dnsmasq with a local Unbound"]
+    (upstream,) = re.findall(r"`(server=\S+)`", addition)
+    config = re.sub(r"(?m)^server=.*\n", "", config) + f"{upstream}\n"
+
+    boot(lab)
+    run_commands(lab, fenced(GUIDE["Resolvers"], "sh")[0])
+    run_commands(lab, fenced(GUIDE["systemd-resolved"], "sh")[0])
+    for name in HOSTS:
+        host = lab.machines[name]
+        write(host, "/etc/unbound/unbound.conf.d/cluster.conf", UNBOUND_BEHIND_DNSMASQ)
+        write(host, path, config)
+        host.spawn("dnsmasq", "dnsmasq --keep-in-foreground")
+    run_commands(lab, fenced(GUIDE["Resolvers"], "sh")[1])
+    wait_until_healthy(lab)
+
+    services = fenced(GUIDE["dnsmasq"], "yaml")[0].split("    check:")[0]
+    checks = textwrap.indent(fenced(addition, "yaml")[0], "    ")
+    for name in HOSTS:
+        host = lab.machines[name]
+        write(host, CONFIG, with_services(host, services + checks))
+        host.run("onemac reload")
+    expect_passing_checks(lab, "both checks pass")
+
+    lab.machines["ns3"].stop("unbound")
+    expect_failover_from_ns3(lab)
+
+
+def run_in_lab(description: str | None, paths: list[Callable[[Lab], None]]) -> None:
+    """Runs the path that the command line names."""
+    by_name = {path.__name__: path for path in paths}
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("binary", type=pathlib.Path, help="the onemac binary, for example target/debug/onemac")
-    parser.add_argument("path", choices=["authoritative", "resolvers"])
+    parser.add_argument("path", choices=by_name)
     arguments = parser.parse_args()
 
     with contextlib.ExitStack() as cleanup:
@@ -180,16 +314,8 @@ def main() -> None:
         use_binary(arguments.binary, directory)
         lab = Lab(directory, cleanup)
         with lab.logs_on_failure():
-            boot(lab)
-            if arguments.path == "resolvers":
-                follow(lab, "Resolvers")
-                check_notrack(lab)
-            else:
-                follow(lab, "Authoritative servers")
-            follow(lab, "Test the cluster")
-            check_examples(lab.machines["ns1"])
-            cut_off_ns3(lab)
+            by_name[arguments.path](lab)
 
 
 if __name__ == "__main__":
-    main()
+    run_in_lab(__doc__, [authoritative, resolvers, dnsmasq])
