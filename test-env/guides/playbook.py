@@ -8,6 +8,10 @@ from lab import ADDRESSES, Lab, Machine, expect, wait_for
 
 GUIDE = "ansible.md"
 TEMPLATE = "templates/cluster.yaml.j2"
+MAKE_OLDER_PACKAGE = (
+    "dpkg-deb --raw-extract files/onemac.deb older && sed -i '/^Version:/s/$/~older/' older/DEBIAN/control"
+    " && dpkg-deb -Znone --build older files/onemac.deb"
+)
 # Exit codes of ansible-playbook.
 FAILED, UNREACHABLE = 2, 4
 
@@ -53,6 +57,11 @@ def run_guide(lab: Lab) -> None:
     play("it says so again, and changes nothing", {"web1", "web2"}, FAILED, "changed=0")
     control.run(restart)
     lab.wait_until_served_by({"web1", "web2"})
+
+    control.run(MAKE_OLDER_PACKAGE)
+    play("it rolls back to an older package", {"web1", "web2"})
+    version = web1.run("dpkg-query --show --showformat '${Version}' onemac")
+    expect("that package is installed", version.endswith("~older"), version)
 
     shut_down("web2")
     control.write(TEMPLATE, template.replace("services:\n", "services:\n  - { name: mail, ports: [25] }\n"))
