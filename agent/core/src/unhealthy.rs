@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 const PENDING: &str = "its check has no result yet";
 const FLAPPING: &str = "it answers again, but fails often: held out for a while";
 const PREEMPT_DELAY: &str = "it is well, and waits for `preempt_delay`";
-const STANDBY_PREFIX: &str = "standby: ";
+pub(crate) const STANDBY_PREFIX: &str = "standby: ";
 
 /// Why a service or a real server gets no clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use crate::report::{MAX_REASON_LEN, OTHER_FAILURES, Report};
 use crate::slice_states;
 use crate::switch::Switch;
 use crate::time::Time;
-use crate::unhealthy::Unhealthy;
+use crate::unhealthy::{STANDBY_PREFIX, Unhealthy};
 use crate::view::{Cluster, ConfigId};
 
 /// The parts of a staged config that the core needs.
@@ -267,13 +267,31 @@ impl Node {
 /// Makes the reason for a failed health check fit into a report. It leaves out whole parts, the
 /// least important first, before it cuts the text short.
 fn shorten_reason(reason: &str) -> String {
-    let mut text = reason;
+    let (role, numbered) = match reason.strip_prefix(STANDBY_PREFIX) {
+        Some(rest) => (STANDBY_PREFIX, rest),
+        None => ("", reason),
+    };
+    let mut text = without_check_number(numbered).unwrap_or(numbered);
+    let mut number = &numbered[..numbered.len() - text.len()];
+
+    let room = MAX_REASON_LEN - role.len();
     for leave_out in [without_other_failures, without_advice, without_endpoint] {
-        if text.len() > MAX_REASON_LEN {
+        if number.len() + text.len() > room {
             text = leave_out(text).unwrap_or(text);
         }
     }
-    truncate_with_ellipsis(text, MAX_REASON_LEN)
+
+    let fits_only_without_number = text.len() <= room && number.len() + text.len() > room;
+    if fits_only_without_number {
+        number = "";
+    }
+    truncate_with_ellipsis(&format!("{role}{number}{text}"), MAX_REASON_LEN)
+}
+
+/// Removes the `check N: ` with which a reason begins if the service has several checks.
+fn without_check_number(reason: &str) -> Option<&str> {
+    let (number, rest) = reason.strip_prefix("check ")?.split_once(": ")?;
+    number.parse::<usize>().is_ok().then_some(rest)
 }
 
 fn without_other_failures(reason: &str) -> Option<&str> {
@@ -339,6 +357,29 @@ mod tests {
                 "[2001:db8::80]:443/tcp: the certificate is for old.example.org, not www.example.org"
             ),
             "the certificate is for old.example.org, not www.example.org"
+        );
+    }
+
+    #[test]
+    fn one_of_several_checks_keeps_its_cause() {
+        let two_codes = "returned SERVFAIL instead of NOERROR or NXDOMAIN";
+        assert_eq!(
+            shorten_reason(&format!("check 2: 192.0.2.53:53/udp: {two_codes}")),
+            format!("check 2: {two_codes}")
+        );
+
+        let three_codes = format!("{two_codes} or REFUSED");
+        assert_eq!(
+            shorten_reason(&format!("check 2: 192.0.2.53:53/udp: {three_codes}")),
+            three_codes
+        );
+    }
+
+    #[test]
+    fn standby_keeps_its_role_and_its_cause() {
+        assert_eq!(
+            shorten_reason("standby: check 2: 192.0.2.80:8008/tcp: returned 503 instead of 200"),
+            "standby: check 2: returned 503 instead of 200"
         );
     }
 
