@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Driver;
 use crate::control::server::{ControlRequest, ReplySender};
+use crate::daemon::process::restart::Initiator;
 use crate::director::initial_state;
 use crate::kernel::netfilter::Routes;
 use crate::util::clock;
@@ -43,6 +44,7 @@ pub(super) enum Ordered {
     Change(Change),
     Routes(Routes),
     Request(ControlRequest),
+    RestartForSystemd,
     Reply(Requester, CommandResult),
     ReloadReply(ReplySender, Result<String>),
 }
@@ -128,6 +130,7 @@ impl Driver {
             Ordered::Change(change) => self.apply(change),
             Ordered::Routes(routes) => self.kernel.netfilter.set_routes(routes),
             Ordered::Request(request) => self.handle_request(request),
+            Ordered::RestartForSystemd => self.request_restart(Initiator::Systemd),
             Ordered::Reply(requester, result) => self.reply(requester, result),
             Ordered::ReloadReply(to, result) => {
                 let _ = to.send(result);

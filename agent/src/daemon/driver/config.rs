@@ -194,6 +194,7 @@ impl Driver {
             return;
         };
 
+        // While systemd waits, an operator's request ends in an exit too. A stop cancels the wait.
         let is_systemd_waiting = self.requests.restart.is_systemd_waiting();
         let is_cancelled = matches!(initiator, Initiator::Systemd) && !is_systemd_waiting;
         if is_cancelled {

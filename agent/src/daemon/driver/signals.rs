@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use onemac_core::report::HostState;
 
 use super::Driver;
-use crate::daemon::process::restart::Initiator;
+use super::activation::Ordered;
 use crate::daemon::process::signals::TerminationSignal;
 use crate::util::clock;
 use crate::util::error::Failure;
@@ -32,7 +32,7 @@ impl Driver {
         if !restart.is_systemd_waiting() {
             tracing::info!("systemd is restarting the agent");
             restart.begin_for_systemd(clock::now(), self.context.config.timing.lease);
-            self.request_restart(Initiator::Systemd);
+            self.run_in_order(Ordered::RestartForSystemd);
         }
         ControlFlow::Continue(())
     }
