@@ -48,8 +48,8 @@ pub(super) fn apply(source: &mut Source, built: &mut [BuiltService]) {
 
     if has_converted {
         let what = format_args!(
-            "`{}` is part of `preempt_delay`, so it also delays the failback after a failed check \
-             or a lost link",
+            "`{}` is part of `preempt_delay`. So it also delays the failback after a failed check \
+             or a lost link, but does not apply while no other host can serve",
             delay.text
         );
         source.to_review.push(Note::new(delay.line, what));
@@ -57,11 +57,9 @@ pub(super) fn apply(source: &mut Source, built: &mut [BuiltService]) {
     if let Some(obstacle) = first_obstacle {
         let what = format_args!(
             "`{}` cannot become a `preempt_delay`, because {obstacle}. A host can get clients as \
-             soon as its agent has started and its checks pass. Use a check that fails until the \
-             server is ready, or delay the agent with `ExecStartPre=/bin/sleep {}` in a drop-in \
-             for its unit",
-            delay.text,
-            delay.duration.as_secs_f64()
+             soon as its agent has started and its checks pass, so use a check that fails until \
+             the host is ready",
+            delay.text
         );
         source.lost.push(Note::new(delay.line, what));
     }

@@ -58,6 +58,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
         Irrelevant,
         "vrrp_track_file track_file bfd_instance track_group",
     ),
+    ("top", Replaced(ANNOUNCEMENTS), "garp_group"),
     ("top", Unsupported(LINK_DELAYS), "interface_up_down_delays"),
     (
         "top",
@@ -67,7 +68,7 @@ const TABLE: &[(&str, Handling, &str)] = &[
     (
         "top",
         Irrelevant,
-        "garp_group instance use_pid_dir child_wait_time namespace_with_ipsets",
+        "instance use_pid_dir child_wait_time namespace_with_ipsets",
     ),
     (
         "top",
@@ -239,18 +240,18 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ),
     (
         "global_defs",
-        Irrelevant,
+        Replaced(ANNOUNCEMENTS),
         "vrrp_garp_master_refresh_repeat vrrp_garp_lower_prio_delay vrrp_garp_lower_prio_repeat",
     ),
     (
         "global_defs",
-        Irrelevant,
-        "vrrp_garp_interval vrrp_gna_interval vrrp_min_garp vrrp_garp_master_repeat",
+        Replaced(ANNOUNCEMENTS),
+        "vrrp_garp_interval vrrp_gna_interval vrrp_garp_master_repeat",
     ),
     (
         "global_defs",
         Irrelevant,
-        "vrrp_skip_check_adv_addr vrrp_lower_prio_no_advert",
+        "vrrp_skip_check_adv_addr vrrp_lower_prio_no_advert vrrp_min_garp",
     ),
     (
         "global_defs",
@@ -378,12 +379,12 @@ const TABLE: &[(&str, Handling, &str)] = &[
     ),
     (
         "vrrp_instance",
-        Irrelevant,
+        Replaced(ANNOUNCEMENTS),
         "garp_master_repeat garp_master_refresh_repeat",
     ),
     (
         "vrrp_instance",
-        Irrelevant,
+        Replaced(ANNOUNCEMENTS),
         "garp_lower_prio_delay garp_lower_prio_repeat",
     ),
     (

@@ -379,13 +379,21 @@ impl<'a> Reader<'a> {
                     );
                 }
                 Some(Handling::Replaced(instead)) if !is_off(statement) => {
-                    let what = format!("`{}`: {instead}", statement.words.join(" "));
-                    self.add_review_note_once(Note::new(statement.line, what));
+                    self.report_replaced(statement, instead);
                 }
                 Some(_) => {}
             }
 
             self.report_extra_words(statement);
+        }
+    }
+
+    /// Notes what onemac does in place of a setting, unless a related setting has that note.
+    fn report_replaced(&mut self, statement: &Statement, instead: &str) {
+        let notes = &mut self.source.to_review;
+        if !notes.iter().any(|note| note.what.ends_with(instead)) {
+            let what = format!("`{}`: {instead}", statement.words.join(" "));
+            notes.push(Note::new(statement.line, what));
         }
     }
 

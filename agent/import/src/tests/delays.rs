@@ -79,8 +79,7 @@ fn startup_delay_changes_no_other_setting() {
         assert_eq!(config, expected, "{text}");
         assert!(
             notes.contains("f:2: `vrrp_startup_delay 20` cannot become")
-                && notes.contains(obstacle)
-                && notes.contains("`ExecStartPre=/bin/sleep 20`"),
+                && notes.contains(obstacle),
             "{notes}"
         );
     }
@@ -126,6 +125,7 @@ fn replaced_protections_are_up_for_review() {
     for setting in [
         "garp_master_refresh 60",
         "garp_master_delay 30",
+        "garp_master_repeat 10",
         "linkbeat_use_polling",
     ] {
         let notes = review_notes(&node("", setting));
