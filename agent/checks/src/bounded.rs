@@ -70,9 +70,7 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Returns endpoints for connecting to a VIP from the same VIP. The kernel would choose that
-    /// source anyway, but the explicit bind fails while the address is not on this host, which
-    /// prevents another host from responding.
+    /// Returns endpoints for connecting to a VIP from the same VIP.
     pub(crate) fn local(to: SocketAddr) -> Self {
         Endpoints {
             from: SocketAddr::new(to.ip(), 0),

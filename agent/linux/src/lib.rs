@@ -12,6 +12,7 @@
 )]
 
 pub mod bpf;
+pub mod local_address;
 pub mod net_counters;
 pub mod netlink;
 pub mod processes;

@@ -89,7 +89,7 @@ pub async fn serve(
 async fn bind_with_retry(listen: SocketAddr, report: impl Fn(Result<(), String>)) -> TcpListener {
     let mut quick_retries = 0;
     loop {
-        let error = match TcpListener::bind(listen).await {
+        let error = match bind(listen).await {
             Ok(listener) => return listener,
             Err(error) => error,
         };
@@ -103,6 +103,11 @@ async fn bind_with_retry(listen: SocketAddr, report: impl Fn(Result<(), String>)
             tokio::time::sleep(BIND_RETRY_DELAY).await;
         }
     }
+}
+
+async fn bind(listen: SocketAddr) -> std::io::Result<TcpListener> {
+    onemac_linux::local_address::require(listen.ip())?;
+    TcpListener::bind(listen).await
 }
 
 async fn serve_connection(stream: TcpStream, source: AgentCache) -> hyper::Result<()> {

@@ -11,6 +11,7 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use onemac_core::node::UNAUTHENTICATED_INTERVAL;
 use onemac_core::time::Time;
+use onemac_linux::local_address;
 use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
@@ -141,6 +142,7 @@ impl GossipSocket {
         nonce: u64,
         peers: HashMap<SocketAddr, String>,
     ) -> io::Result<Arc<Self>> {
+        local_address::require(me.ip())?;
         let socket = UdpSocket::bind(me).await?;
         // Forcing the buffer size requires a privilege. Without it, keep the default size.
         let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);

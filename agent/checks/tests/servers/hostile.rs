@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nix::sched::{CloneFlags, unshare};
 use onemac_checks::{Target, check_once};
 use onemac_config::{CheckKind, Protocol, Rcode, RecordType, TlsOptions};
 use tokio::io::AsyncWriteExt;
@@ -123,6 +124,20 @@ async fn closed_port_fails_every_check_type() {
 /// Otherwise, another host in the cluster would respond at that address.
 #[tokio::test]
 async fn fails_if_address_is_not_local() {
+    assert_foreign_addresses_fail().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn fails_if_address_is_not_local_despite_nonlocal_bind() {
+    unshare(CloneFlags::CLONE_NEWNET).expect("this test has to run as root");
+    for version in ["ipv4", "ipv6"] {
+        std::fs::write(format!("/proc/sys/net/{version}/ip_nonlocal_bind"), "1").unwrap();
+    }
+    assert_foreign_addresses_fail().await;
+}
+
+async fn assert_foreign_addresses_fail() {
     for address in ["192.0.2.1", "2001:db8::1"] {
         let elsewhere = Target {
             addresses: vec![address.parse().unwrap()],

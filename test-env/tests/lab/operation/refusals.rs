@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::inventory::without_transient_chains;
 use onemac_test_env::{
-    Host, Lab, PATIENCE, Plan, Snapshot, addr, binary, known_phrase, owned_slices,
+    Host, Lab, PATIENCE, Plan, Snapshot, addr, binary, has_warning, known_phrase, owned_slices,
 };
 use serde_json::Value;
 
@@ -293,6 +293,32 @@ fn rejects_invalid_config_or_host_name() -> Result<()> {
     config.hosts[1].name = "h1".to_owned();
     host.write_config(&config)?;
     ensure_refuses(host, 1, &["192.0.2.12"])
+}
+
+/// With that setting, a socket can be bound to any address.
+#[test]
+#[ignore = "needs root"]
+fn lost_gossip_address_is_noticed_despite_nonlocal_bind() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    let host = lab.host(2);
+    host.netns().sysctl(&[("net.ipv4.ip_nonlocal_bind", "1")])?;
+    host.netns().ip("address flush dev eth0 to 0.0.0.0/0")?;
+
+    // The clients move, so the loss is no reason for CRITICAL.
+    lab.wait_until("the warning", PATIENCE, || {
+        let status = host.onemac(&["status"])?.stdout;
+        ensure!(status.starts_with("WARNING:"), "{status}");
+        Ok(has_warning(&host.status()?, "gossip-address-missing"))
+    })?;
+
+    let restart = host.onemac(&["restart"])?;
+    ensure!(
+        restart.code == 1 && restart.stderr.contains("no longer has its gossip address"),
+        "{restart:?}"
+    );
+
+    host.stop_agent()?;
+    ensure_refuses(host, 1, &["not configured on this host"])
 }
 
 /// Returns all problems in a status as a single string.

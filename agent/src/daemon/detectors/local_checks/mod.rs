@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use onemac_core::node::Node;
 use onemac_core::time::Time;
+use onemac_linux::local_address;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use self::firewall::{ConfirmedDrops, summarize};
 use super::from_vip::FromVipWatch;
 use crate::daemon::context::Context;
-use crate::daemon::process::restart::ensure_local_address;
 use crate::doctor::{self, Site};
 use crate::kernel::Kernel;
 use crate::kernel::interfaces::modes;
@@ -76,7 +76,7 @@ impl LocalChecks {
         self.from_vip.tick(now, context, kernel, node);
 
         let address = context.host.gossip.ip();
-        let missing = ensure_local_address(address)
+        let missing = local_address::require(address)
             .is_err()
             .then_some(ClientFault::GossipAddressMissing { address });
         context.warnings.set(&GOSSIP_ADDRESS_MISSING, missing);
