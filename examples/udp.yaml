@@ -3,8 +3,8 @@
 # `protocols` is required here, because a service defaults to TCP only. UDP traffic bypasses conntrack. Each sender is served by
 # one host, so its messages stay in order and all requests of a RADIUS client reach the same server. The hosts do not share what
 # they receive, so forward the logs to a central place and keep RADIUS accounts in a shared database.
-# A server must reply from the address that the request was sent to, so bind it to the VIPs explicitly. It then needs
-# the sysctl net.ipv4.ip_nonlocal_bind=1 (or that of ipv6) to start at boot, before the VIPs exist.
+# A server must reply from the address that the request was sent to, so bind it to the VIPs explicitly. To start at boot,
+# it then needs the sysctl ip_nonlocal_bind, which `onemac init` sets.
 
 cluster: by-udp
 secret_file: secret.key

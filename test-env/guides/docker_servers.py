@@ -68,7 +68,7 @@ def ipv6(pair: Pair) -> None:
     expect("the status says why", "Docker network with IPv6" in advice(pair), advice(pair))
 
     pair.write(*named_file(SECTION))
-    pair.run(fenced(SECTION, "sh")[1])
+    pair.run(fenced(SECTION, "sh")[0])
     start_dns(pair, f"--network dual-stack {PUBLISHED}")
 
     pair.reboot()
@@ -81,10 +81,11 @@ def ipv6(pair: Pair) -> None:
 def published_on_the_vip(pair: Pair) -> None:
     start_dns(pair, f"-p {VIP}:53:53/udp -p {VIP}:53:53")
     pair.run(f"sed -i 's/^vips:.*/vips: [{VIP}]/' {CONFIG}")
-    pair.hosts["web1"].run(fenced(SECTION, "sh")[0])
+    # web2 is the control.
+    pair.hosts["web2"].run("rm /etc/sysctl.d/60-onemac-nonlocal-bind.conf")
 
     pair.reboot()
-    wait_for("answers from web1, which has ip_nonlocal_bind", lambda: answering_hosts(pair, VIP) == {"web1"})
+    wait_for("answers from web1, where init has set ip_nonlocal_bind", lambda: answering_hosts(pair, VIP) == {"web1"})
     error = pair.hosts["web2"].run("docker inspect --format '{{.State.Error}}' dns")
     expect("a port on the VIP survives a reboot only with ip_nonlocal_bind", "cannot assign" in error, error)
 

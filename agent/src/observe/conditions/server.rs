@@ -179,8 +179,8 @@ fn wrong_source_advice(program: &str, vip: IpAddr) -> String {
 fn nonlocal_bind_advice(vip: IpAddr) -> String {
     let family = if vip.is_ipv4() { "ipv4" } else { "ipv6" };
     format!(
-        "and set `net.{family}.ip_nonlocal_bind=1` in a .conf file in /etc/sysctl.d, because at \
-         boot it starts before the VIP exists"
+        "which at boot needs `net.{family}.ip_nonlocal_bind=1` in /etc/sysctl.d, as `onemac init` \
+         writes it"
     )
 }
 

@@ -2,6 +2,7 @@
 
 mod added_vips;
 mod after_init;
+mod nonlocal_bind;
 mod other_ports;
 mod rollback;
 mod site;

@@ -3,6 +3,7 @@
 
 mod link;
 mod network;
+mod nonlocal_bind;
 mod preset;
 mod settings;
 mod token;
@@ -249,6 +250,7 @@ fn write_and_check(
         "This host is {}, with the address {} and the interface {}.\n",
         me.name, me.address, me.interface
     );
+    nonlocal_bind::set_up(&config.vips, file);
     if let Some(reason) = link_reason {
         print_paragraph(reason);
     }
