@@ -92,19 +92,38 @@ impl Node {
         // A host that yields has already waited for the peers' reports.
         let is_confirmed = state.run >= threshold || (state.run > 0 && yields);
         if is_confirmed {
-            state.has_failed = has_fault;
-            state.run = 0;
-            self.agreement.stale = true;
-            self.outbox.queue_broadcast();
-            self.emit(if yields && has_fault {
+            let event = if yields && has_fault {
                 Event::PacketLoss
             } else {
                 Event::DeliveryChanged {
                     no_delivery: has_fault,
                 }
-            });
+            };
+            self.toggle_delivery_failure(event);
         }
+        self.update_partial_service();
+    }
 
+    /// Declares a failure without waiting for [`FALL`] heartbeats, if a host that is about to serve
+    /// has traced a fault to itself. It would otherwise acquire slices only to give them up.
+    pub(super) fn confirm_local_delivery_failure(&mut self) {
+        let is_unconfirmed = !self.has_delivery_failure() && self.seems_unreachable();
+        if is_unconfirmed && !self.is_rule_disabled(Broken::ServeWithoutDelivery) {
+            self.toggle_delivery_failure(Event::DeliveryChanged { no_delivery: true });
+            self.update_partial_service();
+        }
+    }
+
+    fn toggle_delivery_failure(&mut self, event: Event) {
+        self.delivery.has_failed = !self.delivery.has_failed;
+        self.delivery.run = 0;
+        self.agreement.stale = true;
+        self.outbox.queue_broadcast();
+        self.emit(event);
+    }
+
+    /// Updates whether this host can serve one IP version despite its delivery failure.
+    fn update_partial_service(&mut self) {
         let serves_some_clients = self.has_delivery_failure() && self.has_working_ip_version();
         self.set_grade(Grade {
             serves_some_clients,
@@ -209,8 +228,13 @@ mod tests {
                 missing: missing.into(),
                 arrival,
             });
+            let mut about_to_serve = node.clone();
+
             (0..FALL).for_each(|beat| node.update_delivery_failure(NOW + ms(100) * beat.into()));
             assert_eq!(node.has_delivery_failure(), fails, "{arrival:?}");
+
+            about_to_serve.confirm_local_delivery_failure();
+            assert_eq!(about_to_serve.has_delivery_failure(), fails, "{arrival:?}");
         }
     }
 }

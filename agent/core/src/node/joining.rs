@@ -70,6 +70,7 @@ impl Node {
         self.joining.hold = None;
         self.joining.candidate_since = None;
         self.record_lost_peers(now);
+        self.confirm_local_delivery_failure();
 
         self.phase = Phase::Serving;
         self.joining.has_served = true;

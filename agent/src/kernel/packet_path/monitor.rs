@@ -135,8 +135,8 @@ impl Kernel {
             }),
         }
 
-        let has_link = path.has_usable_link();
-        let up = outcome.is_ok() && has_link && !path.interference.on;
+        let has_link = path.has_usable_link(&outcome);
+        let up = has_link && !path.interference.on;
         Some(path.state(up))
     }
 
@@ -185,14 +185,16 @@ impl Kernel {
 impl PacketPath {
     /// Whether the service interface has a carrier, and is not waiting for its IPv4 address to
     /// return. The kernel itself removes IPv6 addresses in a flap, so they may never return.
-    fn has_usable_link(&mut self) -> bool {
+    fn has_usable_link(&mut self, last_check: &Result<Vec<String>>) -> bool {
+        // The check of an interface that is down or missing fails before it has read the carrier.
+        let is_up = last_check.is_ok() && self.service.carrier;
+
         let has_ipv4_vip = self.wanted.vips.iter().any(IpAddr::is_ipv4);
         let needs_address = has_ipv4_vip && self.source_seen_at.is_some();
         let lacks_address =
             || needs_address && !addresses::list(Some(&self.service.name)).any(|own| own.is_ipv4());
 
-        self.address_wait
-            .update(clock::now(), self.service.carrier, lacks_address)
+        self.address_wait.update(clock::now(), is_up, lacks_address)
     }
 
     /// Returns `None` during interference, when notifications are ignored.
