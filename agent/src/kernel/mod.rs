@@ -159,6 +159,7 @@ impl Kernel {
         let internal::Scan {
             internal,
             asymmetric_route,
+            routing,
         } = internal::scan(&external).await?;
         wanted.internal_interfaces = internal.clone();
 
@@ -202,13 +203,16 @@ impl Kernel {
             external: watch::Sender::new(external),
             guest_networks: watch::Sender::default(),
             reverse_path: ReversePath::new(asymmetric_route, is_filtered),
-            return_path: ReturnPath::default(),
+            return_path: ReturnPath::new(warnings.clone()),
             lacks_ipv6: AtomicBool::new(false),
             bridge_obstacle: Mutex::new(bridge_obstacle),
             warnings,
             held_by,
         };
         kernel.complete_setup().await?;
+
+        // The agent may join before the monitor has finished its first scan.
+        kernel.return_path.check(routing);
         kernel.monitor_internal_interfaces(internal);
         Ok((kernel, leftover, commits))
     }

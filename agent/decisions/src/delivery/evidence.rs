@@ -27,6 +27,9 @@ pub struct WantedEvidence {
     pub trace: bool,
     /// Watch for client frames that are sent to the cluster MAC.
     pub client_frames: bool,
+    /// The IP versions in which a route or address that the previous agent has lost counts for
+    /// [`Evidence::cannot_serve`].
+    pub earlier_loss: PerVersion<bool>,
 }
 
 /// What the driver has collected.

@@ -26,6 +26,7 @@ pub use self::evidence::{CounterReading, Evidence, ProbeAges, WantedEvidence};
 pub use self::history::{Loss, ProbeHistory};
 pub use self::ports::probe_port;
 use self::relay::{Packet, RelayFields, RelayTests};
+use self::return_path::PeerRouters;
 pub use self::round::{Content, Recipient, Round, Transmit};
 pub(crate) use self::surroundings::Surroundings;
 use crate::defect::Defect;
@@ -147,6 +148,7 @@ pub struct DeliveryMonitor {
     config: ProbeConfig,
     history: ProbeHistory,
     client_frames: ClientFrames,
+    peer_routers: PeerRouters,
     next_tick: Time,
     next_round: Time,
     /// Number of probe rounds sent so far.
@@ -162,6 +164,7 @@ impl DeliveryMonitor {
             history: config.new_history(now),
             config,
             client_frames: ClientFrames::default(),
+            peer_routers: PeerRouters::new(now),
             next_tick: now,
             next_round: now,
             rounds: 0,
@@ -210,6 +213,7 @@ impl DeliveryMonitor {
     /// Starts a tick, which must be due.
     pub(crate) fn begin_tick(&mut self, now: Time, around: Surroundings, reception: &Reception) {
         self.next_tick = now + TICK_INTERVAL;
+        self.peer_routers.update(now, around);
 
         // No probes can arrive while the packet path is down. Reset the history so that this is not
         // treated as a delivery failure after the path is repaired.
@@ -349,6 +353,7 @@ impl DeliveryMonitor {
             // With only two hosts, client frames are the only way to determine which one is
             // unreachable.
             client_frames: peers == 1 && (is_silent || is_missing || node.peer_misses_our_probes()),
+            earlier_loss: self.peer_routers.exist(now),
         }
     }
 
@@ -368,11 +373,12 @@ impl DeliveryMonitor {
         };
 
         // A host that cannot reply to clients reports the same as one that drops their requests.
+        // That includes the peers that it has not heard yet, since it joins as soon as it has.
         for version in versions {
             if !evidence.cannot_serve.get(version) {
                 continue;
             }
-            for host in self.history.live_hosts().chain(self.relay.routed_peers()) {
+            for host in around.peers() {
                 let missing = delivery.missing.entry(host.into()).or_default();
                 *missing.get_mut(version) = true;
             }

@@ -5,16 +5,23 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
+use onemac_core::probe_results::DefaultRouter;
 use onemac_core::time::Time;
+
+use super::Surroundings;
 
 /// Period after agent startup during which new routes and addresses are added to the baseline.
 pub(crate) const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+/// Time for an agent that has just started to hear its peers, or to get a reply from its router.
+const PEER_ROUTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The routes and addresses available for replying to clients of one IP version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Connectivity {
     /// Whether there is a default route on any interface.
     pub default_route: bool,
+    /// Whether there is a default route outside the main table.
+    pub policy_route: bool,
     /// Whether the service interface has a directly connected subnet.
     pub network: bool,
     /// Whether the kernel has a source address for resolving the MAC addresses of routers and
@@ -40,14 +47,27 @@ pub enum Missing {
 pub struct Baseline {
     started: Time,
     had: PerVersion<Connectivity>,
+    /// Whether the previous agent has reported a loss that has not been repaired since.
+    has_earlier_loss: PerVersion<bool>,
+}
+
+/// The result of a comparison with the baseline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// This agent has seen it disappear, or no host can do without it.
+    Certain(Missing),
+    /// It disappeared before this agent started. That may have been intended, so it counts only if
+    /// [`WantedEvidence::earlier_loss`](super::WantedEvidence::earlier_loss) says so.
+    Earlier(Missing),
 }
 
 impl Baseline {
     /// Creates an empty baseline when the agent starts.
-    pub fn new(now: Time) -> Self {
+    pub fn new(now: Time, has_earlier_loss: PerVersion<bool>) -> Self {
         Baseline {
             started: now,
             had: PerVersion::default(),
+            has_earlier_loss,
         }
     }
 
@@ -58,29 +78,71 @@ impl Baseline {
         version: IpVersion,
         has: Connectivity,
         next_hops: &[IpAddr],
-    ) -> Option<Missing> {
-        let had = self.had.get_mut(version);
-        // Routes and addresses may be configured shortly after the agent starts.
-        if now.since(self.started) < STARTUP_PERIOD {
-            had.default_route |= has.default_route;
-            had.network |= has.network;
-        }
-
+    ) -> Option<Loss> {
         // A router with a link-local address carries all replies, including those for on-link
         // clients.
         let has_link_local_router =
             version == IpVersion::V6 && has.default_route && next_hops.iter().any(is_link_local);
         let has_path = has.network || has_link_local_router;
+        let has_route = has.default_route || has.policy_route;
+
+        let has_earlier_loss = self.has_earlier_loss.get_mut(version);
+        let is_repaired = *has_earlier_loss && has_path && has_route;
+        *has_earlier_loss &= !is_repaired;
+
+        // Routes and addresses may be configured shortly after the agent starts.
+        let had = self.had.get_mut(version);
+        if is_repaired || now.since(self.started) < STARTUP_PERIOD {
+            had.default_route |= has.default_route;
+            had.network |= has.network;
+        }
 
         if had.network && !has_path {
-            Some(Missing::Address)
+            Some(Loss::Certain(Missing::Address))
         } else if has_path && !has.can_resolve_neighbours {
-            Some(Missing::LinkLocalAddress)
+            Some(Loss::Certain(Missing::LinkLocalAddress))
         } else if had.default_route && !has.default_route {
-            Some(Missing::DefaultRoute)
-        } else {
+            Some(Loss::Certain(Missing::DefaultRoute))
+        } else if !*has_earlier_loss {
             None
+        } else if has_route {
+            Some(Loss::Earlier(Missing::Address))
+        } else {
+            Some(Loss::Earlier(Missing::DefaultRoute))
         }
+    }
+}
+
+/// When a peer last had a working default router. If none has, the cluster can do without.
+#[derive(Debug)]
+pub(super) struct PeerRouters {
+    seen_at: PerVersion<Time>,
+}
+
+impl PeerRouters {
+    /// Assumes that they have one, so that this host takes no clients before it has heard them.
+    pub(super) fn new(now: Time) -> Self {
+        PeerRouters {
+            seen_at: PerVersion { v4: now, v6: now },
+        }
+    }
+
+    /// The last report of a peer that has stopped still counts, because that repairs nothing.
+    pub(super) fn update(&mut self, now: Time, around: Surroundings) {
+        for peer in around.peers() {
+            let routers = &around.node.details_of(peer).default_routers;
+            for version in IpVersion::BOTH {
+                if *routers.get(version) == DefaultRouter::Answers {
+                    *self.seen_at.get_mut(version) = now;
+                }
+            }
+        }
+    }
+
+    pub(super) fn exist(&self, now: Time) -> PerVersion<bool> {
+        let [v4, v6] = IpVersion::BOTH
+            .map(|version| now.since(*self.seen_at.get(version)) < PEER_ROUTER_TIMEOUT);
+        PerVersion { v4, v6 }
     }
 }
 
@@ -94,6 +156,7 @@ mod tests {
 
     const ALL: Connectivity = Connectivity {
         default_route: true,
+        policy_route: false,
         network: true,
         can_resolve_neighbours: true,
     };
@@ -106,17 +169,61 @@ mod tests {
         ..ALL
     };
 
-    /// Returns what is missing after each state. The states are a minute apart, so the first one is
-    /// the baseline.
-    fn missing<const N: usize>(router: &str, states: [Connectivity; N]) -> [Option<Missing>; N] {
+    /// Returns the loss after each state. The states are a minute apart, so the first one is the
+    /// baseline.
+    fn losses<const N: usize>(
+        has_earlier_loss: PerVersion<bool>,
+        router: &str,
+        states: [Connectivity; N],
+    ) -> [Option<Loss>; N] {
         let router: IpAddr = router.parse().unwrap();
-        let (mut baseline, mut now) = (Baseline::new(Time::default()), Time::default());
+        let mut now = Time::default();
+        let mut baseline = Baseline::new(now, has_earlier_loss);
+
         states.map(|state| {
-            let missing =
-                baseline.check(now, crate::delivery::version_of(&router), state, &[router]);
+            let loss = baseline.check(now, crate::delivery::version_of(&router), state, &[router]);
             now = now + STARTUP_PERIOD;
-            missing
+            loss
         })
+    }
+
+    fn missing<const N: usize>(router: &str, states: [Connectivity; N]) -> [Option<Missing>; N] {
+        losses(PerVersion::default(), router, states).map(|loss| match loss? {
+            Loss::Certain(missing) => Some(missing),
+            Loss::Earlier(_) => panic!("no earlier agent has lost anything"),
+        })
+    }
+
+    const LOST_IPV4: PerVersion<bool> = PerVersion {
+        v4: true,
+        v6: false,
+    };
+
+    #[test]
+    fn earlier_loss_lasts_until_a_repair_that_joins_the_baseline() {
+        assert_eq!(
+            losses(LOST_IPV4, "192.0.2.1", [NO_ROUTE, NO_ROUTE, ALL, NO_ROUTE]),
+            [
+                Some(Loss::Earlier(Missing::DefaultRoute)),
+                Some(Loss::Earlier(Missing::DefaultRoute)),
+                None,
+                Some(Loss::Certain(Missing::DefaultRoute)),
+            ]
+        );
+        assert_eq!(
+            losses(LOST_IPV4, "192.0.2.1", [NO_ADDRESS, ALL]),
+            [Some(Loss::Earlier(Missing::Address)), None]
+        );
+        assert_eq!(losses(LOST_IPV4, "fe80::1", [NO_ROUTE]), [None]);
+    }
+
+    #[test]
+    fn restart_accepts_a_route_that_has_moved_to_another_table() {
+        let moved = Connectivity {
+            policy_route: true,
+            ..NO_ROUTE
+        };
+        assert_eq!(losses(LOST_IPV4, "192.0.2.1", [moved, moved]), [None; 2]);
     }
 
     #[test]

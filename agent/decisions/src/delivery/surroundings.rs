@@ -38,6 +38,12 @@ impl<'a> Surroundings<'a> {
         defect.is(self.defect)
     }
 
+    /// Returns the names of the other hosts in the config.
+    pub fn peers(self) -> impl Iterator<Item = &'a str> {
+        let hosts = self.config.hosts.iter().map(|host| host.name.as_str());
+        hosts.filter(move |host| *host != self.me)
+    }
+
     pub fn is_relay_mode(self) -> bool {
         self.config.link == Link::Relay
     }

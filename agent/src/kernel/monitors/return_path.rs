@@ -4,12 +4,11 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
-use onemac_decisions::delivery::return_path::{Baseline, Connectivity, Missing};
+use onemac_decisions::delivery::return_path::{Baseline, Connectivity, Loss, Missing};
 use onemac_decisions::delivery::versions;
 use onemac_decisions::reachability::default_router::DefaultRoutes;
 use parking_lot::Mutex;
@@ -23,128 +22,208 @@ use crate::util::clock;
 /// routes for a moment.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Tracks the next hops and whether the return path is broken. Clones share the same state.
+/// What a scan has found while the service interface had a carrier.
 #[derive(Clone, Debug, Default)]
+pub struct Routing {
+    pub interface: String,
+    pub vips: Vec<IpAddr>,
+    pub connectivity: PerVersion<Connectivity>,
+    pub next_hops: Vec<IpAddr>,
+    pub default_routes: PerVersion<DefaultRoutes>,
+}
+
+/// Tracks the next hops and whether the return path is broken. Clones share the same state.
+#[derive(Clone, Debug)]
 pub struct ReturnPath {
-    /// Since when a required route or address has been missing, for IPv4 and IPv6.
-    lost_since: Arc<Mutex<[Option<Time>; 2]>>,
-    next_hops: Arc<Mutex<Vec<IpAddr>>>,
-    default_routes: Arc<Mutex<PerVersion<Option<DefaultRoutes>>>>,
-    ignores_default_route: Arc<AtomicBool>,
+    state: Arc<Mutex<State>>,
+    warnings: Warnings,
+}
+
+#[derive(Debug)]
+struct State {
+    baseline: Baseline,
+    /// The last scan with a carrier.
+    routing: Option<Routing>,
+    had_carrier: bool,
+    losses: PerVersion<Option<Loss>>,
+    /// The time from which a loss moves the clients.
+    broken_from: PerVersion<Option<Time>>,
+    counts_earlier_loss: PerVersion<bool>,
+    ignores_default_route: bool,
 }
 
 impl ReturnPath {
-    /// Compares the current routes and addresses with the baseline for each IP version that has a
-    /// VIP, and warns if any were lost.
-    pub(crate) fn check(
-        &self,
-        baseline: &mut Baseline,
-        current: PerVersion<Connectivity>,
-        device: &str,
-        vips: &[IpAddr],
-        warnings: &Warnings,
-    ) {
-        for version in IpVersion::BOTH {
-            let missing = baseline.check(
-                clock::now(),
-                version,
-                *current.get(version),
-                &self.next_hops(),
-            );
+    /// Continues any loss that the previous agent has reported.
+    pub(crate) fn new(warnings: Warnings) -> Self {
+        let [v4, v6] =
+            IpVersion::BOTH.map(|version| warnings.is_open(ProblemId::lost_return_path(version)));
 
-            let is_ignored = missing == Some(Missing::DefaultRoute)
-                && self.ignores_default_route.load(Ordering::Relaxed);
-            let is_needed = !is_ignored && versions(vips).contains(&version);
-            let lost = if is_needed { missing } else { None };
-            self.record(version, lost);
-
-            let is_ipv6 = version == IpVersion::V6;
-            let fault = lost.map(|missing| ClientFault::ReturnPathLost {
-                is_ipv6,
-                interface: device.into(),
-                missing,
-            });
-            warnings.set(ProblemId::lost_return_path(version), fault);
+        let state = State {
+            baseline: Baseline::new(clock::now(), PerVersion { v4, v6 }),
+            routing: None,
+            had_carrier: false,
+            losses: PerVersion::default(),
+            broken_from: PerVersion::default(),
+            counts_earlier_loss: PerVersion { v4: true, v6: true },
+            ignores_default_route: false,
+        };
+        ReturnPath {
+            state: Arc::new(Mutex::new(state)),
+            warnings,
         }
     }
 
-    fn record(&self, version: IpVersion, lost: Option<Missing>) {
-        let since = &mut self.lost_since.lock()[version_index(version)];
-        if lost.is_some() {
-            since.get_or_insert_with(clock::now);
-        } else {
-            *since = None;
+    /// Compares a scan with the baseline, and warns of what was lost. `routing` is `None` while the
+    /// service interface has no carrier.
+    pub(crate) fn check(&self, routing: Option<Routing>) {
+        let now = clock::now();
+        let mut state = self.state.lock();
+
+        let had_carrier = std::mem::replace(&mut state.had_carrier, routing.is_some());
+        let Some(routing) = routing else {
+            return;
+        };
+
+        for version in IpVersion::BOTH {
+            let has = *routing.connectivity.get(version);
+            let loss = state.baseline.check(now, version, has, &routing.next_hops);
+            *state.losses.get_mut(version) = loss;
+        }
+        state.routing = Some(routing);
+
+        // A host whose link has only just come up has no clients to keep.
+        let grace = if had_carrier { GRACE } else { Duration::ZERO };
+        self.report(&mut state, now + grace);
+    }
+
+    /// Updates the warnings. A new loss moves the clients at `deadline`.
+    fn report(&self, state: &mut State, deadline: Time) {
+        for version in IpVersion::BOTH {
+            let fault = state.fault(version);
+
+            let broken_from = state.broken_from.get_mut(version);
+            if fault.is_some() {
+                broken_from.get_or_insert(deadline);
+            } else {
+                *broken_from = None;
+            }
+
+            let id = ProblemId::lost_return_path(version);
+            self.warnings.set(id, fault);
+        }
+    }
+
+    /// Sets the IP versions in which a loss from before this agent's start is a fault.
+    pub fn count_earlier_loss(&self, counts: PerVersion<bool>) {
+        let mut state = self.state.lock();
+        if state.counts_earlier_loss != counts {
+            state.counts_earlier_loss = counts;
+            self.report(&mut state, clock::now());
         }
     }
 
     /// Sets whether the default route may disappear. A route that needs one of a service's
     /// `addresses` exists only on the active host, and a standby must remain able to take over.
     pub(crate) fn ignore_default_route(&self, is_ignored: bool) {
-        self.ignores_default_route
-            .store(is_ignored, Ordering::Relaxed);
-    }
-
-    /// Sets the next hops of this host's routes through the service interface.
-    pub(crate) fn set_next_hops(&self, next_hops: Vec<IpAddr>) {
-        *self.next_hops.lock() = next_hops;
+        let mut state = self.state.lock();
+        state.ignores_default_route = is_ignored;
+        if is_ignored {
+            self.report(&mut state, clock::now());
+        }
     }
 
     /// Returns the routers on the service network through which this host sends replies.
     pub fn next_hops(&self) -> Vec<IpAddr> {
-        self.next_hops.lock().clone()
-    }
-
-    pub(crate) fn set_default_routes(&self, version: IpVersion, routes: DefaultRoutes) {
-        *self.default_routes.lock().get_mut(version) = Some(routes);
+        match &self.state.lock().routing {
+            Some(routing) => routing.next_hops.clone(),
+            None => Vec::new(),
+        }
     }
 
     /// Returns this host's default routes, or `None` until they have been read.
     pub fn default_routes(&self, version: IpVersion) -> Option<DefaultRoutes> {
-        self.default_routes.lock().get(version).clone()
+        let state = self.state.lock();
+        Some(state.routing.as_ref()?.default_routes.get(version).clone())
     }
 
     /// Returns whether this host is unable to reply to clients of the given IP version.
     pub fn is_broken(&self, now: Time, version: IpVersion) -> bool {
-        let since = self.lost_since.lock()[version_index(version)];
-        since.is_some_and(|since| now.since(since) >= GRACE)
+        let broken_from = *self.state.lock().broken_from.get(version);
+        broken_from.is_some_and(|from| now >= from)
     }
 }
 
-fn version_index(version: IpVersion) -> usize {
-    usize::from(version == IpVersion::V6)
+impl State {
+    /// Returns the loss of an IP version, if it affects the clients of a VIP.
+    fn fault(&self, version: IpVersion) -> Option<ClientFault> {
+        let routing = self.routing.as_ref()?;
+        let missing = match (*self.losses.get(version))? {
+            Loss::Earlier(_) if !self.counts_earlier_loss.get(version) => return None,
+            Loss::Earlier(missing) | Loss::Certain(missing) => missing,
+        };
+
+        let is_ignored = missing == Missing::DefaultRoute && self.ignores_default_route;
+        if is_ignored || !versions(&routing.vips).contains(&version) {
+            return None;
+        }
+
+        Some(ClientFault::ReturnPathLost {
+            is_ipv6: version == IpVersion::V6,
+            interface: routing.interface.clone(),
+            missing,
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const WORKING: Connectivity = Connectivity {
+        default_route: true,
+        policy_route: false,
+        network: true,
+        can_resolve_neighbours: true,
+    };
+    const NO_ROUTE: Connectivity = Connectivity {
+        default_route: false,
+        ..WORKING
+    };
+
+    fn routing(state: Connectivity) -> Routing {
+        Routing {
+            vips: vec!["192.0.2.53".parse().unwrap()],
+            connectivity: PerVersion {
+                v4: state,
+                v6: state,
+            },
+            ..Routing::default()
+        }
+    }
+
     #[test]
     fn lost_route_is_reported_only_for_ip_versions_with_a_vip() {
-        let (path, warnings) = (ReturnPath::default(), Warnings::default());
-        let (mut baseline, vips) = (Baseline::new(clock::now()), ["192.0.2.53".parse().unwrap()]);
-        for default_route in [true, false, true] {
-            let state = Connectivity {
-                default_route,
-                network: true,
-                can_resolve_neighbours: true,
-            };
+        let warnings = Warnings::default();
+        let path = ReturnPath::new(warnings.clone());
+
+        for state in [WORKING, NO_ROUTE, WORKING] {
             let before = clock::now();
-            path.check(
-                &mut baseline,
-                PerVersion {
-                    v4: state,
-                    v6: state,
-                },
-                "eth0",
-                &vips,
-                &warnings,
-            );
+            path.check(Some(routing(state)));
             assert_eq!(
                 IpVersion::BOTH.map(|version| path.is_broken(clock::now() + GRACE, version)),
-                [!default_route, false]
+                [!state.default_route, false]
             );
             assert!(!path.is_broken(before + GRACE / 2, IpVersion::V4));
-            assert_eq!(warnings.list().len(), usize::from(!default_route));
+            assert_eq!(warnings.list().len(), usize::from(!state.default_route));
         }
+    }
+
+    #[test]
+    fn link_that_returns_without_its_route_gets_no_grace() {
+        let path = ReturnPath::new(Warnings::default());
+        for scan in [Some(WORKING), None, Some(NO_ROUTE)] {
+            path.check(scan.map(routing));
+        }
+        assert!(path.is_broken(clock::now(), IpVersion::V4));
     }
 }

@@ -359,7 +359,7 @@ fn return_path_text(is_ipv6: bool, interface: &str, missing: &Missing) -> Text {
     Text::new(
         format!("{lost}, so it cannot reply to all {version} clients"),
         "restore it (compare `ip address` and `ip route` with another host), or restart this \
-         host's networking; if you removed it on purpose, run `onemac restart`",
+         host's networking; if you removed it on purpose, see `onemac explain return-path-lost`",
     )
 }
 

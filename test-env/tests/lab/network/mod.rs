@@ -6,6 +6,7 @@ mod dropped_probes;
 mod false_alarms;
 mod interfaces;
 mod link_modes;
+mod lost_routes;
 mod neighbours;
 mod recreated_interfaces;
 mod router;

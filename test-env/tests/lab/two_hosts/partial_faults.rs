@@ -40,12 +40,22 @@ fn host_without_ipv6_route_takes_over_from_a_failed_server() -> Result<()> {
     wait_served_by(&lab, &[1, 2], &clients(&lab))?;
     lab.host(1).netns().ip("route del ::/0")?;
     wait_served_by(&lab, &[2], &clients(&lab))?;
-    Incident::new(&lab, "return-path-lost", Verdict::Critical)
+    Incident::new(&lab, "return-path-lost", Verdict::Warning)
         .with_failover()
         .ensure_reported()?;
 
     lab.host(2).kill_nameserver();
-    wait_served_by(&lab, &[1], &clients(&lab))
+    wait_served_by(&lab, &[1], &clients(&lab))?;
+
+    // Now the IPv6 clients are on the host that cannot reply to them.
+    lab.wait_until("every host to say CRITICAL", PATIENCE, || {
+        for host in lab.hosts() {
+            let status = host.onemac(&["status"])?.stdout;
+            ensure!(status.starts_with("CRITICAL:"), "{status}");
+        }
+        Ok(true)
+    })
+    .map(drop)
 }
 
 /// The neighbour stands for another virtual machine on h2's hypervisor.

@@ -99,7 +99,9 @@ impl Probes {
         path: &PathState,
         kernel: &Kernel,
     ) -> Evidence {
+        kernel.return_path.count_earlier_loss(wanted.earlier_loss);
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
+
         Evidence {
             counters: self.counters.poll(now, wanted, &kernel.netfilter),
             client_frames: self

@@ -29,14 +29,14 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use tokio::sync::watch;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
-use onemac_decisions::delivery::return_path::{Baseline, Connectivity};
+use onemac_decisions::delivery::return_path::Connectivity;
 use onemac_rules::MAX_INTERNAL_INTERFACES;
 
 use self::next_hops::{NextHop, RouteKind};
 use super::link::{self, Interface};
 use crate::config::instance::names;
 use crate::kernel::Kernel;
-use crate::kernel::monitors::return_path::ReturnPath;
+use crate::kernel::monitors::return_path::{ReturnPath, Routing};
 use crate::kernel::monitors::reverse_path::{self, AsymmetricRoute, ReversePath};
 use crate::kernel::routing::routes;
 use crate::kernel::rtnl::{self, attribute};
@@ -127,7 +127,7 @@ impl NetworkSnapshot {
 
     /// Returns the routes available for replies to clients. Returns `None` while the service
     /// interface has no carrier and therefore no routes.
-    fn return_paths(&self, external: &ExternalNetwork) -> Option<PerVersion<Connectivity>> {
+    fn routing(&self, external: &ExternalNetwork) -> Option<Routing> {
         let service = external.service;
         let has_carrier = self
             .devices
@@ -137,17 +137,29 @@ impl NetworkSnapshot {
             return None;
         }
 
-        Some(PerVersion {
+        let connectivity = PerVersion {
             v4: Connectivity {
                 default_route: !self.default.v4.is_empty(),
+                policy_route: next_hops::has_policy_default(&self.gateways, IpVersion::V4),
                 network: self.networks_on(service).any(|net| net.addr().is_ipv4()),
                 can_resolve_neighbours: true,
             },
             v6: Connectivity {
                 default_route: !self.default.v6.is_empty(),
+                policy_route: next_hops::has_policy_default(&self.gateways, IpVersion::V6),
                 network: self.networks_on(service).any(|net| net.addr().is_ipv6()),
                 can_resolve_neighbours: self.link_local.contains(&service),
             },
+        };
+        let [v4, v6] =
+            IpVersion::BOTH.map(|version| next_hops::default_routes(self, service, version));
+
+        Some(Routing {
+            interface: external.name.clone(),
+            vips: external.vips.clone(),
+            connectivity,
+            next_hops: next_hops::select(&self.gateways, external),
+            default_routes: PerVersion { v4, v6 },
         })
     }
 
@@ -208,6 +220,7 @@ pub struct Scan {
     /// The indices of the internal interfaces.
     pub internal: BTreeSet<u32>,
     pub asymmetric_route: Option<AsymmetricRoute>,
+    pub routing: Option<Routing>,
 }
 
 pub async fn scan(external: &ExternalNetwork) -> Result<Scan> {
@@ -217,6 +230,7 @@ pub async fn scan(external: &ExternalNetwork) -> Result<Scan> {
     Ok(Scan {
         internal: classify(&snapshot, external),
         asymmetric_route: snapshot.asymmetric_route(&handle, external).await,
+        routing: snapshot.routing(external),
     })
 }
 
@@ -288,8 +302,6 @@ impl Monitor {
         mut notifications: impl Stream + Unpin,
         update_rules: impl Fn(BTreeSet<u32>) -> bool,
     ) {
-        let mut baseline = Baseline::new(crate::util::clock::now());
-
         // Start with a scan, to catch changes made before the subscription.
         loop {
             drain_during(&mut notifications, tokio::time::sleep(DEBOUNCE)).await;
@@ -304,8 +316,7 @@ impl Monitor {
             if let Ok(snapshot) = &snapshot {
                 self.guest_networks
                     .send_replace(snapshot.guest_networks(&external));
-                self.update_route_monitoring(snapshot, &external, &mut baseline)
-                    .await;
+                self.update_route_monitoring(snapshot, &external).await;
             }
 
             let internal = self.classify_and_warn(snapshot, &external);
@@ -359,27 +370,10 @@ impl Monitor {
         &self,
         snapshot: &NetworkSnapshot,
         external: &ExternalNetwork,
-        baseline: &mut Baseline,
     ) {
         let route = snapshot.asymmetric_route(&self.handle, external).await;
         self.reverse_path.set_route(route);
-
-        if let Some(connectivity) = snapshot.return_paths(external) {
-            for version in IpVersion::BOTH {
-                let routes = next_hops::default_routes(snapshot, external.service, version);
-                self.return_path.set_default_routes(version, routes);
-            }
-
-            self.return_path
-                .set_next_hops(next_hops::select(&snapshot.gateways, external));
-            self.return_path.check(
-                baseline,
-                connectivity,
-                &external.name,
-                &external.vips,
-                &self.warnings,
-            );
-        }
+        self.return_path.check(snapshot.routing(external));
     }
 
     /// Returns the internal interfaces, of which there are none if the scan has failed.

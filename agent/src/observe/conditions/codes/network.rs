@@ -155,15 +155,17 @@ codes! {
         { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "This host has lost a route or address"
         "This host has lost its default route or an address that it needs to reply to clients of \
-         one IP version."
+         one IP version. The warning is urgent until its clients have moved to other hosts. A \
+         restarted agent remembers the loss while another host's default gateway responds."
         "Compare `ip address` and `ip route` with another host and restore what is missing. If the \
-         change was intended, run `onemac restart`.";
+         change was intended, make it on every host, and then run `onemac restart` on each. If it \
+         is meant for this host alone, make it permanent and reboot the host.";
 
     GOSSIP_ADDRESS_MISSING "gossip-address-missing" ["gossip address"]
         { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "This host has lost its gossip address"
         "The address that the other hosts use to reach this one is no longer configured here. The \
-         agent could not start again without it."
+         agent could not start again without it. The warning is urgent while this host has clients."
         "Restore the address before you restart the agent. Use a static address or a DHCP \
          reservation.";
 
