@@ -201,6 +201,8 @@ impl Checker {
         let ends = if self.target.remote {
             Endpoints::remote(to)
         } else {
+            // Otherwise another host could respond.
+            onemac_linux::local_address::require(to.ip())?;
             Endpoints::local(to)
         };
 

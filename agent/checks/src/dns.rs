@@ -237,8 +237,6 @@ async fn exchange_udp(
     deadline: Deadline,
     unrelated: &mut usize,
 ) -> Result<Option<Message>, Cause> {
-    // The bind fails while the address is not on this host, which prevents another host from
-    // responding.
     let default_socket = UdpSocket::bind(ends.from).await?;
 
     // Query a VIP from the host's own address, to expose a server that replies from the wrong one.
