@@ -2,8 +2,7 @@
 //! or exiting for systemd to start it.
 
 use std::ffi::{OsStr, OsString};
-use std::io::ErrorKind;
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -141,13 +140,12 @@ fn with_host_argument(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString>
 /// Returns an error if this machine no longer has its gossip address. The new agent would be unable
 /// to bind to it and would exit.
 pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
-    match UdpSocket::bind((gossip, 0)) {
-        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(failed!(
+    onemac_linux::local_address::require(gossip).map_err(|_| {
+        failed!(
             "this host no longer has its gossip address {gossip}, which the other hosts use to \
              reach it"
-        )),
-        _ => Ok(()),
-    }
+        )
+    })
 }
 
 /// Validates a binary before a restart. A binary that cannot read the configuration would leave the
