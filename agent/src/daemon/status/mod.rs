@@ -168,6 +168,7 @@ impl Snapshot<'_> {
             process: context.process_info(),
             protocol,
         }
+        .downgrade_losses_without_clients()
     }
 
     /// Returns the problems that follow from the state of the cluster.
