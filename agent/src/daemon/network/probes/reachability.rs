@@ -80,7 +80,7 @@ impl Probes {
 }
 
 /// Tells the agent which faults of routers the previous agent has reported. A router that had
-/// stopped answering has never answered this agent, and a lost route has never been there.
+/// stopped answering has never answered this agent.
 pub fn inherit_router_faults(agent: &mut Agent, inherited: &[ProblemId]) {
     let unreachable: Vec<IpVersion> = inherited
         .iter()
@@ -90,11 +90,8 @@ pub fn inherit_router_faults(agent: &mut Agent, inherited: &[ProblemId]) {
         .collect();
 
     for version in IpVersion::BOTH {
-        let faults = [
-            ProblemId::missing_gateway(version),
-            ProblemId::lost_return_path(version),
-        ];
-        if faults.iter().any(|id| inherited.contains(id)) || unreachable.contains(&version) {
+        let is_missing = inherited.contains(&ProblemId::missing_gateway(version));
+        if is_missing || unreachable.contains(&version) {
             agent.inherit_default_router_fault(version);
         }
     }
