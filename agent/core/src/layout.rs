@@ -1,6 +1,8 @@
 //! The layout of [`Details`] on the wire. New fields are appended, so that the previous release can
 //! ignore them.
 
+use alloc::collections::BTreeMap;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
@@ -10,7 +12,7 @@ use crate::generation::Generation;
 use crate::grade::Grade;
 use crate::load::{Loads, RetryTimes};
 use crate::probe_results::{DefaultRouter, ProbeResults};
-use crate::report::{Details, EncodedFault};
+use crate::report::{Details, EncodedFault, Stamp};
 
 /// All fields, in their order on the wire.
 ///
@@ -26,6 +28,8 @@ pub struct Layout {
     loads: Loads,
     retry_times: RetryTimes,
     default_routers: PerVersion<DefaultRouter>,
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    unclaimed_since: BTreeMap<String, Stamp>,
 }
 
 /// The first group of fields. Old [recordings](crate::recording) store it as an input of its own.
@@ -58,6 +62,7 @@ impl From<Details> for Layout {
             loads,
             retry_times,
             default_routers,
+            unclaimed_since,
         } = details;
 
         let v9 = V9Fields {
@@ -78,6 +83,7 @@ impl From<Details> for Layout {
             loads,
             retry_times,
             default_routers,
+            unclaimed_since,
         }
     }
 }
@@ -97,6 +103,7 @@ impl From<Layout> for Details {
             loads,
             retry_times,
             default_routers,
+            unclaimed_since,
         } = layout;
 
         Details {
@@ -109,6 +116,7 @@ impl From<Layout> for Details {
             loads,
             retry_times,
             default_routers,
+            unclaimed_since,
         }
     }
 }

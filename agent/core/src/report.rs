@@ -205,7 +205,7 @@ impl Report {
 }
 
 /// The protocol version that this binary implements.
-pub const PROTOCOL_VERSION: u8 = 15;
+pub const PROTOCOL_VERSION: u8 = 16;
 
 /// The protocol version of the previous release. A peer with an older one is treated like a host
 /// with an older wire format, so the core never gets its reports.
@@ -243,6 +243,10 @@ pub struct Details {
     /// Whether the host has a working default router.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub default_routers: PerVersion<DefaultRouter>,
+    /// For each service with `cut_connections` that the host does not claim, its first report since
+    /// it last did, or since its agent started.
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    pub unclaimed_since: BTreeMap<String, Stamp>,
 }
 
 impl Details {
@@ -264,6 +268,7 @@ impl Details {
             v4: DefaultRouter::Unknown,
             v6: DefaultRouter::Unknown,
         },
+        unclaimed_since: BTreeMap::new(),
     };
 }
 

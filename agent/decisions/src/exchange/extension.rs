@@ -46,6 +46,7 @@ mod tests {
     use onemac_core::grade::Grade;
     use onemac_core::load::{ServiceLoad, Share};
     use onemac_core::probe_results::DefaultRouter;
+    use onemac_core::report::Stamp;
 
     use super::*;
 
@@ -76,14 +77,18 @@ mod tests {
     }
 
     #[test]
-    fn extension_may_be_longer_but_not_shorter() {
+    fn extension_may_be_longer_or_lack_the_appended_field() {
         let mut list = append(Vec::new(), EMPTY);
         let length = list[1][0];
 
         list[1][0] = length + 1;
         assert_eq!(decode(&list), Some(EMPTY));
 
+        // The previous release lacks the last field.
         list[1][0] = length - 1;
+        assert_eq!(decode(&list), Some(EMPTY));
+
+        list[1][0] = length - 2;
         assert_eq!(decode(&list), None);
     }
 
@@ -135,9 +140,25 @@ mod tests {
     }
 
     #[test]
+    fn unclaimed_services_follow_the_default_routers() {
+        let stamp = Stamp {
+            incarnation: 5,
+            seq: 9,
+        };
+        let details = Details {
+            unclaimed_since: [("db".into(), stamp)].into(),
+            ..EMPTY
+        };
+
+        let list = append(Vec::new(), details.clone());
+        assert_eq!(list.concat()[27..35], *b"\0\0\x01\x02db\x05\x09");
+        assert_eq!(decode(&list), Some(details));
+    }
+
+    #[test]
     fn recorded_details_may_end_before_the_appended_fields() {
         let recorded = postcard::to_stdvec(&Details::UNKNOWN).unwrap();
-        for missing_bytes in 1..=4 {
+        for missing_bytes in 1..=5 {
             let older = &recorded[..recorded.len() - missing_bytes];
             assert_eq!(postcard::from_bytes(older), Ok(Details::UNKNOWN));
         }
@@ -156,7 +177,7 @@ mod tests {
         };
         assert_eq!(
             append(Vec::new(), Details { grade, ..EMPTY }).concat(),
-            b"onemac+8\x14\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
+            b"onemac+8\x15\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
         );
     }
 }
