@@ -12,6 +12,8 @@ pub enum Defect {
     MissesTestPackets,
     /// The relay role keeps the first routes that it has computed.
     StaleRoutes,
+    /// A host that returns keeps its sockets unless it has seen a peer claim the service.
+    TrustsCurrentClaims,
 }
 
 impl Defect {

@@ -15,16 +15,6 @@ use crate::util::clock;
 /// An address and a port.
 pub type Endpoint = (IpAddr, u16);
 
-/// Returns the names of the services whose local connections must be reset after a change, because
-/// they allow only one host at a time and this host stops serving them.
-pub fn services_to_reset(from: &[Service], to: &[Service]) -> BTreeSet<String> {
-    to.iter()
-        .filter(|now| now.cut && !now.accepts())
-        .filter(|now| from.iter().any(|old| old.name == now.name && old.accepts()))
-        .map(|service| service.name.clone())
-        .collect()
-}
-
 /// Resets the local TCP connections of the named services, and logs the result.
 pub fn cut_connections(wanted: &DesiredState, names: &BTreeSet<String>) -> Closed {
     let mut closed = Closed {
@@ -38,7 +28,7 @@ pub fn cut_connections(wanted: &DesiredState, names: &BTreeSet<String>) -> Close
             Ok(connections) if connections.is_empty() => {}
             Ok(connections) => {
                 tracing::info!(
-                    "closed {} connections of service {}, which this host no longer serves",
+                    "closed {} connections of service {}, which has `cut_connections`",
                     connections.len(),
                     service.name
                 );

@@ -223,6 +223,12 @@ impl Node {
         }
     }
 
+    /// Returns whether this agent has found a previous one's rules in the kernel, could not resume,
+    /// and has not served yet.
+    pub fn follows_crash(&self) -> bool {
+        self.joining.follows_crash
+    }
+
     /// Returns whether every live host uses this host's view and has acknowledged that this host
     /// entered it.
     pub fn agreed(&self) -> bool {

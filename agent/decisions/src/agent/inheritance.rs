@@ -35,6 +35,7 @@ impl Agent {
     /// apply in both cases.
     pub fn restore(&mut self, now: Time, inherited: Inheritance) {
         self.publish_generation(now);
+        self.inherit_sockets(&inherited.roles);
 
         if self.state() == HostState::Joining {
             self.sync_health(now, None, None);
@@ -51,6 +52,16 @@ impl Agent {
 
         self.shares.continue_after_restart(now, inherited.shares);
         self.restore_persistent_drain(now, inherited.persistent_drain);
+    }
+
+    /// An agent that has exited in good order has left no sockets. Those that exist then are another
+    /// program's, such as keepalived's, and continue.
+    fn inherit_sockets(&mut self, roles: &BTreeMap<String, Role>) {
+        let has_found_rules = self.state() != HostState::Joining || self.follows_crash();
+        let had_role = |service: &str| roles.get(service).is_some_and(|it| *it != Role::Stopped);
+
+        let (cutting, local) = self.cutting_parts();
+        cutting.inherit(local, |service| has_found_rules || had_role(service));
     }
 
     /// Returns the operator's overrides, to be saved for a later agent during this boot.

@@ -1,6 +1,7 @@
 //! The decision logic of one agent. It combines the core with peer messaging, config handling,
 //! service health, roles, probes and relay mode.
 
+mod cutting;
 mod default_router;
 mod delivery;
 mod inheritance;
@@ -25,6 +26,8 @@ use onemac_core::report::{Details, EncodedFault, HostState, Report, ServingRole}
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
+pub use self::cutting::Cut;
+use self::cutting::Cutting;
 pub use self::inheritance::Inheritance;
 pub use self::requests::Requester;
 use self::requests::Requests;
@@ -73,6 +76,9 @@ pub enum Output {
     Relay(RelayAction),
     /// Give the kernel these routes before the [`Action::Apply`] that follows.
     RoutesForChange(Routes),
+    /// Destroy the sockets of services with `cut_connections`, in order with the kernel's changes
+    /// and configs.
+    Cut(Cut),
     /// The report is too large to send, so this host's lease will expire.
     TooLarge,
     /// Send a command with the given ID to the named host.
@@ -117,8 +123,8 @@ pub enum Output {
 ///    deadline to [`Self::handle_timeout`].
 ///
 /// Exit once the state is [`HostState::Left`] and [`Relay::is_lingering`] is false, after
-/// [`Self::give_up_roles`]. A driver that exits earlier gets no [`Output::RevokeLease`], and must
-/// revoke the lease itself.
+/// [`Self::give_up_sockets`] and [`Self::give_up_roles`]. A driver that exits earlier gets no
+/// [`Output::RevokeLease`], and must revoke the lease itself.
 pub struct Agent {
     node: Node,
     frames: Frames,
@@ -139,6 +145,7 @@ pub struct Agent {
     /// The state of the router probes that was last passed to the core.
     probe_state: ProbeState,
     roles: Roles,
+    cutting: Cutting,
     /// The state of the packet path, as of the last [`Input::Link`].
     is_link_up: bool,
     /// Number of configs for which the driver still owes an [`Input::ConfigInstalled`].
@@ -194,6 +201,7 @@ impl Agent {
             lease_until: None,
             probe_state: ProbeState::default(),
             roles: Roles::default(),
+            cutting: Cutting::default(),
             is_link_up: true,
             uninstalled_configs: 0,
             shares: ShareRules::default(),
@@ -377,6 +385,9 @@ impl Agent {
                 Message::Report(report) => {
                     self.split_brains
                         .observe(&self.node, self.configs.active(), &report);
+                    if report.report.host != self.configs.me.name {
+                        self.cutting.handle_peer_report(&report.report);
+                    }
                     reports.push(report);
                 }
                 other => self.handle(now, other.into_input()),
@@ -425,6 +436,8 @@ impl Agent {
 
         match action {
             Action::Publish { report, to } => {
+                self.cutting
+                    .handle_own_report(self.configs.active(), &report);
                 let details = self.details();
                 return match self.exchange.send(now, (&report, &details), &to) {
                     Some(outgoing) => Some(Output::Report(report, outgoing)),
@@ -433,15 +446,22 @@ impl Agent {
             }
             Action::ConfigApplied(staged) => {
                 self.activate_staged_config(now, &staged.sources);
-                return Some(Output::ConfigApplied(Some(staged.sources)));
+                self.early_outputs
+                    .push_back(Output::ConfigApplied(Some(staged.sources)));
+                return self.early_outputs.pop_front();
             }
             Action::EmitEvent(Event::Paused { .. }) => self.reachability.handle_stall(),
             Action::Apply(ref change) => {
                 self.lease_until = change.lease_until;
-                if let Some(routes) = self.routes_before_change() {
-                    self.early_outputs.push_back(Output::Action(action));
-                    return Some(Output::RoutesForChange(routes));
-                }
+                let (cutting, local) = self.cutting_parts();
+                let cuts = cutting.handle_change(local, change);
+                let routes = self.routes_before_change();
+
+                let outputs = &mut self.early_outputs;
+                outputs.extend(cuts.into_iter().map(Output::Cut));
+                outputs.extend(routes.map(Output::RoutesForChange));
+                outputs.push_back(Output::Action(action));
+                return outputs.pop_front();
             }
             Action::Renew { lease_until } => self.lease_until = Some(lease_until),
             Action::Stop if self.exit_checkpoint().is_none() => {
@@ -460,6 +480,10 @@ impl Agent {
         self.uninstalled_configs += 1;
         self.roles
             .handle_reload(&single_services(&before), self.configs.active());
+
+        let (cutting, local) = self.cutting_parts();
+        let cut = cutting.handle_reload(local, &before);
+        self.early_outputs.extend(cut.map(Output::Cut));
 
         let drained = self.node.as_member().drained;
         self.requests.persistent_drain.follow(drained, sources);
@@ -483,6 +507,11 @@ impl Agent {
         if self.agreed() {
             self.last_agreed = now;
         }
+
+        // This comes before any further input, because it relies on having seen every change.
+        let (cutting, local) = self.cutting_parts();
+        let cut = cutting.update(local);
+        self.early_outputs.extend(cut.map(Output::Cut));
 
         if self.has_obsolete_holds() {
             self.handle(now, Input::DropObsoleteHolds);
@@ -599,6 +628,7 @@ impl Agent {
             generation: self.configs.generation(),
             faults: self.faults.clone(),
             retry_times: self.retry_times(),
+            unclaimed_since: self.cutting.unclaimed_since.clone(),
             ..self.node.own_details()
         }
     }

@@ -361,6 +361,14 @@ impl HealthTracker {
         }
     }
 
+    /// Returns whether one of a service's checks has failed, and the service has not recovered.
+    pub(crate) fn has_failed_check(&self, service: &str) -> bool {
+        let checks = self.checked.get(service).into_iter().flatten();
+        checks
+            .filter_map(CheckState::failure)
+            .any(|reason| reason != Unhealthy::Pending)
+    }
+
     /// Returns the earliest time at which a flapping or recently recovered service can be
     /// considered healthy.
     pub fn held_down_until(&self, service: &str) -> Option<Time> {

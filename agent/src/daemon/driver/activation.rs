@@ -11,7 +11,7 @@ use std::time::Duration;
 use onemac_config::{ClusterConfig, Host};
 use onemac_core::node::{Change, Input, Sources};
 use onemac_core::view::ConfigId;
-use onemac_decisions::agent::Requester;
+use onemac_decisions::agent::{Cut, Requester};
 use onemac_decisions::refusal::CommandResult;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -42,6 +42,7 @@ pub(super) struct ActiveConfig {
 pub(super) enum Ordered {
     Config(Box<ActiveConfig>),
     Change(Change),
+    Cut(Cut),
     Routes(Routes),
     Request(ControlRequest),
     RestartForSystemd,
@@ -128,6 +129,7 @@ impl Driver {
         match work {
             Ordered::Config(config) => self.install(config),
             Ordered::Change(change) => self.apply(change),
+            Ordered::Cut(cut) => self.kernel.netfilter.cut(cut),
             Ordered::Routes(routes) => self.kernel.netfilter.set_routes(routes),
             Ordered::Request(request) => self.handle_request(request),
             Ordered::RestartForSystemd => self.request_restart(Initiator::Systemd),

@@ -7,6 +7,10 @@ use crate::util::{clock, priority};
 impl Driver {
     /// Closes the connections that have reached `drain_timeout`, and keeps their routes until then.
     pub(super) async fn close_expired_connections(&mut self) {
+        for closed in self.kernel.netfilter.take_closed() {
+            self.waking.record_closed(closed);
+        }
+
         let closer = &mut self.connections.closer;
         if self.activation.is_installing() {
             closer.cancel();
@@ -26,6 +30,25 @@ impl Driver {
                 .anti_entropy
                 .publish_given_up(totals, peers)
                 .await;
+        }
+    }
+
+    /// Destroys the unused sockets of services with `cut_connections`, unless the restart is going
+    /// to be refused.
+    pub(super) fn cut_before_restart(&mut self) {
+        if self.agent.has_unused_sockets()
+            && self.can_restart().is_ok()
+            && let Some(cut) = self.agent.give_up_unused_sockets()
+        {
+            self.kernel.netfilter.cut(cut);
+        }
+    }
+
+    /// Destroys the sockets of services with `cut_connections` that no next agent can continue.
+    pub(super) async fn cut_before_exit(&mut self) {
+        if let Some(cut) = self.agent.give_up_sockets(clock::now()) {
+            self.kernel.netfilter.cut(cut);
+            self.kernel.netfilter.finish().await;
         }
     }
 

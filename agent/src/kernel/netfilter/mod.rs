@@ -16,11 +16,12 @@ mod watch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
+use onemac_decisions::agent::Cut;
 use onemac_decisions::waking::closed::Closed;
 use onemac_linux::release::Release;
 use onemac_rules::netlink::Error;
@@ -52,6 +53,7 @@ pub struct Netfilter {
     renewed: Arc<AtomicU64>,
     has_foreign_commit: Arc<AtomicBool>,
     pub(super) fenced: tokio::sync::watch::Receiver<Fenced>,
+    closed: Arc<Mutex<Vec<Closed>>>,
 }
 
 /// State that a previous run left in the kernel.
@@ -99,8 +101,6 @@ pub struct Traces {
 pub struct Committed {
     pub change: u64,
     pub ok: bool,
-    /// The connections that it has closed because of `cut_connections`.
-    pub cut: Closed,
 }
 
 /// State shared between the netfilter thread and other threads.
@@ -119,6 +119,8 @@ pub struct Shared {
     pub renewed: Arc<AtomicU64>,
     /// The services' addresses on other interfaces, as of the last change to the rules.
     pub fenced: tokio::sync::watch::Sender<Fenced>,
+    /// The connections that have been closed because of `cut_connections`, until they are taken.
+    pub closed: Arc<Mutex<Vec<Closed>>>,
 }
 
 enum Request {
@@ -128,6 +130,8 @@ enum Request {
         services: Vec<Service>,
         elsewhere: BTreeSet<(IpAddr, u16)>,
     },
+    /// Destroy the sockets of some services.
+    Cut(Cut),
     /// Replace the addresses and services, keeping the slice states.
     Rebase {
         wanted: Box<DesiredState>,
@@ -202,6 +206,7 @@ impl Netfilter {
         let renewed = Arc::clone(&shared.renewed);
         let has_foreign_commit = Arc::clone(&shared.has_foreign_commit);
         let fenced = shared.fenced.subscribe();
+        let closed = Arc::clone(&shared.closed);
 
         let (commit_sender, commits) = async_mpsc::unbounded_channel();
         let (requests, inbox) = mpsc::channel();
@@ -236,6 +241,7 @@ impl Netfilter {
             renewed,
             has_foreign_commit,
             fenced,
+            closed,
         };
         Ok((netfilter, leftover, commits))
     }
@@ -249,6 +255,19 @@ impl Netfilter {
             services,
             elsewhere,
         });
+    }
+
+    /// Destroys the sockets of some services, in order with the changes.
+    pub fn cut(&self, cut: Cut) {
+        let _ = self.requests.send(Request::Cut(cut));
+    }
+
+    /// Returns the connections that [`Self::cut`] has closed. This never waits for the thread.
+    pub fn take_closed(&self) -> Vec<Closed> {
+        match self.closed.try_lock() {
+            Ok(mut closed) => std::mem::take(&mut *closed),
+            Err(_) => Vec::new(),
+        }
     }
 
     /// Replaces the rules for a new set of addresses and services. The lease and the slice states

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
+use onemac_decisions::agent::Cut;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{
     ComparedPort, DesiredState, Forwarding, Lease, MAX_REMOTE_CONNECTIONS, MacAddr, ReadBack,
@@ -162,6 +163,7 @@ impl State {
         priority::limit_cpu_time();
 
         let mut queue = VecDeque::new();
+        let mut cut_after_change = BTreeSet::new();
         while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
             // Read ahead, because a later request may supersede this one.
             queue.extend(inbox.try_iter());
@@ -175,15 +177,15 @@ impl State {
                     services,
                     elsewhere,
                 } => {
-                    let losing =
-                        connection_reset::services_to_reset(&self.wanted.services, &services);
                     let ok = self.change_at_safe_priority(services, elsewhere);
 
                     // Other hosts start accepting only after the change is reported, so reset the
                     // connections first.
-                    let cut = connection_reset::cut_connections(&self.wanted, &losing);
-                    let _ = committed.send(Committed { change, ok, cut });
+                    self.cut(&std::mem::take(&mut cut_after_change));
+                    let _ = committed.send(Committed { change, ok });
                 }
+                Request::Cut(Cut::Now(services)) => self.cut(&services),
+                Request::Cut(Cut::AfterChange(services)) => cut_after_change = services,
                 Request::Rebase {
                     wanted,
                     sources,
@@ -226,6 +228,15 @@ impl State {
                     return;
                 }
             }
+        }
+    }
+
+    fn cut(&self, services: &BTreeSet<String>) {
+        let closed = connection_reset::cut_connections(&self.wanted, services);
+        if !closed.connections.is_empty()
+            && let Ok(mut untaken) = self.shared.closed.lock()
+        {
+            untaken.push(closed);
         }
     }
 
