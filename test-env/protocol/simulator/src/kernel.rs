@@ -8,6 +8,7 @@ use onemac_core::node::{Change, Sources};
 use onemac_core::slice_states::{self, ServiceSlices, SliceStates};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
+use onemac_decisions::agent::Cut;
 use onemac_decisions::relay::Routes;
 
 use crate::clock::{MS, SimTime};
@@ -26,6 +27,8 @@ pub enum KernelRequest {
     /// Install exactly these slice states, which were decided at the given time, and do not reset
     /// the given connections in inherited slices.
     Apply(Change, RemoteConnections, SimTime),
+    /// Destroy the sockets of the service with `cut_connections`.
+    Cut(Cut),
     /// Set the lease expiry time.
     Renew(Time),
     /// End the lease. It never fails, because the daemon then replaces the rules or takes the VIPs
@@ -56,7 +59,10 @@ impl KernelRequest {
             KernelRequest::Apply(change, ..) => Some(change.lease_until),
             KernelRequest::Renew(until) => Some(Some(*until)),
             KernelRequest::Revoke => Some(None),
-            KernelRequest::Clear | KernelRequest::Configure(_) | KernelRequest::Routes(_) => None,
+            KernelRequest::Clear
+            | KernelRequest::Cut(_)
+            | KernelRequest::Configure(_)
+            | KernelRequest::Routes(_) => None,
         }
     }
 }
@@ -172,6 +178,10 @@ pub struct Kernel {
     pub alive: Mask,
     /// Start time of each slice's newest connection, whether or not it is still open.
     pub newest_connections: Vec<SimTime>,
+    /// When the oldest socket of the service with `cut_connections` was opened, if there is one.
+    pub oldest_socket: Option<SimTime>,
+    /// The agent that has asked for those sockets to be destroyed after its next change.
+    pub cuts_after_change_of: Option<u64>,
 }
 
 impl Kernel {

@@ -104,6 +104,9 @@ pub struct LocalFeatures {
     pub has_checks: bool,
     /// Whether the first service has `track_interfaces`.
     pub tracks_link: bool,
+    /// Whether the first service has `cut_connections`. Only a series of its own sets this, because
+    /// the usual checks expect connections to survive.
+    pub cuts_connections: bool,
     /// Whether some of the operator's drains outlast a reboot.
     pub persists_drains: bool,
     /// The value of `timing.stop_timeout`.

@@ -5,7 +5,7 @@ use onemac_core::node::{Action, Change, Event as Decision, Input, Sources};
 use onemac_core::slice_states::ServiceSlices;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
-use onemac_decisions::agent::{Agent, Output, Requester};
+use onemac_decisions::agent::{Agent, Cut, Output, Requester};
 use onemac_decisions::core_config::connection_tracking;
 use onemac_decisions::refusal::CommandResult;
 use onemac_decisions::relay::RelayAction;
@@ -79,6 +79,7 @@ impl World {
     fn carry_out(&mut self, host: usize, output: Output) {
         match output {
             Output::Action(action) => self.act(host, action),
+            Output::Cut(cut) => self.request_cut(host, cut),
             Output::Relay(action) => self.act_for_relay(host, action),
             Output::RoutesForChange(_) if self.is_mutated(Mutation::LateRoutes) => {}
             Output::RoutesForChange(routes) => {
@@ -179,6 +180,11 @@ impl World {
 
         let elsewhere = self.remote_connections(host, &change.slices);
         self.queue_kernel_request(host, KernelRequest::Apply(change, elsewhere, self.now));
+    }
+
+    pub(super) fn request_cut(&mut self, host: usize, cut: Cut) {
+        self.log(|| format!("{} asks its kernel for the cut {cut:?}", name(host)));
+        self.queue_kernel_request(host, KernelRequest::Cut(cut));
     }
 
     fn request_renewal(&mut self, host: usize, lease_until: Time) {

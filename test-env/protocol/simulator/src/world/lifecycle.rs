@@ -50,6 +50,7 @@ impl World {
         let machine = &mut self.hosts[host];
         machine.kernel.queue.clear();
         machine.kernel.clear();
+        machine.kernel.oldest_socket = None;
         machine.run_files = RunFiles::default();
         machine.roles.clear();
         machine.checkpoint = None;
@@ -62,6 +63,7 @@ impl World {
         self.log(|| format!("{} ends", name(host)));
         self.observer.on_agent_exit(host);
         self.drop_abandoned_connections(host);
+        self.give_up_sockets(host);
         self.give_up_roles(host);
         let Some(agent) = self.remove_agent(host) else {
             return;
@@ -75,6 +77,14 @@ impl World {
                 machine.run_files.shares = agent.shares_while_serving().clone();
             }
             self.queue_kernel_request(host, KernelRequest::Clear);
+        }
+    }
+
+    fn give_up_sockets(&mut self, host: usize) {
+        let machine = &mut self.hosts[host];
+        let now = machine.clock.read(self.now);
+        if let Some(cut) = machine.node.as_mut().and_then(|it| it.give_up_sockets(now)) {
+            self.request_cut(host, cut);
         }
     }
 

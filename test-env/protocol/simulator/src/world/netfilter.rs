@@ -3,6 +3,7 @@
 
 use onemac_core::node::{Change, Input};
 use onemac_core::time::Time;
+use onemac_decisions::agent::Cut;
 
 use super::{Event, World, WorldChange};
 use crate::clock::SimTime;
@@ -70,7 +71,16 @@ impl World {
         self.counts.commits += 1;
         self.drop_connections_if_expired(host);
         self.execute_request(host, agent, request);
+        self.open_socket(host);
         WorldChange::Kernel(host)
+    }
+
+    /// Lets a client connect to the service with `cut_connections` and stay, if the host accepts it.
+    fn open_socket(&mut self, host: usize) {
+        if self.config.local.cuts_connections && self.accepted_slices(host).contains(0) {
+            let kernel = &mut self.hosts[host].kernel;
+            kernel.oldest_socket.get_or_insert(self.now);
+        }
     }
 
     fn execute_request(&mut self, host: usize, agent: u64, request: KernelRequest) {
@@ -84,6 +94,8 @@ impl World {
                 self.deliver_kernel_reply(host, agent, Input::ConfigInstalled);
             }
             KernelRequest::Routes(routes) => kernel.set_routes(routes),
+            KernelRequest::Cut(Cut::Now(_)) => kernel.oldest_socket = None,
+            KernelRequest::Cut(Cut::AfterChange(_)) => kernel.cuts_after_change_of = Some(agent),
             KernelRequest::Clear => kernel.clear(),
             KernelRequest::Revoke => kernel.set_lease(Time::default()),
             KernelRequest::Renew(_) if newer_lease.is_some() => {}
@@ -115,6 +127,7 @@ impl World {
         let machine = &mut self.hosts[host];
         let kernel = &mut machine.kernel;
         let ok = !self.rng.chance(kernel.refuses);
+        let kernel_cuts = kernel.cuts_after_change_of.take() == Some(agent);
 
         // A change that is reported as failed may still have been applied, with only the reply
         // lost.
@@ -124,6 +137,10 @@ impl World {
             kernel.decided_at = decided_at;
             kernel.set_lease(change.lease_until.unwrap_or_default());
             machine.knows_kernel_state |= machine.agent == agent;
+        }
+
+        if kernel_cuts {
+            machine.kernel.oldest_socket = None;
         }
 
         if !ok {
