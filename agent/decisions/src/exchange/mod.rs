@@ -209,6 +209,7 @@ impl Exchange {
     fn limit_to_own_protocol(&self, mut details: Details) -> Details {
         if self.protocol < PROTOCOL_VERSION {
             details.protocol = details.protocol.min(self.protocol);
+            details.unclaimed_since.clear();
         }
         details
     }

@@ -127,6 +127,7 @@ impl Driver {
         if result.is_ok() {
             self.give_up_connections().await;
         }
+        self.cut_before_exit().await;
         self.stop_roles().await;
         self.files.recorder.finish(RECORDER_FLUSH_TIMEOUT);
         result?;
@@ -287,8 +288,7 @@ impl Driver {
                 let now = self.now();
                 self.transports.on_frame(now, &mut self.agent);
             }
-            Notice::Committed(Committed { change, ok, cut }) => {
-                self.waking.record_closed(cut);
+            Notice::Committed(Committed { change, ok }) => {
                 self.housekeeping
                     .counts
                     .commit_finished(clock::now(), change, ok);

@@ -44,6 +44,7 @@ impl Driver {
             self.agent.is_settled() && self.agent.unchecked_services().next().is_none();
         let restart = &mut self.requests.restart;
         if !self.activation.is_installing() && restart.is_due(clock::now(), is_settled) {
+            self.cut_before_restart();
             self.restart().await;
         }
     }
@@ -135,6 +136,7 @@ impl Driver {
             }
             Output::Relay(action) => self.act_for_relay(action),
             Output::RoutesForChange(routes) => self.set_routes(routes),
+            Output::Cut(cut) => self.run_in_order(Ordered::Cut(cut)),
             Output::Report(_, outgoing) => self.send_report(outgoing),
             Output::Unicast(unicast) => self.transports.send_unicast(&unicast),
             Output::TooLarge => {

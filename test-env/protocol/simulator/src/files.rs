@@ -67,6 +67,7 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     file.services = with_ports
         .map(|(it, port)| service(config, it, ports(config, number, port)))
         .collect();
+    file.services[0].cut_connections = config.local.cuts_connections;
     if config.local.tracks_link {
         file.services[0].track_interfaces = vec![TRACKED_INTERFACE.into()];
     }

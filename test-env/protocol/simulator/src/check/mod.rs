@@ -2,6 +2,7 @@
 
 mod blast_radius;
 mod claims;
+pub mod cutting;
 mod fence;
 pub mod handovers;
 pub mod liveness;

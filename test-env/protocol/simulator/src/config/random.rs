@@ -224,6 +224,7 @@ impl Config {
 
         self.local = LocalFeatures {
             has_checks: true,
+            cuts_connections: false,
             tracks_link: rng.chance(TRACKED_LINK_PERMILLE) && can_lose_link,
             persists_drains: rng.chance(PERSISTENT_DRAINS_PERMILLE),
             stop_timeout: rng.pick(&stop_timeouts),

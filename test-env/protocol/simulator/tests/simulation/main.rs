@@ -2,6 +2,7 @@
 
 mod boots;
 mod config_splits;
+mod cutting;
 mod delivery_failure;
 mod disturbances;
 mod edits;
