@@ -333,6 +333,7 @@ impl Statement {
             Self::ForwardToIngress => "fwd to iif".into(),
             Self::ForwardTo(index) => format!("fwd to numgen random mod 1 offset {index}"),
             Self::DuplicateToIngress => "dup to iif".into(),
+            Self::DuplicateTo(index) => format!("dup to numgen random mod 1 offset {index}"),
             Self::Limit(rate) => format!("limit rate {rate}/second burst {rate} packets"),
             Self::Counter => "counter".into(),
             Self::Verdict(verdict) => verdict.to_nft(),

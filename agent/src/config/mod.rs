@@ -7,6 +7,7 @@ mod disruptions;
 pub mod instance;
 pub mod keepalived;
 mod mistakes;
+mod nameservers;
 pub mod secret;
 mod secret_mode;
 pub mod setup;

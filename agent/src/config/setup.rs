@@ -21,6 +21,7 @@ use onemac_rules::{
 };
 
 use crate::config::instance::{self, names};
+use crate::config::nameservers::nameservers;
 use crate::config::secret::Secrets;
 use crate::util::addresses;
 use crate::util::error::{Failure, Result};
@@ -224,6 +225,7 @@ pub fn state_without_forwarding(
         slices: config.slices,
         seed: secrets.hash_seed(),
         services: kernel_services(config),
+        nameservers: nameservers(config),
         addresses: service_addresses(config),
         forwards: Vec::new(),
         connections: 0,

@@ -241,6 +241,7 @@ impl Statement {
             Self::ForwardToIngress => code.extend([meta(libc::NFT_META_IIF), forward()]),
             Self::ForwardTo(index) => code.extend([constant(*index), forward()]),
             Self::DuplicateToIngress => code.extend([meta(libc::NFT_META_IIF), duplicate()]),
+            Self::DuplicateTo(index) => code.extend([constant(*index), duplicate()]),
 
             Self::Limit(rate) => code.push(limit(*rate)),
             Self::Counter => code.push(without_attributes(c"counter")),

@@ -40,6 +40,7 @@ impl Plan<'_> {
         if !self.vips6.is_empty() {
             rules.push(self.neighbour_discovery_guard());
         }
+        rules.extend(self.notify_egress_rules());
         rules.extend(self.relay_guest_packets());
         rules.push(self.mask_rule(
             "Rewrite the source: a frame from the cluster MAC would teach the switch a port for \

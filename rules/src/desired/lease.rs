@@ -200,9 +200,8 @@ impl Plan<'_> {
             ),
         };
 
-        let now = Expr::TimeBits(Quantum::for_lease(self.wanted.longest_lease).mask());
         vec![
-            rule(why, comment, join([is_in(now, LEASE)], then)),
+            rule(why, comment, join([self.has_lease()], then)),
             rule(
                 "An agent that has crashed, hangs or has stopped does not renew the lease, so the \
                  host stops serving.",
@@ -210,6 +209,12 @@ impl Plan<'_> {
                 vec![drop()],
             ),
         ]
+    }
+
+    /// Matches while the lease is valid.
+    pub(super) fn has_lease(&self) -> Statement {
+        let now = Expr::TimeBits(Quantum::for_lease(self.wanted.longest_lease).mask());
+        is_in(now, LEASE)
     }
 
     /// Returns the rule for the agent's renewal frames, which carry a token and a time and never

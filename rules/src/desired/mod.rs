@@ -15,6 +15,7 @@
 
 mod comparison;
 mod director;
+mod dns_notify;
 mod egress;
 pub(crate) mod lease;
 pub(crate) mod local;
@@ -52,6 +53,7 @@ use self::director::gateway;
 pub use self::director::gateway::{Gateway, gateway_mac};
 pub use self::director::peer_directors::director_source_mac;
 pub use self::director::persistent::Persistence;
+pub use self::dns_notify::NOTIFY_RATE;
 pub use self::lease::{Lease, Token};
 pub use self::local::clients::{CHECKS_GROUP, LOCAL_PRIORITY};
 pub use self::local::guests::placeholder_network;
@@ -159,6 +161,8 @@ pub struct DesiredState {
     pub seed: u32,
     /// The services and the states of their slices.
     pub services: Vec<Service>,
+    /// The VIPs and UDP ports whose DNS NOTIFY messages every host accepts, in any slice.
+    pub nameservers: BTreeSet<SocketAddr>,
     /// The services' addresses on other interfaces.
     pub addresses: Vec<ServiceAddress>,
     /// Services that are forwarded to real servers. All others are served locally.
@@ -373,6 +377,7 @@ impl<'a> Plan<'a> {
             chains.extend(self.vip6());
         }
 
+        chains.extend(self.notify_chains());
         chains.extend(self.routed());
         chains.extend(self.address_chains());
         chains.extend(self.port_chains());
@@ -508,6 +513,7 @@ pub(crate) mod tests {
             slices: 16,
             seed: 7,
             services: vec![Service::catch_all("default", true).owning([1, 2])],
+            nameservers: BTreeSet::new(),
             addresses: Vec::new(),
             forwards: Vec::new(),
             connections: 0,

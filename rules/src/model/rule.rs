@@ -116,6 +116,9 @@ pub enum Statement {
     /// `dup to iif`: sends a copy of the frame as is through the interface that it arrived on.
     /// Evaluation continues.
     DuplicateToIngress,
+    /// `dup to index`: the same for the interface with this index, which is written as for
+    /// [`Self::ForwardTo`].
+    DuplicateTo(u32),
     /// `limit rate number/second burst number packets`: matches up to this many packets per second.
     Limit(u32),
     /// Counts packets and bytes.

@@ -139,6 +139,7 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 table: onemac_rules::TABLE,
                 internal_interfaces,
                 just_moved: seed % 3 == 0,
+                nameservers: Default::default(),
                 compared: Vec::new(),
                 watched: BTreeSet::new(),
                 has_local_dnat: seed % 5 < 2,

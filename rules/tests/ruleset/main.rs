@@ -11,6 +11,7 @@ mod common;
 mod comparison;
 mod connection_timeouts;
 mod connections;
+mod dns_notify;
 mod duplicates;
 mod firewall;
 mod handover;

@@ -2,8 +2,8 @@
 // drop: plain packets for a VIP whose slice belongs to another host. The rules decide the rest.
 //
 // Whatever is not parsed here passes: VLAN tags, IPv4 options, IPv6 extension headers, ICMP and
-// ARP. The checks are in the order given in docs/internals/ruleset.md, and `tests/same_as_rules.rs`
-// compares the program with the rules.
+// ARP. So does a DNS NOTIFY. The checks are in the order given in docs/internals/ruleset.md, and
+// `tests/same_as_rules.rs` compares the program with the rules.
 //
 // The few types and helpers are declared here, so that no kernel or library headers are needed.
 
@@ -29,6 +29,9 @@ static u64 (*const coarse_ns)(void) = (void *)160;
 // linux/if_ether.h, linux/in.h
 enum { ETH_HEADER = 14, ETH_P_IP = 0x0800, ETH_P_IPV6 = 0x86dd };
 enum { IPPROTO_ICMP = 1, IPPROTO_TCP = 6, IPPROTO_UDP = 17 };
+enum { UDP_HEADER = 8 };
+// The QR bit and the opcode of a DNS header, and their values in a NOTIFY (RFC 1996).
+enum { DNS_KIND_MASK = 0xf8, DNS_KIND_NOTIFY = 4 << 3 };
 
 // These numbers and layouts must match those in `src/table.rs`.
 enum { MAX_SLICES = 4096, MAX_SERVICES = 66 };
@@ -214,6 +217,15 @@ INLINE int is_whole(const u8 *ip, const u8 *end, u32 header, u32 length) {
     return length >= header + 4 && (u64)(end - ip) >= length;
 }
 
+// Whether a datagram may be a DNS NOTIFY request with one question, which the rules can accept in any
+// slice. Hardly any other datagram has these bytes, so the port is left to the rules.
+INLINE int may_be_notify(const u8 *udp, const u8 *end) {
+    const u8 *dns = udp + UDP_HEADER;
+    if (dns + 6 > end)
+        return 0;
+    return (dns[2] & DNS_KIND_MASK) == DNS_KIND_NOTIFY && dns[4] == 0 && dns[5] == 1;
+}
+
 INLINE int reject(struct xdp_md *ctx) {
     u8 *data = (u8 *)(long)ctx->data, *end = (u8 *)(long)ctx->data_end;
     // The shortest packet that can be dropped is an IPv4 header with two ports.
@@ -238,6 +250,8 @@ INLINE int reject(struct xdp_md *ctx) {
             return XDP_PASS;
         if (config->many4 ? !is_vip(word + 4, 1) : word[4] != config->vip4)
             return XDP_PASS;
+        if (ip[9] == IPPROTO_UDP && may_be_notify(ip + 20, end))
+            return XDP_PASS;
 
         // Neither more fragments, nor an offset.
         int unfragmented = !(*(u16 *)(ip + 6) & __builtin_bswap16(0x3fff));
@@ -257,6 +271,8 @@ INLINE int reject(struct xdp_md *ctx) {
         if (config->many6 ? !is_vip(word + 6, 4)
                           : word[6] != config->vip6[0] || word[7] != config->vip6[1] ||
                             word[8] != config->vip6[2] || word[9] != config->vip6[3])
+            return XDP_PASS;
+        if (protocol == IPPROTO_UDP && may_be_notify(ip + 40, end))
             return XDP_PASS;
         return service_verdict(config, word + 2, 4, protocol, 1, word[10]);
     }

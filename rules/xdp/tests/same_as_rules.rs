@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use common::{frame::*, link::*, *};
+use common::{frame::*, link::*, nameservers::*, *};
 use nix::libc;
 use onemac_rules::{
     Affinity, DesiredState, PortRange, Protocol, Service, SliceState, netlink::Netfilter, ruleset,
@@ -115,6 +115,31 @@ fn passes_old_and_new_slices_during_rule_change() {
         assert_eq!(dropped(), [true, false], "the change was refused");
         reject.renew(Duration::ZERO).unwrap();
         assert_eq!(dropped(), [false, false], "its time is over");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn passes_a_dns_notify_in_a_foreign_slice() {
+    in_namespace(|| {
+        let (mut reject, program) = XdpFilter::load().unwrap();
+        let wanted = with_nameservers(with_services(&dual_stack(), [catch_all()]));
+        reject.commit(&wanted).unwrap();
+        reject.renew(Duration::from_secs(600)).unwrap();
+
+        let dropped = |protocol: u8, message: &[u8]| {
+            let datagram = udp(4000, 53, message);
+            let ipv4 = ip4(outcome::CLIENT4, VIP4, protocol, 0, &datagram);
+            let ipv6 = ip6(outcome::CLIENT6, VIP6, protocol, &datagram);
+            [
+                drops(&program, &for_cluster(ETH_IP, &ipv4)),
+                drops(&program, &for_cluster(ETH_IP6, &ipv6)),
+            ]
+        };
+        assert_eq!(dropped(UDP, &NOTIFY), [false, false]);
+        assert_eq!(dropped(UDP, &QUERY), [true, true]);
+        assert_eq!(dropped(UDP, &NOTIFY[..4]), [true, true]);
+        assert_eq!(dropped(TCP, &NOTIFY), [true, true]);
     });
 }
 

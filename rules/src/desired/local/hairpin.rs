@@ -55,6 +55,11 @@ pub(crate) fn port_set(name: &str, comment: &str, why: &str) -> Set {
     }
 }
 
+/// Records a local client's source port, so that other hosts' replies to it are put on `lo`.
+pub(crate) fn expect_reply() -> Statement {
+    Statement::Update(CLIENT_PORTS.into(), Expr::ProtocolSourcePort)
+}
+
 impl Plan<'_> {
     pub(crate) fn hairpin_set(&self) -> Set {
         let why = "Ports on which local clients expect replies from other hosts.";
@@ -90,6 +95,7 @@ impl Plan<'_> {
                 vec![is_remote(), version.match_vip(), goto(TO_CLUSTER)],
             )
         });
+        let loopback = self.notify_loopback_rule().into_iter().chain(divert);
         let to_loopback = vec![
             Statement::SetRaw(DESTINATION_MAC, vec![0; 6]),
             Statement::Counter,
@@ -102,7 +108,7 @@ impl Plan<'_> {
                 HookPoint::Egress(LOOPBACK.into()).with_priority(EGRESS_PRIORITY),
                 "diverts packets of local clients that another host serves",
                 "Every packet that this host sends to itself.",
-                divert.collect(),
+                loopback.collect(),
             ),
             chain(
                 TO_CLUSTER,
@@ -128,11 +134,10 @@ impl Plan<'_> {
     fn requests(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for protocol in [TCP, UDP] {
-            let update = Statement::Update(CLIENT_PORTS.into(), Expr::ProtocolSourcePort);
             rules.push(rule(
                 "Expect a reply.",
                 "",
-                vec![is(Expr::L4Proto, protocol), update],
+                vec![is(Expr::L4Proto, protocol), expect_reply()],
             ));
         }
 

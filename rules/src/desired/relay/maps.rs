@@ -5,7 +5,7 @@ use crate::model::*;
 
 /// Name prefixes of the maps from a slice to other hosts that may have connections in it.
 pub(crate) const HOLDERS: [&str; 4] = ["holder1", "holder2", "holder3", "holder4"];
-const BROADCAST: MacAddr = MacAddr([0xff; 6]);
+pub(crate) const BROADCAST: MacAddr = MacAddr([0xff; 6]);
 
 /// The other hosts that need the packets of one slice.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

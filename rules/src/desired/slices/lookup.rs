@@ -26,6 +26,7 @@ impl Plan<'_> {
             rules.extend(self.own_traffic_shortcuts());
         }
 
+        rules.extend(self.notify_ingress_rule());
         rules.extend(self.addresses_first());
         rules.extend(self.ports_first());
 

@@ -33,6 +33,7 @@ impl Plan<'_> {
         }
 
         sets.extend(self.service_vip_sets());
+        sets.extend(self.nameserver_sets());
         sets.extend(self.port_maps());
         for service in self.all() {
             sets.extend(self.service_maps(service));

@@ -8,6 +8,7 @@ pub mod comparison;
 pub mod frame;
 pub mod lab;
 pub mod link;
+pub mod nameservers;
 pub mod outcome;
 pub mod ranges;
 
@@ -136,6 +137,7 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
         test_clients: BTreeSet::new(),
         remote_connections: BTreeSet::new(),
         just_moved: false,
+        nameservers: Default::default(),
         compared: Vec::new(),
         watched: Default::default(),
         has_local_dnat: false,
@@ -411,6 +413,7 @@ fn fixed_lease() -> Lease {
 pub fn example_states() -> Vec<(&'static str, DesiredState)> {
     let mut states = states_with_single_ports();
     states.extend(ranges::examples(&states));
+    states.extend(nameservers::examples());
     states.extend(comparison::examples());
     states
 }

@@ -172,6 +172,7 @@ fn wanted() -> DesiredState {
         test_clients: Default::default(),
         remote_connections: BTreeSet::new(),
         just_moved: false,
+        nameservers: Default::default(),
         compared: Vec::new(),
         watched: Default::default(),
         has_local_dnat: false,

@@ -254,6 +254,7 @@ pub fn desired_state(services: Vec<Service>) -> DesiredState {
         test_clients: Default::default(),
         remote_connections: Default::default(),
         just_moved: false,
+        nameservers: Default::default(),
         compared: Vec::new(),
         watched: Default::default(),
         has_local_dnat: false,

@@ -1,0 +1,120 @@
+//! Finds the VIPs and UDP ports on which the hosts run a nameserver. Every host gets the DNS NOTIFY
+//! messages for them.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use onemac_config::{Check, CheckKind, ClusterConfig, Mode, Protocol, Service};
+use onemac_decisions::core_config::service_at;
+
+const DNS_PORT: u16 = 53;
+
+/// Returns the addresses of the services that have a DNS check and no real servers.
+pub fn nameservers(config: &ClusterConfig) -> BTreeSet<SocketAddr> {
+    let mut addresses = BTreeSet::new();
+    for service in config.services.iter().filter(|it| is_nameserver(it)) {
+        for &vip in config.vips_of(service) {
+            let ports = dns_ports(config, service, vip);
+            addresses.extend(ports.into_iter().map(|port| SocketAddr::new(vip, port)));
+        }
+    }
+    addresses
+}
+
+fn is_nameserver(service: &Service) -> bool {
+    let is_served_here = service.backends.is_none() && service.mode != Mode::Off;
+    is_served_here && dns_checks(service).next().is_some()
+}
+
+fn dns_checks(service: &Service) -> impl Iterator<Item = &Check> {
+    let checks = service.check.iter();
+    checks.filter(|check| matches!(check.kind, CheckKind::Dns { .. }))
+}
+
+/// Returns the service's ports that carry DNS. Its others may carry any protocol, such as QUIC.
+fn dns_ports(config: &ClusterConfig, service: &Service, vip: IpAddr) -> Vec<u16> {
+    let is_own = |port: &u16| service_at(config, vip, Protocol::Udp, *port) == service.name;
+
+    let checked = dns_checks(service).filter_map(|check| service.check_port(check));
+    let mut ports: Vec<u16> = checked.chain([DNS_PORT]).filter(is_own).collect();
+
+    // The checks query another server, such as the one behind a proxy.
+    if ports.is_empty() {
+        ports.extend(service.probe_port(None).filter(is_own));
+    }
+    ports
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the nameservers' addresses. `DNS` in `services` stands for the keys of a DNS check.
+    fn addresses(services: &str) -> Vec<String> {
+        let services = services.replace("DNS", "type: dns, query: example.org");
+        let text = format!(
+            "{{ cluster: c, secret_file: s, vips: [192.0.2.1, '2001:db8::1'], services: [{services}],
+                hosts: [{{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}] }}"
+        );
+        let config = onemac_config::parse("", &text).unwrap();
+        nameservers(&config)
+            .iter()
+            .map(|it| it.to_string())
+            .collect()
+    }
+
+    #[test]
+    fn a_dns_check_selects_the_vips_of_its_service() {
+        let dns = "name: dns, ports: [53], protocols: [udp, tcp], check: { DNS }";
+        let both = ["192.0.2.1:53", "[2001:db8::1]:53"];
+
+        assert_eq!(addresses(&format!("{{ {dns} }}")), both);
+        assert_eq!(addresses(&format!("{{ {dns}, mode: single }}")), both);
+        assert_eq!(
+            addresses(&format!("{{ {dns}, vips: [192.0.2.1] }}")),
+            ["192.0.2.1:53"]
+        );
+    }
+
+    #[test]
+    fn only_the_ports_that_carry_dns_are_selected() {
+        for (ports, check, expected) in [
+            ("53, 443", "DNS", vec![53]),
+            ("5300, 443", "DNS", vec![5300]),
+            ("443, 53", "DNS, port: 5353", vec![53]),
+            ("53, 5353", "DNS, port: 5353", vec![53, 5353]),
+            ("5300", "DNS, port: 5353", vec![5300]),
+        ] {
+            let found = addresses(&format!(
+                "{{ name: dns, vips: [192.0.2.1], ports: [{ports}], protocols: [udp], \
+                 check: {{ {check} }} }}"
+            ));
+
+            let expected = expected.iter().map(|port| format!("192.0.2.1:{port}"));
+            assert_eq!(found, Vec::from_iter(expected), "{ports} with {check}");
+        }
+    }
+
+    #[test]
+    fn default_does_not_select_the_port_of_another_service() {
+        let found = addresses(
+            "{ name: default, check: { DNS, port: 53 } }, \
+             { name: other, vips: [192.0.2.1], ports: [53], protocols: [udp] }",
+        );
+        assert_eq!(found, ["[2001:db8::1]:53"]);
+    }
+
+    #[test]
+    fn other_services_are_left_out() {
+        for keys in [
+            "protocols: [udp, tcp], check: { type: tcp }",
+            "protocols: [tcp], check: { DNS }",
+            "protocols: [udp], check: { DNS }, mode: off",
+            "protocols: [udp], check: { DNS }, vips: [192.0.2.1], \
+             backends: { method: direct, servers: [{ address: 192.0.2.21 }] }",
+        ] {
+            let found = addresses(&format!("{{ name: dns, ports: [53], {keys} }}"));
+            assert!(found.is_empty(), "{keys}: {found:?}");
+        }
+    }
+}
