@@ -3,6 +3,7 @@
 
 mod addresses;
 mod bridge;
+mod bridge_notify;
 mod bridge_relay;
 mod broadcasts;
 mod busy_firewall;

@@ -1,6 +1,7 @@
 //! Tests which host accepts each kind of packet, and that connections survive planned moves.
 
 mod connections;
+pub mod dns_notify;
 mod guests;
 mod local_clients;
 mod packets;

@@ -4,6 +4,7 @@
 
 mod generated_check;
 mod guide;
+mod notified_vip;
 mod page;
 mod primary;
 mod program;
@@ -461,8 +462,8 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// Checks that a NOTIFY to the VIP reaches only one host, and that sending one to each host's
-    /// own address updates them all.
+    /// Checks that a NOTIFY to the VIP reaches only one host, because the service has no DNS check,
+    /// and that sending one to each host's own address updates them all.
     fn notifies(&self, primary: &Primary) -> Result<()> {
         let (lan, from) = (self.lab.neighbour(), IpAddr::from(addr::NEIGHBOUR4));
         let serial = |host: &Host| suite::serial(lan, from, host.v4().into());
