@@ -63,6 +63,7 @@ pub fn run(options: &Options) -> Result<()> {
     let mut targets = one_vip(options)?;
     targets.push(two_vips(options)?);
     targets.push(director(options)?);
+    targets.push(dns_notify(options)?);
 
     for target in targets {
         say!("{target}");
@@ -114,6 +115,44 @@ fn director(options: &Options) -> Result<Target> {
 
     let bench = Bench::start(&plan, reference::director_rules, options)?;
     bench.measure("director, direct", Traffic::Forwarded, 1.33)
+}
+
+/// Compares two pairs, of which one has the rules for DNS NOTIFY messages.
+fn dns_notify(options: &Options) -> Result<Target> {
+    // Checks of another port stay out of the echo socket. They fail on both hosts, which keep serving.
+    let start = |check: &str| {
+        let plan = plan(&[addr::VIP4], &format!("check: {{ {check}, port: 53 }}"));
+        Bench::start(&plan, reference::serving_rules, options)
+    };
+    let pairs = [start("type: dns, query: example.org")?, start("type: tcp")?];
+
+    let mut exchanges = Vec::new();
+    for pair in &pairs {
+        let [host, ..] = pair.machines();
+        let traffic = Traffic::Echoed(addr::VIP4.into());
+        exchanges.push(Exchange::new(pair.lab.switch().netns(), &host, traffic)?);
+    }
+    run_rounds(&mut exchanges, options.rounds.into())?;
+
+    Ok(Target::new(
+        "a query, relative to a service without a DNS check".to_owned(),
+        median_ratio(&exchanges[0].ns, &exchanges[1].ns),
+        1.03,
+    ))
+}
+
+/// Lets the exchanges take turns on one CPU.
+fn run_rounds(exchanges: &mut [Exchange], rounds: usize) -> Result<()> {
+    let cpus = sched_getaffinity(THIS_THREAD)?;
+    pin_to_one_cpu()?;
+    for round in 0..rounds {
+        for turn in 0..exchanges.len() {
+            exchanges[(round + turn) % exchanges.len()].run_round()?;
+        }
+    }
+
+    // The next pair's agents would inherit the pinning.
+    Ok(sched_setaffinity(THIS_THREAD, &cpus)?)
 }
 
 /// Returns a pair whose first host owns all slices. `more` has further keys of the service.
@@ -222,15 +261,7 @@ impl Bench {
             exchanges.push(Exchange::new(switch, machine, traffic)?);
         }
 
-        let cpus = sched_getaffinity(THIS_THREAD)?;
-        pin_to_one_cpu()?;
-        for round in 0..self.rounds {
-            for turn in 0..machines.len() {
-                exchanges[(round + turn) % machines.len()].run_round()?;
-            }
-        }
-        // The next pair's agents would inherit the pinning.
-        sched_setaffinity(THIS_THREAD, &cpus)?;
+        run_rounds(&mut exchanges, self.rounds)?;
 
         for (Machine { port, .. }, Exchange { completed, .. }) in machines.iter().zip(&exchanges) {
             let seen = read_counter(switch, port)?;
