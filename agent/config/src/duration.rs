@@ -49,8 +49,7 @@ pub fn parse_argument(text: &str) -> Result<Duration, &'static str> {
 /// The library reads many more spellings. They are refused, because the JSON Schema and the previous
 /// release refuse them, and that release must read the same file as a peer or after a rollback.
 pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
-    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-    let number = &text[..text.len() - unit.len()];
+    let (number, unit) = split_unit(text);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
 
     let is_word = unit.trim().chars().all(char::is_alphabetic);
@@ -71,6 +70,12 @@ pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
         return Err(ParseDurationError::TooFine);
     }
     read_whole_milliseconds(text).ok_or(ParseDurationError::TooFine)
+}
+
+/// Splits a text into its leading digits and points, and the rest.
+fn split_unit(text: &str) -> (&str, &str) {
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+    text.split_at(text.len() - unit.len())
 }
 
 fn is_digits(text: &str) -> bool {
