@@ -139,7 +139,7 @@ impl Driver {
     }
 
     /// Returns an error if a new agent would be unable to resume this incarnation.
-    fn can_restart(&self) -> Result<()> {
+    pub(super) fn can_restart(&self) -> Result<()> {
         if self.requests.restart.is_systemd_waiting() {
             self.ensure_no_fresh_start_is_wanted()?;
         }
