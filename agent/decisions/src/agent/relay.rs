@@ -4,8 +4,7 @@ use onemac_config::Link;
 use onemac_core::time::Time;
 
 use super::{Agent, Output};
-use crate::arp_budget::BACKGROUND;
-use crate::relay::{LocalState, Relay, Routes};
+use crate::relay::{LocalState, Refresh, Relay, Routes};
 use crate::sensors::Sensors;
 
 impl Agent {
@@ -21,7 +20,7 @@ impl Agent {
         }
 
         let responder = sensors.responder();
-        let spend_arp_budget = || sensors.arp_budget().spend(now, BACKGROUND);
+        let spend_arp_budget = |limit| sensors.arp_budget().spend(now, limit);
         let (relay, local) = self.relay_parts();
         let actions = relay.poll(now, local, responder, spend_arp_budget);
         self.outputs.extend(actions.into_iter().map(Output::Relay));
@@ -43,6 +42,16 @@ impl Agent {
     /// if the count could not be read.
     pub fn record_packets_to_relay(&mut self, now: Time, packets: Option<u64>) {
         self.relay.record_packets(now, packets);
+    }
+
+    /// Returns whether the services' `addresses` must be announced periodically. They have this
+    /// host's own MAC address in every link mode.
+    pub fn address_refresh(&self) -> Refresh {
+        let mut services = self.configs.active().services.iter();
+        if services.all(|service| service.addresses.is_empty()) {
+            return Refresh::Unneeded;
+        }
+        Refresh::of(&self.node, &self.configs)
     }
 
     /// Returns whether the cluster uses `link: relay`.

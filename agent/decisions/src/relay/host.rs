@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
-use super::LocalState;
 use super::impact::{BrokenPaths, Outage};
 use super::role::{OwnVips, RelayRole, Routes};
+use super::{Announcement, LocalState};
 
 /// How long an outage must last before it is reported. A service and the receiver of its VIP do not
 /// move at quite the same time.
@@ -51,6 +51,8 @@ pub struct Relay {
     announced: BTreeSet<IpAddr>,
     /// The VIPs whose next announcement is due.
     to_announce: Vec<IpAddr>,
+    /// Why they are due.
+    announcement: Announcement,
     /// Whether the driver still owes the result of [`RelayAction::CountPackets`].
     is_counting: bool,
     next_count: Time,
@@ -100,7 +102,7 @@ impl Relay {
         now: Time,
         local: LocalState,
         responder: ResponderState,
-        spend_arp_budget: impl FnMut() -> bool,
+        spend_arp_budget: impl FnMut(usize) -> bool,
     ) -> Vec<RelayAction> {
         let mut actions = Vec::new();
 
@@ -137,12 +139,13 @@ impl Relay {
         now: Time,
         local: LocalState,
         own: &[IpAddr],
-        mut spend_arp_budget: impl FnMut() -> bool,
+        mut spend_arp_budget: impl FnMut(usize) -> bool,
     ) -> Vec<IpAddr> {
         self.announced.retain(|vip| own.contains(vip));
         self.to_announce.retain(|vip| own.contains(vip));
 
-        if self.role.poll_announcement(now, local) {
+        if let Some(announcement) = self.role.poll_announcement(now, local) {
+            self.announcement = announcement;
             for vip in own {
                 if !self.to_announce.contains(vip) {
                     self.to_announce.push(*vip);
@@ -152,8 +155,10 @@ impl Relay {
 
         // Failover waits for the first announcement of a VIP, so only the repeats count towards the
         // ARP budget.
-        let may_send =
-            |vip: &mut IpAddr| self.announced.insert(*vip) || vip.is_ipv6() || spend_arp_budget();
+        let limit = self.announcement.arp_limit();
+        let may_send = |vip: &mut IpAddr| {
+            self.announced.insert(*vip) || vip.is_ipv6() || spend_arp_budget(limit)
+        };
         self.to_announce.extract_if(.., may_send).collect()
     }
 

@@ -5,6 +5,7 @@
 //! ARP for a moment, and the slice states of the host that a packet is sent to still decide whether
 //! it is accepted.
 
+mod announcer;
 mod host;
 mod impact;
 mod leftover;
@@ -15,25 +16,20 @@ mod services;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use onemac_config::ClusterConfig;
 use onemac_core::node::Node;
 use onemac_core::ownership::Table;
 use onemac_core::report::{Claims, HostState, Report};
 use onemac_core::slices::SliceSet;
-use onemac_core::time::Time;
 
+pub use self::announcer::{Announcement, Announcer, Refresh};
 pub use self::host::{Relay, RelayAction, ResponderState};
 pub use self::impact::Outage;
 pub(crate) use self::local_state::LocalState;
 pub use self::role::{OwnVips, Routes};
 use self::services::DecidingServices;
 use crate::roles::holds;
-
-/// When announcements are sent, counted from a change. They are repeated because one can be lost,
-/// and because some routers ignore a second change within a second.
-const ANNOUNCE_AFTER_MS: [u64; 6] = [0, 100, 1100, 2200, 4000, 8000];
 
 /// What the decisions need to know about a live host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -252,42 +248,6 @@ impl Members {
 
 fn slices_in(claims: &Claims, service: &str) -> SliceSet {
     claims.get(service).cloned().unwrap_or_else(SliceSet::new)
-}
-
-/// The schedule for gratuitous ARP and unsolicited neighbour advertisements.
-///
-/// It restarts on every change among the members, and not only when the receiver changes. Another
-/// host may have considered itself the receiver for a moment, and neighbours follow whichever
-/// announcement came last.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Announcer {
-    changed: Option<Time>,
-    sent: usize,
-}
-
-impl Announcer {
-    /// Starts the schedule from the beginning.
-    pub fn restart(&mut self, now: Time) {
-        *self = Announcer {
-            changed: Some(now),
-            sent: 0,
-        };
-    }
-
-    /// Returns whether further announcements will become due.
-    pub fn is_running(&self) -> bool {
-        self.changed.is_some() && self.sent < ANNOUNCE_AFTER_MS.len()
-    }
-
-    /// Returns whether an announcement is due, and if so, counts it as sent.
-    pub fn poll(&mut self, now: Time) -> bool {
-        let next = self.changed.zip(ANNOUNCE_AFTER_MS.get(self.sent));
-        let is_due = next.is_some_and(|(changed, ms)| now >= changed + Duration::from_millis(*ms));
-        if is_due {
-            self.sent += 1;
-        }
-        is_due
-    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 
 use super::leftover::LeftoverTraffic;
-use super::{Announcer, LocalState, Members, Route};
+use super::{Announcement, Announcer, LocalState, Members, Refresh, Route};
 use crate::core_config;
 use crate::defect::Defect;
 
@@ -73,6 +73,7 @@ pub(super) struct RelayRole {
     /// The active configuration, and when it became active.
     config: Option<(ConfigId, Time)>,
     announcer: Announcer,
+    refresh: Refresh,
     /// The traffic that reaches this host while it should get none.
     leftover: Option<LeftoverTraffic>,
     /// When a host that has left stops relaying at the latest.
@@ -130,6 +131,7 @@ impl RelayRole {
             self.receivers = self.members.receivers(local.config());
             self.has_current_routes = false;
             self.announcer.restart(now);
+            self.refresh = Refresh::of(local.node, local.configs);
         }
 
         // The ownership tables change when the hosts agree.
@@ -203,13 +205,15 @@ impl RelayRole {
         }
     }
 
-    /// Returns whether this host's VIPs must be announced now, and if so, counts the announcement
-    /// as sent.
-    pub fn poll_announcement(&mut self, now: Time, local: LocalState) -> bool {
+    /// Returns the announcement of this host's VIPs that is due, if any, and counts it as sent.
+    pub fn poll_announcement(&mut self, now: Time, local: LocalState) -> Option<Announcement> {
         // Do not attract traffic before the kernel knows where to send it. Without a lease, nothing
         // would be sent.
         let has_lease = local.lease_until.is_some_and(|until| now < until);
-        self.has_current_routes && has_lease && self.announcer.poll(now)
+        if !self.has_current_routes || !has_lease {
+            return None;
+        }
+        self.announcer.poll(now, self.refresh)
     }
 
     /// Returns how often [`Self::record_packets`] must be called, if at all.

@@ -152,15 +152,3 @@ fn route_follows_a_handover() {
         "the local host is not its own next hop"
     );
 }
-
-#[test]
-fn announcements_repeat_and_end() {
-    let mut announcer = Announcer::default();
-    assert!(!announcer.poll(Time::from_millis(0)));
-    announcer.restart(Time::from_millis(0));
-    let sent: Vec<u64> = (0..20_000)
-        .step_by(100)
-        .filter(|ms| announcer.poll(Time::from_millis(*ms)))
-        .collect();
-    assert_eq!(sent, ANNOUNCE_AFTER_MS);
-}

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use netlink_packet_route::link::InfoKind;
 use onemac_core::time::Time;
 use onemac_decisions::arp_budget::{ArpBudget, BACKGROUND, ROUTER_PROBES, SERIES};
-use onemac_decisions::relay::Announcer;
+use onemac_decisions::relay::{Announcer, Refresh};
 use onemac_rules::MacAddr;
 
 use crate::kernel::frames::arp_budget;
@@ -113,9 +113,9 @@ impl Announcements {
                 .any(|(_, schedule)| schedule.is_running())
     }
 
-    pub(super) fn send_due(&mut self, now: Time) {
+    pub(super) fn send_due(&mut self, now: Time, refresh: Refresh) {
         let mut sockets = BTreeMap::new();
-        for (address, sender) in self.take_due(now) {
+        for (address, sender) in self.take_due(now, refresh) {
             // The rules drop the frame if the lease has expired, and the interface may just have
             // gone down.
             if let Err(error) = sender.announce(address, &mut sockets) {
@@ -124,9 +124,9 @@ impl Announcements {
         }
     }
 
-    fn take_due(&mut self, now: Time) -> Vec<(IpAddr, Sender)> {
+    fn take_due(&mut self, now: Time, refresh: Refresh) -> Vec<(IpAddr, Sender)> {
         for (address, (_, schedule)) in &mut self.schedules {
-            if schedule.poll(now) && !self.queue.contains(address) {
+            if schedule.poll(now, refresh).is_some() && !self.queue.contains(address) {
                 self.queue.push_back(*address);
             }
         }
@@ -179,8 +179,8 @@ mod tests {
             )
         });
         announcements.set(Time::from_millis(0), held.collect());
-        let [first, early, second] =
-            [0, 500, 1100].map(|ms| announcements.take_due(Time::from_millis(ms)));
+        let [first, early, second] = [0, 500, 1100]
+            .map(|ms| announcements.take_due(Time::from_millis(ms), Refresh::Unneeded));
         assert_eq!((first.len(), early.len()), (9, 0));
         assert_eq!(
             first
@@ -192,7 +192,10 @@ mod tests {
             12
         );
         announcements.set(Time::from_millis(2000), BTreeMap::new());
-        assert_eq!(announcements.take_due(Time::from_millis(3000)), []);
+        assert_eq!(
+            announcements.take_due(Time::from_millis(3000), Refresh::Needed),
+            []
+        );
         assert!(!announcements.are_pending());
     }
 

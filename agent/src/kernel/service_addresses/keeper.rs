@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use nix::errno::Errno;
 use onemac_config::ClusterConfig;
+use onemac_decisions::relay::Refresh;
 use onemac_rules::ServiceAddress;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -43,6 +44,7 @@ pub struct AddressKeeper {
     fenced: watch::Receiver<Fenced>,
     routes: watch::Sender<ConfiguredRoutes>,
     retained: watch::Sender<BTreeSet<String>>,
+    refresh: watch::Sender<Refresh>,
 }
 
 enum Request {
@@ -71,6 +73,7 @@ impl AddressKeeper {
         let routes = watch::Sender::new(ConfiguredRoutes::new(config));
         // The previous agent may have left connections of any service.
         let retained = watch::Sender::new(routes.borrow().by_service.keys().cloned().collect());
+        let refresh = watch::Sender::new(Refresh::Unneeded);
         let task = Task {
             kernel: Arc::clone(kernel),
             fenced: fenced.borrow().clone(),
@@ -84,6 +87,7 @@ impl AddressKeeper {
             probe: JoinSet::new(),
             probe_count: 0,
             announcements: Announcements::default(),
+            refresh: refresh.subscribe(),
         };
 
         kernel.links.runtime.spawn(task.run(inbox, fenced.clone()));
@@ -92,6 +96,7 @@ impl AddressKeeper {
             fenced,
             routes,
             retained,
+            refresh,
         }
     }
 
@@ -132,6 +137,13 @@ impl AddressKeeper {
         }
     }
 
+    /// Sets whether this host's addresses are announced periodically. The next check follows that.
+    pub fn set_refresh(&self, refresh: Refresh) {
+        if *self.refresh.borrow() != refresh {
+            self.refresh.send_replace(refresh);
+        }
+    }
+
     /// Announces this host's addresses again.
     pub fn announce(&self) {
         let _ = self.requests.send(Request::Announce);
@@ -167,6 +179,7 @@ struct Task {
     probe: JoinSet<(IpAddr, Result<Vec<AddressFault>>)>,
     probe_count: usize,
     announcements: Announcements,
+    refresh: watch::Receiver<Refresh>,
 }
 
 impl Task {
@@ -200,7 +213,7 @@ impl Task {
                 Wakeup::SubscriptionEnded => events = None,
                 Wakeup::Probed(address, mut faults) => self.record_probe(address, faults.pop()),
                 Wakeup::AnnouncementsDue => {
-                    self.announcements.send_due(clock::now());
+                    self.send_announcements();
                     continue;
                 }
                 Wakeup::Request(Request::Announce) => self.announcements.restart(clock::now()),
@@ -255,6 +268,11 @@ impl Task {
             () = sleep(ANNOUNCEMENT_POLL), if is_announcing => Wakeup::AnnouncementsDue,
             request = inbox.recv() => request.map_or(Wakeup::Shutdown, Wakeup::Request),
         }
+    }
+
+    fn send_announcements(&mut self) {
+        let refresh = *self.refresh.borrow();
+        self.announcements.send_due(clock::now(), refresh);
     }
 
     /// Adopts the current state of the rules.
@@ -324,7 +342,7 @@ impl Task {
         let faults = faults.into_iter().map(ClientFault::ServiceAddress);
         kernel.warnings.set_all(&SERVICE_ADDRESS_FAILED, faults);
 
-        self.announcements.send_due(clock::now());
+        self.send_announcements();
         self.schedule_probe();
         is_ok
     }

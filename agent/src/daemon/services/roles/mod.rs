@@ -59,8 +59,11 @@ impl RoleReporter {
         self.hooks.pending_timeout()
     }
 
-    /// Reports the hooks that have finished, and restores the routes of theirs that are lost.
+    /// Reports the hooks that have finished, and restores the routes of theirs that are lost. The
+    /// announcements of the services' addresses follow the agent here too.
     pub fn poll_hooks(&mut self, context: &Context, agent: &Agent) {
+        self.addresses.set_refresh(agent.address_refresh());
+
         while let Some(finished) = self.hooks.poll() {
             self.handle_finished_hooks(context, finished);
         }
