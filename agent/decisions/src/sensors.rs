@@ -7,6 +7,7 @@ use onemac_core::time::Time;
 use crate::arp_budget::ArpBudget;
 use crate::delivery::{Evidence, Reception, WantedEvidence};
 use crate::reachability::Routers;
+use crate::reachability::neighbours::Neighbourhood;
 use crate::relay::ResponderState;
 use crate::resolution::{Interface, Reply};
 
@@ -33,6 +34,13 @@ pub trait Sensors {
 
     /// Returns what the routing table says about this host's routers.
     fn routers(&mut self) -> Routers;
+
+    /// Starts or continues to watch for the frames of other machines, and returns what is new.
+    /// `peers` has the MAC addresses of the other hosts. It is only called in relay mode.
+    fn watch_neighbours(&mut self, now: Time, peers: &[[u8; 6]]) -> Neighbourhood;
+
+    /// Ends what [`Self::watch_neighbours`] has started, which costs CPU time for every frame.
+    fn stop_watching_neighbours(&mut self);
 
     /// Returns whether the driver can answer for VIPs. It is only called in relay mode.
     fn responder(&mut self) -> ResponderState;
@@ -66,6 +74,12 @@ impl Sensors for NoSockets {
     fn routers(&mut self) -> Routers {
         Routers::default()
     }
+
+    fn watch_neighbours(&mut self, _: Time, _: &[[u8; 6]]) -> Neighbourhood {
+        Neighbourhood::default()
+    }
+
+    fn stop_watching_neighbours(&mut self) {}
 
     fn responder(&mut self) -> ResponderState {
         ResponderState::Missing

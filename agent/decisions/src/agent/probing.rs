@@ -35,10 +35,47 @@ impl Agent {
             self.follow_routers(now, sensors);
         }
 
+        self.search_neighbours(now, sensors);
         if self.is_probing_due(now) {
             self.read_neighbour_replies(now, sensors);
             self.probe(now);
         }
+    }
+
+    /// Looks for a [neighbour](crate::reachability::neighbours) for as long as this host needs
+    /// evidence that its link works.
+    fn search_neighbours(&mut self, now: Time, sensors: &mut impl Sensors) {
+        let needs_evidence =
+            self.reachability.suspects_own_link() || self.wants_outside_frames(now);
+        if !needs_evidence || !self.trusts_neighbours() {
+            if self.reachability.end_search() {
+                sensors.stop_watching_neighbours();
+            }
+            return;
+        }
+
+        let hosts = self.configs.active().hosts.iter();
+        let peers = Vec::from_iter(hosts.filter_map(|host| self.peer_mac(&host.name)));
+        let mut neighbourhood = sensors.watch_neighbours(now, &peers);
+        neighbourhood
+            .heard
+            .retain(|it| !peers.contains(&it.neighbour.mac));
+        neighbourhood.known.retain(|it| !peers.contains(&it.mac));
+
+        let mut budget = sensors.arp_budget();
+        let requests = self
+            .reachability
+            .search_neighbours(now, neighbourhood, &mut budget);
+        self.early_outputs
+            .extend(requests.into_iter().map(Output::RouterProbe));
+    }
+
+    /// Returns whether any neighbour counts like a client. A standby that is cut off together with
+    /// one then takes over, which must not run hooks that promote a database.
+    fn trusts_neighbours(&self) -> bool {
+        let config = self.configs.active();
+        let has_role_hooks = config.services.iter().any(|it| !it.role_hooks.is_empty());
+        self.is_relay_mode() && config.hosts.len() > 1 && !has_role_hooks
     }
 
     fn follow_routers(&mut self, now: Time, sensors: &mut impl Sensors) {

@@ -7,6 +7,7 @@
 //! has its own `prober`.
 
 pub mod default_router;
+pub mod neighbours;
 mod prober;
 mod target;
 #[cfg(test)]
@@ -19,7 +20,9 @@ use onemac_core::grade::Answered;
 use onemac_core::time::{Time, Timing};
 
 use self::default_router::{DefaultRouterMonitor, DefaultRoutes};
+use self::neighbours::{NeighbourSearch, Neighbourhood};
 use self::prober::Prober;
+use crate::arp_budget::ArpBudget;
 use crate::delivery::version_of;
 
 /// An ARP request or neighbour solicitation to send.
@@ -79,6 +82,10 @@ pub struct Reachability {
     /// Set if a frame from outside the cluster has arrived that the core does not know about:
     /// whether a probed machine sent one.
     contact: Option<bool>,
+    search: Option<NeighbourSearch>,
+    /// Whether the router and the peers have fallen silent together while a neighbour replies. The
+    /// lost probes then say nothing about this host.
+    is_excused_by_neighbour: bool,
 }
 
 impl Reachability {
@@ -92,6 +99,8 @@ impl Reachability {
             default_routers: PerVersion::default(),
             peers: Peers::default(),
             contact: None,
+            search: None,
+            is_excused_by_neighbour: false,
         }
     }
 
@@ -123,9 +132,57 @@ impl Reachability {
                 .get_mut(version_of(&client))
                 .offer_client(client, frame.mac);
         }
+        self.record_contact(frame.mac);
+    }
 
-        let is_v4_target = self.probers.v4.handle_frame_from(frame.mac);
-        let is_v6_target = self.probers.v6.handle_frame_from(frame.mac);
+    /// Starts or continues the search for a [neighbour](neighbours), and returns the requests to
+    /// send.
+    pub(crate) fn search_neighbours(
+        &mut self,
+        now: Time,
+        Neighbourhood { heard, known }: Neighbourhood,
+        budget: &mut ArpBudget,
+    ) -> Vec<Probe> {
+        let mut search = self.search.take().unwrap_or_default();
+
+        // A router is being probed already, and may limit its replies.
+        for neighbour in known {
+            if !self.is_target(neighbour.mac) {
+                search.add(neighbour);
+            }
+        }
+        for heard in heard {
+            self.record_contact(heard.neighbour.mac);
+            if !self.is_target(heard.neighbour.mac) {
+                search.handle_frame(now, heard);
+            }
+        }
+
+        // The core must not have to wait for the next reply when the excuse ends.
+        if search.is_confirmed() {
+            self.contact.get_or_insert(false);
+        }
+        self.search.insert(search).poll(now, budget)
+    }
+
+    /// Returns whether a peer is unresponsive and the latest probe was lost. The probes may be about
+    /// to fail, and this host to yield.
+    pub(crate) fn suspects_own_link(&self) -> bool {
+        self.peers.unresponsive > 0 && self.probers().any(Prober::has_lost_latest_probe)
+    }
+
+    /// Ends the search for a neighbour, and returns whether there was one.
+    pub(crate) fn end_search(&mut self) -> bool {
+        self.search.take().is_some()
+    }
+
+    fn is_target(&self, mac: [u8; 6]) -> bool {
+        self.probers().any(|prober| prober.is_target(mac))
+    }
+
+    fn record_contact(&mut self, mac: [u8; 6]) {
+        let is_v4_target = self.probers.v4.handle_frame_from(mac);
+        let is_v6_target = self.probers.v6.handle_frame_from(mac);
         self.contact = Some(is_v4_target || is_v6_target || self.contact == Some(true));
     }
 
@@ -168,10 +225,24 @@ impl Reachability {
         let has_lost_peer = peers.unresponsive > before.unresponsive;
         let needs_check = has_lost_peer || (peers.miss_frames && !before.miss_frames);
 
+        let had_fault = self.has_fault();
         let mut probes = Vec::new();
         probes.extend(self.probers.v4.poll(now, peers, needs_check));
         probes.extend(self.probers.v6.poll(now, peers, needs_check));
+
+        // A fault that has been reported is not excused later. The core would forget what it has
+        // learned since about a lossy uplink.
+        let is_unreported = self.is_excused_by_neighbour || !had_fault;
+        let is_confirmed = self
+            .search
+            .as_ref()
+            .is_some_and(NeighbourSearch::is_confirmed);
+        self.is_excused_by_neighbour = is_unreported && is_confirmed && peers.unresponsive > 0;
         probes
+    }
+
+    fn has_fault(&self) -> bool {
+        self.probers().any(|prober| prober.result() == Some(false))
     }
 
     /// Returns whether the probes of each IP version are answered.
@@ -179,13 +250,14 @@ impl Reachability {
     /// Both versions use the same link. If one fails and the other loses half of its probes, the
     /// remaining replies do not show that the fault is limited to one version.
     pub(crate) fn results(&self) -> Answered {
-        let has_fault = self.probers().any(|prober| prober.result() == Some(false));
+        let has_fault = self.has_fault();
 
         let mut results = Answered::default();
         for version in IpVersion::BOTH {
             let prober = self.probers.get(version);
             *results.get_mut(version) = match prober.result() {
                 Some(true) if has_fault && prober.is_doubtful() => None,
+                Some(false) if self.is_excused_by_neighbour => None,
                 result => result,
             };
         }

@@ -111,12 +111,16 @@ impl Prober {
     /// Returns whether a frame comes from a target. If so, and the target has been silent, it may
     /// have come back.
     pub fn handle_frame_from(&mut self, mac: [u8; 6]) -> bool {
-        let is_target = self.targets.iter().any(|target| target.mac == Some(mac));
+        let is_target = self.is_target(mac);
         if is_target && self.history.is_silent() && !self.has_retried {
             self.has_retried = true;
             self.hurried = 1;
         }
         is_target
+    }
+
+    pub fn is_target(&self, mac: [u8; 6]) -> bool {
+        self.targets.iter().any(|target| target.mac == Some(mac))
     }
 
     /// Returns whether a reply comes from a target.
@@ -216,6 +220,10 @@ impl Prober {
 
     pub fn is_doubtful(&self) -> bool {
         self.history.is_doubtful()
+    }
+
+    pub fn has_lost_latest_probe(&self) -> bool {
+        self.history.lost_of_last(1) > 0
     }
 
     pub fn is_improving(&self) -> bool {

@@ -1,12 +1,14 @@
 //! Lends the agent the sockets and counters that it reads while it is polled.
 
 use std::ops::DerefMut;
+use std::sync::Arc;
 
 use onemac_core::time::Time;
 use onemac_decisions::agent::Output;
 use onemac_decisions::arp_budget::ArpBudget;
 use onemac_decisions::delivery::{Evidence, Reception, WantedEvidence};
 use onemac_decisions::reachability::Routers;
+use onemac_decisions::reachability::neighbours::Neighbourhood;
 use onemac_decisions::relay::ResponderState;
 use onemac_decisions::resolution::{Interface, Reply};
 use onemac_decisions::sensors::Sensors;
@@ -14,7 +16,7 @@ use onemac_decisions::sensors::Sensors;
 use super::Driver;
 use crate::daemon::context::Context;
 use crate::daemon::network::probes::Probes;
-use crate::daemon::network::relay::RelayIo;
+use crate::daemon::network::relay::{RelayIo, Surroundings};
 use crate::kernel::frames::arp_budget::BUDGET;
 use crate::kernel::{Kernel, PathState};
 use crate::util::clock;
@@ -38,7 +40,7 @@ struct HostSensors<'a> {
     relay: &'a mut RelayIo,
     context: &'a Context,
     path: &'a PathState,
-    kernel: &'a Kernel,
+    kernel: &'a Arc<Kernel>,
 }
 
 impl Sensors for HostSensors<'_> {
@@ -67,6 +69,21 @@ impl Sensors for HostSensors<'_> {
     fn routers(&mut self) -> Routers {
         self.probes
             .routers(&self.context.config, self.path, self.kernel)
+    }
+
+    fn watch_neighbours(&mut self, now: Time, peers: &[[u8; 6]]) -> Neighbourhood {
+        let around = Surroundings {
+            config: &self.context.config,
+            path: self.path,
+            kernel: self.kernel,
+            probes: self.probes,
+            peers,
+        };
+        self.relay.watch_neighbours(now, around)
+    }
+
+    fn stop_watching_neighbours(&mut self) {
+        self.relay.stop_watching_neighbours();
     }
 
     fn responder(&mut self) -> ResponderState {

@@ -6,6 +6,7 @@ pub mod arp_ndp;
 pub mod conflict;
 pub mod filter;
 pub(super) mod igmp_mld;
+mod recent_senders;
 pub mod responder;
 pub mod segment;
 pub mod socket;

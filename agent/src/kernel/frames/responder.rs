@@ -15,8 +15,9 @@ use onemac_linux::bpf::{jump_if_equal, load_metadata, reject};
 use onemac_rules::MacAddr;
 use parking_lot::Mutex;
 
-use super::arp_ndp::{announcement, parse_request, reply, with_router_flag};
+use super::arp_ndp::{Endpoint, announcement, parse_request, reply, with_router_flag};
 use super::filter::{REQUEST, SOLICITATION, arp_or_icmpv6};
+use super::recent_senders::RecentSenders;
 use super::socket::PacketSocket;
 use crate::util::error::Result;
 use crate::util::panics::restart_on_panic;
@@ -44,6 +45,7 @@ pub struct Answers {
 /// Handle for the answering threads, which end when it is dropped.
 pub struct Responder {
     answers: Arc<Mutex<Answers>>,
+    senders: Arc<RecentSenders>,
     sockets: [Arc<PacketSocket>; 2],
 }
 
@@ -55,18 +57,37 @@ impl Responder {
         let sockets = [Arc::new(arp), Arc::new(ipv6)];
 
         let answers = Arc::default();
+        let senders = Arc::new(RecentSenders::default());
         for socket in sockets.clone() {
             let answers = Arc::downgrade(&answers);
+            let senders = Arc::clone(&senders);
             runtime::thread("responder", move || {
-                restart_on_panic(|| serve(&socket, &answers));
+                restart_on_panic(|| serve(&socket, &answers, &senders));
             })?;
         }
-        Ok(Responder { answers, sockets })
+
+        let listener = Arc::clone(&senders);
+        runtime::thread("broadcasts", move || {
+            if let Err(error) = listener.listen_to_broadcasts(index) {
+                tracing::debug!("cannot listen for neighbours: {error}");
+            }
+        })?;
+
+        Ok(Responder {
+            answers,
+            senders,
+            sockets,
+        })
     }
 
     /// Returns whether the responder is still listening on this interface.
     pub fn is_bound_to(&self, index: u32) -> bool {
         self.sockets.iter().all(|socket| socket.is_bound_to(index))
+    }
+
+    /// Returns the machines whose requests or broadcasts have arrived, the latest first.
+    pub fn recent_senders(&self) -> Vec<Endpoint> {
+        self.senders.list()
     }
 
     pub fn set(&self, answers: Answers) {
@@ -130,7 +151,7 @@ fn open(index: u32, ethertype: libc::c_int) -> io::Result<PacketSocket> {
     PacketSocket::open_with_filter(index, ethertype as u16, &program)
 }
 
-fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>) {
+fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>, senders: &RecentSenders) {
     let mut buffer = [0; LENGTH];
 
     loop {
@@ -147,6 +168,9 @@ fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>) {
                 let request = &buffer[..length.min(LENGTH)];
                 if let Some(reply) = answers.reply_to(clock::now(), request) {
                     let _ = socket.send(&reply);
+                }
+                if let Some((requester, _)) = parse_request(request) {
+                    senders.record(requester);
                 }
             }
             Ok(None) => {}

@@ -11,3 +11,4 @@ pub mod internal;
 pub mod link;
 pub mod modes;
 pub mod occupant;
+pub mod survey;

@@ -1,6 +1,8 @@
 //! I/O for the agent's reachability probes ([`onemac_decisions::reachability`]): sends the probes
 //! and forwards received frames to the agent.
 
+use std::net::IpAddr;
+
 use onemac_config::ClusterConfig;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_decisions::agent::Agent;
@@ -11,6 +13,7 @@ use onemac_rules::MacAddr;
 
 use super::sockets::LocalAddresses;
 use super::{Probes, tap, targets, version_of};
+use crate::daemon::network::relay::AddressKind;
 use crate::kernel::frames::arp_ndp::{parse_request, request};
 use crate::kernel::{Kernel, PathState};
 use crate::observe::conditions::codes::network::GATEWAY_UNREACHABLE;
@@ -29,6 +32,18 @@ impl Probes {
             {
                 agent.handle_client_frame(frame);
             }
+        }
+    }
+
+    pub fn address_kind(&self, config: &ClusterConfig, address: IpAddr) -> AddressKind {
+        let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+
+        if targets::is_member(config, address) || self.own_addresses.contains(address) {
+            AddressKind::Member
+        } else if is_link_local || self.own_addresses.is_on_link(address) {
+            AddressKind::OnLink
+        } else {
+            AddressKind::Remote
         }
     }
 

@@ -3,17 +3,21 @@
 //! it.
 
 mod misdirected;
+mod neighbours;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
+use onemac_decisions::reachability::neighbours::Neighbourhood;
 use onemac_decisions::relay::{self as decisions, Outage, OwnVips, ResponderState};
 use onemac_rules::{MacAddr, Route};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 pub use self::misdirected::Misdirected;
+use self::neighbours::NeighbourWatch;
+pub use self::neighbours::{AddressKind, Surroundings};
 use crate::daemon::context::Context;
 use crate::kernel::PathState;
 use crate::kernel::frames::responder::{Answers, Responder};
@@ -32,6 +36,7 @@ pub struct RelayIo {
     /// The receivers that were last written to the log.
     logged: BTreeMap<IpAddr, String>,
     responder: Option<Responder>,
+    neighbours: NeighbourWatch,
     /// The pending request for the number of packets to relay.
     reading: Option<oneshot::Receiver<Option<u64>>>,
 }
@@ -91,6 +96,14 @@ impl RelayIo {
         if let Some(responder) = &self.responder {
             responder.announce(vip);
         }
+    }
+
+    pub fn watch_neighbours(&mut self, now: Time, around: Surroundings) -> Neighbourhood {
+        self.neighbours.poll(now, around, self.responder.as_ref())
+    }
+
+    pub fn stop_watching_neighbours(&mut self) {
+        self.neighbours.stop();
     }
 
     pub fn log_receivers(&mut self, receivers: &BTreeMap<IpAddr, String>) {

@@ -97,6 +97,7 @@ fn is_covered(world: &World) -> bool {
         && world.foreign_owners == 0
         && !world.has_unmodelled_machines
         && !world.pair_cannot_locate_fault()
+        && !world.bystander_hides_failed_uplink()
 }
 
 /// Returns whether nothing is wrong with a host or with its path to the clients.

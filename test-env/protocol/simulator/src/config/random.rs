@@ -14,7 +14,7 @@ use super::{
     Router, RunKind, ServiceChange, ShareChanges,
 };
 use crate::name::name;
-use crate::relay::RelayMode;
+use crate::relay::{Bystander, RelayMode};
 use crate::rng::{SimRng, stream};
 
 const ADMIN_RUN_PERMILLE: u64 = 100;
@@ -238,6 +238,7 @@ impl Config {
         self.relay = Some(RelayMode {
             has_one_ipv4_vip: rng.chance(ONE_VIP_PERMILLE),
             router_ignores_announcements: rng.chance(IGNORED_ANNOUNCEMENTS_PERMILLE),
+            bystander: rng.pick(&[Bystander::None, Bystander::Known, Bystander::Talkative]),
             ..RelayMode::default()
         });
         self

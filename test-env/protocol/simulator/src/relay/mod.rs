@@ -44,6 +44,26 @@ pub struct RelayMode {
     pub router_ignores_announcements: bool,
     /// Whether the network drops the packets that a host sends with a client's address.
     pub has_source_filter: bool,
+    /// What else is on the hosts' network.
+    pub bystander: Bystander,
+}
+
+/// A machine on the hosts' network that is neither the router nor a client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Bystander {
+    /// There is none.
+    #[default]
+    None,
+    /// The hosts know it, and it only replies.
+    Known,
+    /// They do not know it, but it sends a broadcast every few seconds.
+    Talkative,
+}
+
+impl Config {
+    pub(crate) fn bystander(&self) -> Bystander {
+        self.relay.map_or(Bystander::None, |relay| relay.bystander)
+    }
 }
 
 /// A way to break relay mode, to verify that the checks notice.

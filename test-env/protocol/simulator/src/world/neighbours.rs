@@ -23,6 +23,10 @@ pub struct NeighbourCache {
     missed: BTreeSet<(IpAddr, usize)>,
     /// Time until which the router ignores gratuitous ARP.
     pub ignores_until: SimTime,
+    /// Whether the router keeps its entries for longer than any run, as some do for hours.
+    pub keeps_entries: bool,
+    /// Number of announcements that the hosts have sent.
+    pub announcements: u64,
 }
 
 #[derive(Debug)]
@@ -45,7 +49,7 @@ impl NeighbourCache {
 
     fn needs_request(&self, vip: IpAddr, now: SimTime) -> bool {
         let entry = self.entries.get(&vip);
-        entry.is_none_or(|entry| now >= entry.learned_at + ENTRY_LIFETIME)
+        entry.is_none_or(|entry| !self.keeps_entries && now >= entry.learned_at + ENTRY_LIFETIME)
     }
 }
 
@@ -63,12 +67,13 @@ impl World {
     }
 
     /// Makes the router resolve its missing and expired entries. It does so on an idle network too,
-    /// because a client's first packet would make it.
+    /// because a client's first packet would make it. The bystander's broadcasts share this timer.
     pub(super) fn resolve_vips(&mut self) {
         if self.config.relay.is_none() {
             return;
         }
 
+        self.send_bystander_broadcast();
         for vip in self.vips.clone() {
             if self.neighbours.needs_request(vip, self.now) {
                 self.request_vip(vip);
@@ -113,6 +118,7 @@ impl World {
             return;
         }
 
+        self.neighbours.announcements += 1;
         let is_ignored = self.now < self.neighbours.ignores_until;
         if is_ignored || !self.send_arp(host, vip, true) {
             self.log(|| format!("  the router misses {}'s announcement of {vip}", name(host)));

@@ -11,6 +11,7 @@ use onemac_decisions::delivery::{
     TestPacket, Transmit, WantedEvidence,
 };
 
+use super::router::bystander::NeighbourWatch;
 use super::{NETWORK_INTERVAL, World};
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::on_slowest_clock;
@@ -22,12 +23,13 @@ const HELLO_TIME: SimTime = 2000 * MS;
 /// Number of probes that an agent's sockets can hold.
 const SOCKET_CAPACITY: usize = 128;
 
-/// The I/O of an agent's delivery probes.
+/// The I/O of an agent's delivery probes, and of its search for a neighbour.
 #[derive(Default)]
 pub(super) struct ProbeSockets {
     probes: Vec<Probe>,
     test_packets: Vec<TestPacket>,
     pub(super) collector: EvidenceCollector,
+    pub(super) neighbours: NeighbourWatch,
 }
 
 impl ProbeSockets {

@@ -10,11 +10,13 @@ use onemac_decisions::arp_budget::ArpBudget;
 use onemac_decisions::delivery::{Evidence, Reception, WantedEvidence};
 use onemac_decisions::reachability::Routers;
 use onemac_decisions::reachability::default_router::DefaultRoutes;
+use onemac_decisions::reachability::neighbours::Neighbourhood;
 use onemac_decisions::relay::ResponderState;
 use onemac_decisions::resolution::{Interface, Reply};
 use onemac_decisions::sensors::{NoSockets, Sensors};
 
 use super::probes::ProbeSockets;
+use super::router::bystander::NeighbourWatch;
 use super::{World, resolution, router};
 use crate::config::Config;
 
@@ -99,6 +101,14 @@ impl Sensors for HostSensors<'_> {
             },
             default_routes: self.default_routes.clone(),
         }
+    }
+
+    fn watch_neighbours(&mut self, _: Time, _: &[[u8; 6]]) -> Neighbourhood {
+        self.probes.neighbours.poll(self.config.bystander())
+    }
+
+    fn stop_watching_neighbours(&mut self) {
+        self.probes.neighbours = NeighbourWatch::default();
     }
 
     fn responder(&mut self) -> ResponderState {

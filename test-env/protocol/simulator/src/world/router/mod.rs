@@ -1,9 +1,12 @@
 //! Simulates the router, or the neighbours on a network without one. The router replies to probes
 //! and forwards client frames.
 
+pub(super) mod bystander;
+
 use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
 
+use onemac_decisions::reachability::neighbours::Neighbour;
 use onemac_decisions::reachability::{ClientFrame, Probe};
 use onemac_decisions::resolution::Reply;
 
@@ -106,6 +109,12 @@ impl World {
             return;
         }
 
+        let sender = Neighbour {
+            mac: frame.mac,
+            address: frame.neighbour,
+        };
+        machine.probes.neighbours.record(sender, false);
+
         if let Some(agent) = &mut machine.node
             && !machine.kernel.is_frozen
             && agent.wants_client_frames(machine.clock.read(self.now))
@@ -117,6 +126,10 @@ impl World {
 
     pub(super) fn send_router_probe(&mut self, host: usize, probe: Probe) {
         self.log(|| format!("  {} probes {}", name(host), probe.target));
+        if probe.target == bystander::ADDRESS {
+            self.ask_bystander(host);
+            return;
+        }
         self.counts.router_probes += u64::from(probe.target.is_ipv4());
 
         if let Some(at) = self.reply_time(host, probe.target) {
@@ -170,6 +183,11 @@ impl World {
 
     /// Puts a probe reply into an agent's socket.
     pub(super) fn deliver_probe_reply(&mut self, host: usize, agent: u64, from: IpAddr) {
+        if from == bystander::ADDRESS {
+            self.deliver_bystander_reply(host);
+            return;
+        }
+
         let machine = &mut self.hosts[host];
         let is_received = machine.agent == agent
             && machine.receives_segment_frames()
@@ -189,6 +207,11 @@ impl World {
                 is_multicast: false,
                 is_for_this_host: true,
             };
+            let sender = Neighbour {
+                mac,
+                address: Some(from),
+            };
+            machine.probes.neighbours.record(sender, true);
             self.queue_reply(host, reply);
             self.log(|| format!("  {} gets a probe reply from {from}", name(host)));
             self.notify_frame(host);
