@@ -3,6 +3,7 @@
 use std::fs;
 
 use nix::sys::signal::Signal;
+use onemac_test_env::faults::pair::{drop_at_switch, repair_switch};
 use onemac_test_env::{connect_from, known_code};
 
 use super::*;
@@ -114,4 +115,24 @@ fn router_without_an_own_upstream_address_switches_back_and_forth() -> Result<()
         ensure!(!log.contains(known_code(code)), "{log}");
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn neighbour_that_missed_the_failover_follows_later() -> Result<()> {
+    let pair = TwoNetworks::build(false)?;
+    pair.start(ADDRESSES)?;
+    let (h1, h2) = (pair.lab.host(1), pair.lab.host(2));
+
+    drop_at_switch(&pair.lab, "oifname outside")?;
+    h1.power_off()?;
+    pair.lab
+        .wait_until("h2 to add the addresses", PATIENCE, || {
+            Ok(assigned(h2)? == 2)
+        })?;
+    // The announcements of a failover take eight seconds.
+    std::thread::sleep(Duration::from_secs(10));
+
+    repair_switch(&pair.lab)?;
+    pair.wait_for("h2").map(drop)
 }

@@ -10,10 +10,12 @@ mod failures;
 mod frames;
 mod gateways;
 mod hypervisors;
+mod lost_router;
 mod mail_pair;
 pub mod misdirected;
 mod networks;
 mod operations;
+mod refresh;
 mod whole_vips;
 
 use std::net::IpAddr;

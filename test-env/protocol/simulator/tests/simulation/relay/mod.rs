@@ -1,5 +1,8 @@
 //! Relay mode upholds its invariants, and each check notices when its mechanism is disabled.
 
+mod lost_router;
+mod refresh;
+
 use onemac_config::Role;
 use onemac_core::delivery::IpVersion;
 use onemac_core::node::Partition;
