@@ -152,13 +152,16 @@ impl Reachability {
             }
         }
         for heard in heard {
-            self.record_contact(heard.neighbour.mac);
+            // Replies count only once they are confirmed. Asking for long enough would get one
+            // through any lossy link.
+            if !heard.has_replied {
+                self.record_contact(heard.neighbour.mac);
+            }
             if !self.is_target(heard.neighbour.mac) {
                 search.handle_frame(now, heard);
             }
         }
 
-        // The core must not have to wait for the next reply when the excuse ends.
         if search.is_confirmed() {
             self.contact.get_or_insert(false);
         }
