@@ -53,6 +53,23 @@ fn is_exempt(config: &Config, plan: &[PlannedFault]) -> bool {
         || stops_a_clock
         || may_lose_quorum(config, plan)
         || has_overlapping_faults(config, plan)
+        || has_hidden_uplink_failure(config, plan)
+}
+
+/// Returns whether an uplink passes little or nothing to hosts that hear the bystander, but passes
+/// their frames. They may begin to take over, which stops their peers: a known outage.
+fn has_hidden_uplink_failure(config: &Config, plan: &[PlannedFault]) -> bool {
+    let is_one_way = |planned: &PlannedFault| {
+        matches!(
+            planned.fault,
+            Fault::Uplink {
+                inbound_loss: 1..,
+                blocks_outbound: false,
+                ..
+            }
+        )
+    };
+    config.has_bystander_behind_uplink() && plan.iter().any(is_one_way)
 }
 
 /// Returns whether the plan may stop the cluster by design, which the operator is warned about.

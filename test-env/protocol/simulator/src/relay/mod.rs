@@ -64,6 +64,10 @@ impl Config {
     pub(crate) fn bystander(&self) -> Bystander {
         self.relay.map_or(Bystander::None, |relay| relay.bystander)
     }
+
+    pub(crate) fn has_bystander_behind_uplink(&self) -> bool {
+        self.bystander() != Bystander::None && self.has_noisy_neighbour()
+    }
 }
 
 /// A way to break relay mode, to verify that the checks notice.

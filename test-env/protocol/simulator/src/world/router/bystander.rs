@@ -63,9 +63,7 @@ impl World {
     /// and stop the peers that hear them: a known outage.
     pub fn bystander_hides_failed_uplink(&self) -> bool {
         let is_misled = |host: &Host| host.uplink_loss == TOTAL_LOSS && !host.uplink_blocks;
-        self.config.bystander() != Bystander::None
-            && self.config.has_noisy_neighbour()
-            && self.hosts.iter().any(is_misled)
+        self.config.has_bystander_behind_uplink() && self.hosts.iter().any(is_misled)
     }
 
     /// Returns whether a host's agent is watching for the frames of other machines.
