@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use onemac_config::{
-    Affinity, AllFailed, ClusterConfig, Engine, Host, Method, Protocol, ServerAddress, Track,
+    Affinity, AllFailed, Balance, ClusterConfig, Engine, Host, Method, Protocol, ServerAddress,
+    Track,
 };
 use onemac_core::node::{ConnectionTracking, Partition, Sources};
 use onemac_core::ownership::Table;
@@ -219,12 +220,34 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
         .map(|name| (name.clone(), config.timing.reset_after))
         .collect();
 
+    let mut lasting = services.clone();
+    lasting.retain(|name| has_lasting_connections(config, name));
+
     ConnectionTracking {
         services,
         sessions,
+        lasting,
         drain_timeout: config.timing.drain_timeout,
         reset_after,
     }
+}
+
+/// Returns whether a host that is in service keeps a tracked service's connections without a limit.
+///
+/// The exceptions need their clients to move: to the one active host, or off a busy one. Or they
+/// have flows whose end the host cannot be sure to see.
+fn has_lasting_connections(config: &ClusterConfig, name: &str) -> bool {
+    let needs_limit = |service: &onemac_config::Service| {
+        let leader = service.follows.as_ref().and_then(|it| config.service(it));
+        let leader = leader.unwrap_or(service);
+
+        leader.mode == onemac_config::Mode::Single
+            || leader.balance == Balance::Load
+            || service.balance == Balance::Load
+            || service.track == Track::Sessions
+            || service.backends.is_some()
+    };
+    !config.router && !config.service(name).is_some_and(needs_limit)
 }
 
 fn tracks_tcp(config: &ClusterConfig, service: &onemac_config::Service) -> bool {
@@ -344,6 +367,34 @@ mod tests {
 
             assert_eq!(tracking.sessions.contains("vpn"), !cuts);
             assert_eq!(tracking.services.contains("vpn"), !cuts);
+        }
+    }
+
+    #[test]
+    fn connections_last_unless_a_setting_needs_the_limit() {
+        let lasts = |top_level: &str, keys: &str| {
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\n{top_level}\n\
+                 hosts: [{{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}]\n\
+                 services: [{{ name: db, ports: [1], mode: single }}, \
+                 {{ name: web, ports: [80], {keys} }}]\n"
+            );
+            let tracking = connection_tracking(&onemac_config::parse("a.yaml", &text).unwrap());
+
+            assert!(tracking.services.contains("web"), "{keys}");
+            tracking.lasting.contains("web")
+        };
+
+        assert!(lasts("", "slow_start: 30s"));
+        assert!(!lasts("router: true", "protocols: [tcp]"));
+        for keys in [
+            "mode: single",
+            "follows: db",
+            "track: sessions",
+            "balance: load",
+            "backends: { method: nat, servers: [{ address: 10.0.0.1 }] }",
+        ] {
+            assert!(!lasts("", keys), "{keys}");
         }
     }
 

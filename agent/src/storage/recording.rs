@@ -225,6 +225,7 @@ mod tests {
             follow: ConnectionTracking {
                 services: ["default".into(), "vpn".into()].into(),
                 sessions: ["vpn".into()].into(),
+                lasting: ["default".into()].into(),
                 drain_timeout: Duration::from_secs(600),
                 reset_after: [("default".into(), Duration::from_secs(5))].into(),
             },

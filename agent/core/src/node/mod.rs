@@ -13,12 +13,12 @@
 //! 5. An expired lease is never renewed. The host rejoins as a new incarnation instead.
 //!
 //! `membership` tracks the peers and `agreement` maintains the view. `handover` moves slices, while
-//! `connections` and `orphans` manage their connections. `lease` limits how long the kernel may
-//! keep serving on its own, and `policy` defines what each side of a partition may do. `joining`
-//! decides when a host may start serving, while `yielding`, `isolation` and `delivery` decide when
-//! it must stop. `pauses` covers hosts that are frozen for a while, and `promise` lets a host sit
-//! out a short disturbance. Each module defines its own part of the state. This file combines the
-//! parts, dispatches inputs and returns actions.
+//! `connections`, `orphans` and `lasting_lists` manage their connections. `lease` limits how long
+//! the kernel may keep serving on its own, and `policy` defines what each side of a partition may
+//! do. `joining` decides when a host may start serving, while `yielding`, `isolation` and
+//! `delivery` decide when it must stop. `pauses` covers hosts that are frozen for a while, and
+//! `promise` lets a host sit out a short disturbance. Each module defines its own part of the
+//! state. This file combines the parts, dispatches inputs and returns actions.
 
 mod admin;
 mod agreement;
@@ -33,6 +33,7 @@ mod handover;
 mod io;
 mod isolation;
 mod joining;
+mod lasting_lists;
 mod lease;
 mod lease_loss;
 mod leaving;

@@ -1,6 +1,7 @@
 //! Handles connections that were lost with a failed host, in slices where other hosts still have
 //! connections. Slices of services with sessions ([`super::ConnectionTracking::sessions`]) are
-//! treated the same way whenever they move.
+//! treated the same way whenever they move, and those with lasting connections when
+//! [`super::lasting_lists`] says so.
 //!
 //! The owner of a slice normally replies to segments of unknown connections with a reset. While
 //! another host has connections in the slice, the owner cannot distinguish them from the lost ones,
@@ -11,12 +12,13 @@
 //!
 //! The caller stores the lists. This module only tracks which slices they cover.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use core::time::Duration;
 
 use serde::Serialize;
 
+use super::lasting_lists::{LIST_LIFETIME, LastingLists};
 use super::{Action, Broken, Node};
 use crate::report::{Claims, Report, Stamp, merge_claims, service_slices};
 use crate::slices::SliceSet;
@@ -27,12 +29,14 @@ use crate::time::Time;
 pub(super) struct Orphans {
     /// Slices whose connections were lost with a failed host.
     slices: Claims,
-    /// When `slices` is cleared. A client that stays idle until then does not get a reset.
+    /// When `slices` is cleared.
     until: Time,
     /// The last heartbeat of the latest host that the previous agent saw fail. The checkpoint does
     /// not say which host's slices these are.
     pub(super) inherited_failure: Option<Time>,
-    /// For each host, the subset of `slices` that it has listed since we became the owner.
+    /// The services in which all slices need lists, whether or not they are in `slices`.
+    pub(super) lasting: LastingLists,
+    /// For each host, the slices that it has listed since we became the owner.
     pub(super) listed: BTreeMap<String, Claims>,
     /// The current request round. It increases whenever we release slices, which invalidates lists
     /// requested earlier. It is then at least the sequence number of our next report, so that an
@@ -46,14 +50,31 @@ pub(super) struct Orphans {
     pause: Duration,
 }
 
-/// Maximum interval between requests for the same lists. Hosts with such slices scan conntrack this
-/// often anyway.
+/// Maximum interval between requests for the same lists while any slice is orphaned.
 pub const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The factor by which the interval grows at other times. A list that is too long stays missing for
+/// as long as its connections last.
+const LASTING_BACKOFF: u32 = 4;
 
 impl Orphans {
     /// Returns the slices of `service` that `host` has listed.
     fn listed(&self, host: &str, service: &str) -> &SliceSet {
         slices_for_host(&self.listed, host, service)
+    }
+
+    /// Returns whether any slice may need lists. Otherwise there are none, and no request is valid.
+    fn uses_lists(&self) -> bool {
+        !self.slices.is_empty() || self.lasting.services().next().is_some()
+    }
+
+    /// Returns those of a service's `slices` that need lists if another host has connections there.
+    fn needing_lists(&self, service: &str, slices: &SliceSet) -> SliceSet {
+        if self.lasting.are_needed(service) {
+            slices.clone()
+        } else {
+            slices.intersection(service_slices(&self.slices, service))
+        }
     }
 
     fn add_slices(&mut self, service: &str, slices: &SliceSet) {
@@ -72,7 +93,7 @@ impl Orphans {
     /// Drops the lists for slices that we release, because their new owner may accept connections
     /// that are not in any list.
     pub(super) fn handle_release(&mut self, slices: &Claims, next_seq: u64) {
-        if self.slices.is_empty() || slices.is_empty() {
+        if !self.uses_lists() || slices.is_empty() {
             return;
         }
 
@@ -108,10 +129,18 @@ impl Orphans {
         self.listed.clear();
     }
 
+    /// Drops the lists for one service.
+    pub(super) fn clear_lists_of(&mut self, service: &str, next_seq: u64) {
+        self.new_round(next_seq);
+        for claims in self.listed.values_mut() {
+            claims.remove(service);
+        }
+    }
+
     /// Drops the lists from a host that was silent. It may have taken over our slices in the
     /// meantime and accepted connections in them.
     pub(super) fn clear_lists_from(&mut self, host: &str, next_seq: u64) {
-        if !self.slices.is_empty() {
+        if self.uses_lists() {
             self.new_round(next_seq);
             self.listed.remove(host);
         }
@@ -155,7 +184,9 @@ impl Orphans {
             return false;
         }
 
-        self.pause = if wanted == self.requested {
+        self.pause = if self.slices.is_empty() && is_all_requested {
+            (self.pause * LASTING_BACKOFF).min(LIST_LIFETIME)
+        } else if wanted == self.requested {
             (self.pause * 2).min(MAX_REQUEST_INTERVAL)
         } else {
             shortest
@@ -267,7 +298,7 @@ impl Node {
 
     /// Records that a host has listed its connections in these slices.
     pub(super) fn handle_list(&mut self, host: String, round: Stamp, slices: &Claims) {
-        if self.is_stale_round(round) || self.orphans.slices.is_empty() {
+        if self.is_stale_round(round) || !self.orphans.uses_lists() {
             return;
         }
 
@@ -283,7 +314,7 @@ impl Node {
 
     /// Returns the `shared` slices for which all lists have been received.
     pub(super) fn successor_slices(&self, service: &str, shared: &SliceSet) -> SliceSet {
-        let mut successor = shared.intersection(service_slices(&self.orphans.slices, service));
+        let mut successor = self.orphans.needing_lists(service, shared);
         if !self.has_all_connection_reports() {
             let held = self.handover.held.get(service);
             let previous = held.map(|held| held.successor.clone()).unwrap_or_default();
@@ -330,15 +361,10 @@ impl Node {
         lists
     }
 
-    /// Requests any missing lists, or forgets the orphaned slices once they have expired.
+    /// Requests any missing lists, and forgets the orphaned slices once they have expired.
     pub(super) fn request_lists(&mut self, now: Time) {
-        if self.orphans.slices.is_empty() {
-            return;
-        }
-
-        if now >= self.orphans.until {
+        if !self.orphans.slices.is_empty() && now >= self.orphans.until {
             self.forget_orphans();
-            return;
         }
 
         if !self.agreement.agreed {
@@ -373,19 +399,25 @@ impl Node {
     fn forget_orphans(&mut self) {
         self.orphans = Orphans {
             round: self.orphans.round + 1,
+            lasting: core::mem::take(&mut self.orphans.lasting),
             ..Orphans::default()
         };
         self.handover.stale = true;
     }
 
-    /// Returns, for each host, our orphaned slices in which it has yet to list its connections.
+    /// Returns, for each host, our slices in which it has yet to list its connections.
     fn missing_lists(&self) -> BTreeMap<String, Claims> {
         let mut wanted: BTreeMap<String, Claims> = BTreeMap::new();
-        for (service, orphaned) in &self.orphans.slices {
-            let ours = self
-                .handover
-                .retained_slices(service)
-                .intersection(orphaned);
+        let orphans = &self.orphans;
+        let services: BTreeSet<&String> = orphans
+            .slices
+            .keys()
+            .chain(orphans.lasting.services())
+            .collect();
+
+        for service in services {
+            let retained = self.handover.retained_slices(service);
+            let ours = orphans.needing_lists(service, &retained);
 
             for (host, moving) in self.hosts_with_moving_slices(service) {
                 let missing = ours
@@ -514,7 +546,10 @@ mod tests {
     /// A host that cannot list a slice (more than 3,000 connections) still receives requests.
     #[test]
     fn unanswered_list_requests_back_off() {
-        let mut orphans = Orphans::default();
+        let mut orphans = Orphans {
+            slices: claims(),
+            ..Orphans::default()
+        };
         let wanted = BTreeMap::from([("b".into(), claims())]);
         let mut requests = |from: u64, to: u64| {
             let is_time = |tick: &u64| {
@@ -527,7 +562,6 @@ mod tests {
             let requests = (from..to).filter(is_time).count();
             // Releasing slices invalidates lists in flight, so the remaining ones are requested
             // again immediately.
-            orphans.slices = claims();
             orphans.handle_release(&claims(), 1);
             requests
         };
@@ -537,5 +571,18 @@ mod tests {
             "{minute} requests in a minute, each for a scan of all connections"
         );
         assert_eq!(requests(600, 601), 1);
+    }
+
+    #[test]
+    fn unanswered_requests_become_rare_once_no_slice_is_orphaned() {
+        let mut orphans = Orphans::default();
+        let wanted = BTreeMap::from([("b".into(), claims())]);
+
+        let is_time = |tick: &u64| {
+            let now = Time::from_millis(100 * tick);
+            orphans.schedule_request_if_due(now, wanted.clone(), MAX_REQUEST_INTERVAL / 5)
+        };
+        let ticks = 0..LIST_LIFETIME.as_secs() * 10;
+        assert_eq!(ticks.filter(is_time).count(), 7);
     }
 }

@@ -94,9 +94,9 @@ impl Connections {
                 static WARNED: Once = Once::new();
                 WARNED.call_once(|| {
                     tracing::warn!(
-                        "the slices taken over from a failed host have more than \
-                         {MAX_REMOTE_CONNECTIONS} connections on other hosts, so this host cannot \
-                         reset all of the lost connections; some clients will wait for a timeout"
+                        "this host's slices have more than {MAX_REMOTE_CONNECTIONS} connections on \
+                         other hosts, so it resets no unknown connection in some of them; if a \
+                         host has failed, some of its clients will wait for a timeout"
                     );
                 });
                 None

@@ -23,6 +23,15 @@ fn describe(open: &LiveConnections) -> String {
     pluralize(open.count, "open connection") + &format_clients(&open.clients(), open.count)
 }
 
+/// Returns when the last of the running drain timeouts began.
+fn last_timeout_start(agent: &Agent) -> Option<Time> {
+    let starts = agent.moving_slices().iter().flat_map(|(service, slices)| {
+        let slices = slices.keys();
+        slices.filter_map(|&slice| agent.drain_timeout_start(service, slice))
+    });
+    starts.max()
+}
+
 /// The reason why a leaving agent has not exited yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StopWait {
@@ -65,12 +74,7 @@ impl StopWait {
         }
 
         let config = agent.configs().active();
-        let last_moved_at = agent
-            .moving_slices()
-            .values()
-            .flat_map(|slices| slices.values())
-            .max();
-        let drained_by = *last_moved_at.unwrap_or(&now) + config.timing.drain_timeout;
+        let drained_by = last_timeout_start(agent).unwrap_or(now) + config.timing.drain_timeout;
         let limit = agent
             .stop_deadline()
             .map_or(drained_by, |deadline| deadline.min(drained_by))

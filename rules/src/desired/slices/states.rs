@@ -17,6 +17,8 @@ use crate::model::*;
 
 /// Chain for packets that another host has relayed.
 const RELAYED: &str = "relayed";
+/// The port from which an FTP server opens the data connections of active FTP.
+const FTP_DATA: u16 = 20;
 /// Chain that stores a packet's fingerprint in its mark.
 const FINGERPRINT: &str = "fingerprint";
 
@@ -255,6 +257,7 @@ impl Plan<'_> {
                 ));
             }
         }
+        rules.extend(Self::protect_ftp_transfers(service));
         rules.push(rule(
             "Accept everything else, so that the failed host's clients get a reset.",
             "",
@@ -268,6 +271,26 @@ impl Plan<'_> {
             "Slices of a failed host in which another host still has connections.",
             rules,
         )
+    }
+
+    /// Returns the rule that protects the data connections of active FTP, if the service lists
+    /// their port. The previous owner still opens them after it has sent its list.
+    fn protect_ftp_transfers(service: &Service) -> Option<Rule> {
+        let mut ports = service.ports.iter().flatten();
+        let has_ftp_data =
+            ports.any(|(protocol, range)| *protocol == Protocol::Tcp && range.contains(FTP_DATA));
+
+        has_ftp_data.then(|| {
+            rule(
+                "An FTP server on another host may have opened this connection since it was listed.",
+                "not a SYN, and may belong to an FTP transfer",
+                vec![
+                    Statement::TcpNotSyn,
+                    is(Field::TcpDport, Value::Number2(FTP_DATA)),
+                    goto(&service.object_name(SHARED)),
+                ],
+            )
+        })
     }
 
     /// Builds the previous owner's chain for a slice in which it still has connections. It passes

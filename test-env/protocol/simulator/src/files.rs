@@ -57,8 +57,8 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     file.timing = file::Timing {
         heartbeat: config.timing.heartbeat,
         lease: config.timing.lease,
-        // Longer than any run, and different in each file.
-        drain_timeout: Duration::from_secs(600 + u64::from(number)),
+        // It makes each file different.
+        drain_timeout: config.drain_timeout() + Duration::from_millis(number.into()),
         reset_after: config.reset_after(),
         stop_timeout: config.local.stop_timeout,
     };

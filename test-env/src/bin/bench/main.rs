@@ -6,6 +6,7 @@
 
 mod applications;
 mod connections;
+mod copies;
 mod failover;
 mod flood;
 mod floor;
@@ -46,6 +47,7 @@ use clap::Parser;
 enum Command {
     Applications(applications::Options),
     Connections(connections::Options),
+    Copies(copies::Options),
     Failover(failover::Options),
     Flood(flood::Options),
     Forward(forward::Options),
@@ -85,6 +87,7 @@ fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Applications(options) => applications::run(options).map(success),
         Command::Connections(options) => connections::run(options),
+        Command::Copies(options) => copies::run(options).map(success),
         Command::Failover(options) => failover::run(options).map(success),
         Command::Flood(options) => flood::run(options).map(success),
         Command::Forward(options) => forward::run(options).map(success),

@@ -1,13 +1,160 @@
-//! Tests what `drain_timeout` closes.
+//! Tests what `drain_timeout` closes, and what a host that is in service keeps.
 
-use std::io::{ErrorKind, Read};
-use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::tcp::{PORT, Session};
-use onemac_test_env::{Netns, addr, client_v4, connect_from};
+use onemac_test_env::{LAB_LEASE, Lab, Netns, Plan, addr, client_v4, connect_from};
+use socket2::{Domain, Socket, Type};
 
 use super::{PATIENCE, ensure_alive, ensure_closed, open_sessions, plan, run, start};
+
+const SHORT_TIMEOUT: Duration = Duration::from_secs(4);
+
+fn plan_with_short_timeout(link: &str, services: &str) -> Plan {
+    let timing = format!("drain_timeout: {}s", SHORT_TIMEOUT.as_secs());
+    plan(2, link, &timing, services)
+}
+
+/// Starts h2 only after h1 has accepted connections in all slices, as during a reboot of h2.
+fn start_with_late_peer(plan: &Plan) -> Result<(Lab, Vec<Session>)> {
+    let lab = Lab::build(plan)?;
+    lab.start_echo_servers()?;
+    lab.host(1).start_agent()?;
+    lab.wait_settled()?;
+    let (sessions, _) = open_sessions(&lab)?;
+
+    lab.host(2).start_agent()?;
+    lab.wait_settled()?;
+    Ok((lab, sessions))
+}
+
+fn host_keeps_its_connections_until_it_is_drained(link: &str) -> Result<()> {
+    let (lab, mut sessions) = start_with_late_peer(&plan_with_short_timeout(link, ""))?;
+    let h1 = lab.host(1);
+    sleep(SHORT_TIMEOUT + LAB_LEASE);
+    ensure_alive(&mut sessions)?;
+
+    for host in lab.hosts() {
+        run(host, &["restart"])?;
+    }
+    sleep(SHORT_TIMEOUT + LAB_LEASE);
+    ensure_alive(&mut sessions)?;
+
+    // The timeout starts now for all of them, however long ago their slices have moved.
+    let drained_at = Instant::now();
+    run(h1, &["drain"])?;
+    lab.wait_until("h1 to close a connection", PATIENCE, || {
+        Ok(h1.echo_connections() < sessions.len())
+    })?;
+    let elapsed = drained_at.elapsed();
+    ensure!(elapsed >= SHORT_TIMEOUT, "h1 waited for only {elapsed:?}");
+    ensure_closed(&lab, &mut sessions)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_outlast_a_peers_return() -> Result<()> {
+    host_keeps_its_connections_until_it_is_drained("unicast")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_outlast_a_peers_return_in_relay_mode() -> Result<()> {
+    host_keeps_its_connections_until_it_is_drained("relay")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unhealthy_host_closes_connections_that_have_moved_earlier() -> Result<()> {
+    let service = "{ name: echo, ports: [7008], protocols: [tcp], check: { type: tcp, port: 81 } }";
+    let lab = Lab::build(&plan_with_short_timeout("unicast", service))?;
+    let listen = |number| {
+        let netns = lab.host(number).netns();
+        netns.within(|| Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, 81))?))
+    };
+    let checked_port = listen(1)?;
+    lab.start_echo_servers()?;
+    lab.start_agents()?;
+    lab.wait_until("h1 to have all slices", PATIENCE, || {
+        Ok(lab
+            .host(1)
+            .status()
+            .is_ok_and(|it| it["services"][0]["owned"] == it["slices"]))
+    })?;
+    let (mut sessions, _) = open_sessions(&lab)?;
+
+    let _checked_port = listen(2)?;
+    lab.wait_until("h2 to have slices", PATIENCE, || {
+        Ok(lab.host(2).status()?["services"][0]["owned"] != 0)
+    })?;
+    sleep(SHORT_TIMEOUT + LAB_LEASE);
+    ensure_alive(&mut sessions)?;
+
+    drop(checked_port);
+    ensure_closed(&lab, &mut sessions)
+}
+
+/// The new agent of h2 knows of no failure, and h1 has connections in all the slices concerned.
+fn rebooted_host_resets_only_its_former_clients(link: &str) -> Result<()> {
+    let (lab, mut kept) = start_with_late_peer(&plan(2, link, "", ""))?;
+    let (_on_h1, mut lost) = open_sessions(&lab)?;
+    ensure!(!lost.is_empty(), "h2 has no client");
+
+    lab.host(2).power_off()?;
+    lab.host(2).power_on()?;
+    lab.wait_settled()?;
+
+    lost.iter_mut().try_for_each(Session::send)?;
+    for session in &mut lost {
+        session.expect_reset()?;
+    }
+    ensure_alive(&mut kept)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rebooted_host_resets_its_clients_beside_old_connections() -> Result<()> {
+    rebooted_host_resets_only_its_former_clients("unicast")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rebooted_host_resets_its_clients_beside_old_connections_in_relay_mode() -> Result<()> {
+    rebooted_host_resets_only_its_former_clients("relay")
+}
+
+/// These connections are in no list, because h1 opens them after h2 has asked for one.
+#[test]
+#[ignore = "needs root"]
+fn active_ftp_transfers_start_after_a_peers_return() -> Result<()> {
+    let service = "{ name: ftp, ports: [20, 7008], protocols: [tcp] }";
+    let (lab, sessions) = start_with_late_peer(&plan(2, "unicast", "", service))?;
+    let h1 = lab.host(1).netns();
+    sleep(LAB_LEASE);
+
+    for session in sessions.iter().filter(|it| it.client().is_ipv4()) {
+        let listener = lab
+            .clients()
+            .within(|| Ok(TcpListener::bind((session.client().ip(), 0))?))?;
+        let mut server = h1.within(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
+        server.set_reuse_address(true)?;
+        server.bind(&SocketAddr::from((addr::VIP4, 20)).into())?;
+        server.connect_timeout(&listener.local_addr()?.into(), PATIENCE)?;
+        server.set_read_timeout(Some(PATIENCE))?;
+
+        let (mut client, _) = listener.accept()?;
+        client.set_read_timeout(Some(PATIENCE))?;
+        client.write_all(b"?")?;
+        server.read_exact(&mut [0])?;
+        server.write_all(b"!")?;
+        client.read_exact(&mut [0])?;
+    }
+    Ok(())
+}
 
 /// Drains h1 with a command on the host with the number `operator_at`.
 fn expired_drain_closes_both_ends(hosts: u8, link: &str, operator_at: usize) -> Result<()> {

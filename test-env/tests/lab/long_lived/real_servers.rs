@@ -10,7 +10,6 @@ use onemac_test_env::{Lab, Netns, Process, addr, client_v4, command_with_mounts,
 use super::{PATIENCE, plan, run};
 
 const APPLICATIONS: &str = include_str!("../../../../docs/reference/applications.md");
-const GUIDE: &str = include_str!("../../../../docs/how-to/long-lived-connections.md");
 
 /// Returns the service of this name from the table of settings, with h1 as its preferred host.
 fn documented_service(name: &str) -> Result<String> {
@@ -97,9 +96,7 @@ fn redis_clients_survive_a_returning_peer_and_learn_of_a_shutdown() -> Result<()
     const SUBSCRIBED: &[u8] = b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n";
     const MESSAGE: &[u8] = b"*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$2\r\nhi\r\n";
 
-    let timing = "drain_timeout: 24h, stop_timeout: 30s";
-    ensure!(GUIDE.contains(timing));
-    let lab = Lab::build(&plan(2, "relay", &timing.replace("30s", "2s"), ""))?;
+    let lab = Lab::build(&plan(2, "relay", "stop_timeout: 2s", ""))?;
     let config = "protected-mode no\nsave \"\"\ndir /run\n";
     let _redis = serve(
         &lab,
@@ -115,10 +112,9 @@ fn redis_clients_survive_a_returning_peer_and_learn_of_a_shutdown() -> Result<()
     let mut pool = connect_all(&lab, 6379, b"PING\r\n", b"+PONG\r\n")?;
 
     start_agent(&lab, 2)?;
-    lab.wait_until("h1 to keep the connections for a day", PATIENCE, || {
+    lab.wait_until("h1 to keep the connections", PATIENCE, || {
         let slice = &lab.host(1).status()?["moving"][0];
-        Ok(slice["connections"].as_u64() > Some(0)
-            && slice["closes_in_s"].as_u64() > Some(23 * 3600))
+        Ok(slice["connections"].as_u64() > Some(0))
     })?;
     for publisher in &mut pool {
         publisher.write_all(b"PUBLISH news hi\r\n")?;

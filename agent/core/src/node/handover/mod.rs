@@ -225,8 +225,10 @@ impl Node {
             (self.everyone_agrees() && backed) || self.is_rule_disabled(Broken::NoAgreement);
         self.set_agreed(now, agreed);
 
+        self.update_kept_services(now);
         self.check_handover_timers(now);
         self.record_sessions(now);
+        self.update_lasting_lists(now);
         self.handover.end_relays(now);
         if self.serves() && (agreed || is_view_stable) {
             self.update_tables();

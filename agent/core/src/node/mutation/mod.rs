@@ -70,6 +70,8 @@ rules! {
     "relays" => IgnoreRelays,
     /// Connections that belong to other hosts are reset.
     "silence" => ResetsAll,
+    /// The drain timeout also runs on a host that is in service.
+    "lasting" => NothingLasts,
     /// A host that takes back a slice that it is still relaying resets unknown connections at once.
     "taken-back" => ResetsTakenBack,
     /// The new owner of a failed host's slice resets unknown connections without waiting for the

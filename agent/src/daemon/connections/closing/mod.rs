@@ -20,7 +20,7 @@ use onemac_decisions::agent::Agent;
 use onemac_decisions::waking::closed::Closed;
 use tokio::sync::mpsc;
 
-use self::schedule::{Schedule, moving_since};
+use self::schedule::Schedule;
 use self::sweep::{Sweep, Swept};
 pub use self::teardown::close_remaining_sockets;
 use crate::config::setup;
@@ -88,10 +88,10 @@ impl Closer {
             return;
         }
 
-        let moving = agent.moving_slices();
-        let expired = self
-            .schedule
-            .expired(now, context.config.timing.drain_timeout, moving);
+        let timeout_start = |service: &str, slice| agent.drain_timeout_start(service, slice);
+        let expired =
+            self.schedule
+                .expired(now, context.config.timing.drain_timeout, &timeout_start);
         let slices = served_by_peers(context, agent, &expired);
         if slices.is_empty() || self.restart.is_restart() {
             return;
@@ -100,7 +100,7 @@ impl Closer {
         let ends_a_wait = slices.iter().any(|(service, slices)| {
             slices
                 .iter()
-                .any(|slice| moving_since(moving, service, slice).is_some())
+                .any(|slice| timeout_start(service, slice).is_some())
         });
         self.start(Sweep {
             ends_a_wait,
@@ -185,8 +185,14 @@ impl Closer {
             HostState::Joining => setup::timing(config).expiry() * REJOIN_EXPIRIES,
             _ => Duration::ZERO,
         };
-        self.schedule
-            .update(now, &agent.own_claims(), agent.moving_slices(), grace);
+
+        let mut slices = agent.own_claims();
+        for (service, kept) in agent.kept_slices() {
+            slices.entry(service).or_default().union_with(&kept);
+        }
+
+        let timeout_start = |service: &str, slice| agent.drain_timeout_start(service, slice);
+        self.schedule.update(now, &slices, &timeout_start, grace);
     }
 
     fn start(&mut self, sweep: Sweep) {

@@ -1,17 +1,18 @@
 //! Decides when the connections of a slice that has left this host are given up.
 //!
 //! Every such slice gets its turn, even if its handover has ended early, because an idle socket
-//! may have no conntrack entry.
+//! may have no conntrack entry. A slice has not left while the core keeps its connections without a
+//! time limit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use onemac_core::report::Claims;
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 
-/// For each service and slice, since when the core has been waiting for its connections.
-type Moving = BTreeMap<String, BTreeMap<u32, Time>>;
+/// Returns when the core's drain timeout began for a slice of a service, if it is running.
+type TimeoutStart<'a> = &'a dyn Fn(&str, u32) -> Option<Time>;
 
 /// The slices that have left this host, and whose sockets have not been closed yet.
 #[derive(Default)]
@@ -52,9 +53,15 @@ impl Schedule {
         }
     }
 
-    /// Records this host's current claims. The slices that have left since the last update get at
-    /// least `grace` to return.
-    pub(super) fn update(&mut self, now: Time, claims: &Claims, moving: &Moving, grace: Duration) {
+    /// Records the slices that this host claims or keeps. Those that have left since the last
+    /// update get at least `grace` to return.
+    pub(super) fn update(
+        &mut self,
+        now: Time,
+        claims: &Claims,
+        timeout_start: TimeoutStart<'_>,
+        grace: Duration,
+    ) {
         let mut has_changed = false;
         for (service, owned) in &mut self.owned {
             let claimed = claims.get(service).cloned().unwrap_or_default();
@@ -65,7 +72,7 @@ impl Schedule {
             let slices = owned.difference(&claimed);
             let left_at = slices
                 .iter()
-                .filter_map(|slice| moving_since(moving, service, slice))
+                .filter_map(|slice| timeout_start(service, slice))
                 .min()
                 .unwrap_or(now);
             self.departures.push(Departure {
@@ -85,7 +92,12 @@ impl Schedule {
     }
 
     /// Returns the slices that have been away for `drain_timeout`.
-    pub(super) fn expired(&self, now: Time, drain_timeout: Duration, moving: &Moving) -> Claims {
+    pub(super) fn expired(
+        &self,
+        now: Time,
+        drain_timeout: Duration,
+        timeout_start: TimeoutStart<'_>,
+    ) -> Claims {
         let has_expired = |since: Time| now >= since + drain_timeout;
 
         let mut expired = Claims::new();
@@ -99,7 +111,7 @@ impl Schedule {
             let slices: SliceSet = departure
                 .slices
                 .iter()
-                .filter(|&slice| moving_since(moving, service, slice).is_none_or(has_expired))
+                .filter(|&slice| timeout_start(service, slice).is_none_or(has_expired))
                 .collect();
             expired
                 .entry(service.clone())
@@ -127,10 +139,6 @@ impl Schedule {
     }
 }
 
-pub(super) fn moving_since(moving: &Moving, service: &str, slice: u32) -> Option<Time> {
-    moving.get(service)?.get(&slice).copied()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -150,13 +158,13 @@ mod tests {
         let mut schedule = Schedule::default();
         schedule.configure(["db".into()].into(), 4);
         for (seconds, owned) in history {
-            schedule.update(at(*seconds), &claims(owned), &Moving::new(), Duration::ZERO);
+            schedule.update(at(*seconds), &claims(owned), &|_, _| None, Duration::ZERO);
         }
         schedule
     }
 
     fn expired(schedule: &Schedule, seconds: u64) -> Claims {
-        schedule.expired(at(seconds), DRAIN_TIMEOUT, &Moving::new())
+        schedule.expired(at(seconds), DRAIN_TIMEOUT, &|_, _| None)
     }
 
     #[test]
@@ -179,9 +187,9 @@ mod tests {
     #[test]
     fn slice_does_not_expire_while_the_core_waits() {
         let schedule = after(&[(0, &[0, 1])]);
-        let moving = [("db".into(), [(2, at(0)), (3, at(1))].into())].into();
+        let timeout_start = |_: &str, slice| Some(at(u64::from(slice) - 2));
         assert_eq!(
-            schedule.expired(at(10), DRAIN_TIMEOUT, &moving),
+            schedule.expired(at(10), DRAIN_TIMEOUT, &timeout_start),
             claims(&[2])
         );
     }
@@ -189,7 +197,7 @@ mod tests {
     #[test]
     fn grace_outlasts_a_short_drain_timeout() {
         let mut schedule = after(&[]);
-        schedule.update(at(0), &Claims::new(), &Moving::new(), DRAIN_TIMEOUT * 2);
+        schedule.update(at(0), &Claims::new(), &|_, _| None, DRAIN_TIMEOUT * 2);
         assert_eq!(expired(&schedule, 19), Claims::new());
         assert_eq!(expired(&schedule, 20), claims(&[0, 1, 2, 3]));
     }

@@ -35,6 +35,14 @@ const URGENT_PACE: Pace = Pace {
     min_pause: Duration::ZERO,
     cpu_factor: 10,
 };
+/// The pause while no one waits for the connections, which may stay for days. It leaves half of 1 %
+/// of a CPU for the scans that other hosts request.
+const LASTING_PACE: Pace = Pace {
+    min_pause: Duration::from_secs(8),
+    cpu_factor: 200,
+};
+/// How long after a handover the scans stay frequent in any case. Most connections end by then.
+const RECENT_HANDOVER: Duration = Duration::from_secs(5);
 
 /// Summary of the live connections in one or more slices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,6 +118,10 @@ pub struct ConntrackScanner {
     /// The output is `None` if the listing has failed.
     job: PacedJob<Option<Findings>, ScanState>,
     due: Option<Time>,
+    /// Whether `due` follows from [`LASTING_PACE`].
+    is_slowed: bool,
+    /// The number of moving slices at the last look.
+    moving_count: usize,
     pub live: Option<LiveConnectionsBySlice>,
     failed: bool,
     /// The VIPs whose receiver cannot relay to this host.
@@ -121,6 +133,8 @@ impl ConntrackScanner {
         Ok(ConntrackScanner {
             job: PacedJob::new("scanner").with_thread()?,
             due: None,
+            is_slowed: false,
+            moving_count: 0,
             live: None,
             failed: false,
             stranded_vips: BTreeSet::new(),
@@ -133,11 +147,18 @@ impl ConntrackScanner {
 
     /// Schedules a scan if handed-over slices may still have connections.
     pub fn schedule_if_needed(&mut self, node: &Node) {
-        if node.moving_slices().values().all(BTreeMap::is_empty) {
+        let moving_count = node.moving_slices().values().map(BTreeMap::len).sum();
+        let has_new_slices = moving_count > self.moving_count;
+        self.moving_count = moving_count;
+
+        if moving_count == 0 {
             self.due = None;
             self.live = None;
         } else if self.due.is_none() && !self.job.is_running() {
             self.due = Some(clock::now() + FIRST_SCAN_DELAY);
+        } else if self.is_slowed && (has_new_slices || node.has_drain_timeouts()) {
+            self.is_slowed = false;
+            self.expedite();
         }
     }
 
@@ -207,9 +228,18 @@ impl ConntrackScanner {
 
     /// Schedules the scan after the one that has just finished.
     fn schedule_next(&mut self, started_at: Time, node: &Node) {
+        let handovers = node.moving_slices().values().flat_map(BTreeMap::values);
+        let last_handover = handovers.max();
+
+        let is_old = last_handover.is_some_and(|&at| started_at >= at + RECENT_HANDOVER);
+        self.is_slowed = is_old && !node.has_drain_timeouts();
+        if self.is_slowed {
+            self.due = Some(self.job.pause_end(LASTING_PACE));
+            return;
+        }
+
         // The scan does not cover slices that were handed over after it started.
-        let mut handovers = node.moving_slices().values().flat_map(BTreeMap::values);
-        let has_missed_slices = handovers.any(|&since| since >= started_at);
+        let has_missed_slices = last_handover.is_some_and(|&at| at >= started_at);
         let min_pause = if has_missed_slices {
             FIRST_SCAN_DELAY
         } else {

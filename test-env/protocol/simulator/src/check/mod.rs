@@ -5,6 +5,7 @@ mod claims;
 pub mod cutting;
 mod fence;
 pub mod handovers;
+mod lasting;
 pub mod liveness;
 mod majority;
 mod owners;
@@ -140,6 +141,7 @@ impl Observer for Checks {
     fn on_connections_cut(&mut self, host: usize, cut: &Mask, now: SimTime) {
         self.blast_radius.on_connections_cut(host, cut, now);
         self.on_connections_reset(host, cut, now);
+        self.keep_first(Some(lasting::on_connections_cut(host, cut, now)));
     }
 
     fn on_connections_reset(&mut self, host: usize, reset: &Mask, now: SimTime) {

@@ -14,6 +14,9 @@ use crate::fault::HostSet;
 /// The round has a prime length, so that the previous release meets all the other settings.
 const WITH_PREVIOUS_RELEASE: Turns = Turns::new(4..5, 7);
 
+/// The round has a prime length too.
+const WITH_SHORT_DRAIN_TIMEOUT: Turns = Turns::new(0..2, 5);
+
 const WITH_RESET_WAIT: Turns = Turns::new(6..8, 8);
 const WITH_SESSIONS: Turns = Turns::new(0..1, 3);
 const WITH_SPANNING_TREE: Turns = Turns::new(2..3, 3);
@@ -27,6 +30,8 @@ pub struct Variants {
     pub releases: Option<Releases>,
     /// Whether `timing.reset_after` has its default. Otherwise it is zero, which keeps runs short.
     pub reset_wait: Option<bool>,
+    /// The value of `timing.drain_timeout` in the first file.
+    pub drain_timeout: Option<Duration>,
     /// Whether the services other than `default` have `track: sessions`.
     pub sessions: Option<bool>,
     /// Whether the switch sends spanning tree frames.
@@ -87,6 +92,21 @@ impl Config {
         } else {
             Duration::ZERO
         }
+    }
+
+    /// Returns `timing.drain_timeout` for the first file. The default is longer than any random run.
+    ///
+    /// Only runs with a stop timeout of their own get a short one, because it would end a stop too.
+    pub(crate) fn drain_timeout(&self) -> Duration {
+        let is_short = self.local.has_checks
+            && self.local.stop_timeout.is_some()
+            && WITH_SHORT_DRAIN_TIMEOUT.includes(self.seed);
+        let by_default = if is_short {
+            self.timing.lease
+        } else {
+            onemac_config::Timing::default().drain_timeout
+        };
+        self.variants.drain_timeout.unwrap_or(by_default)
     }
 
     pub(crate) fn has_sessions(&self) -> bool {

@@ -56,6 +56,7 @@ impl World {
         for (host, served) in self.served_slices().iter().enumerate() {
             self.drop_connections_if_expired(host);
             self.drop_refused_connections(host);
+            self.update_drain_timeouts(host);
 
             self.hosts[host].kernel.connect(served, self.now);
             if self.rng.chance(self.close_permille(host)) {
@@ -70,12 +71,14 @@ impl World {
 
     /// Drops the connections in slices that are neither accepted nor moving.
     fn drop_refused_connections(&mut self, host: usize) {
-        let kernel = &mut self.hosts[host].kernel;
+        let machine = &mut self.hosts[host];
+        let kernel = &mut machine.kernel;
         let open_slices = kernel.installed.accepted.or(&kernel.installed.connections);
-        let cut = kernel.alive.minus(&open_slices);
+        let refused = kernel.alive.minus(&open_slices);
+        kernel.alive = kernel.alive.minus(&refused);
 
+        let cut = refused.minus(&machine.drain_timeouts.expired);
         if !cut.is_empty() {
-            kernel.alive = kernel.alive.minus(&cut);
             self.counts.connection_losses += 1;
             self.observer.on_connections_cut(host, &cut, self.now);
         }

@@ -20,6 +20,7 @@ use onemac_decisions::relay::OwnVips;
 use onemac_decisions::resolution::Reply;
 use onemac_decisions::shares::OwnShares;
 
+use super::drain_timeouts::DrainTimeouts;
 use super::probes::ProbeSockets;
 use crate::clock::{Clock, MS, SimTime};
 use crate::config::Config;
@@ -185,6 +186,8 @@ pub struct Host {
     pub(super) orphaned: Mask,
     /// When this agent learned of the most recent of those failures.
     pub(super) failures_known_since: SimTime,
+    /// The drain timeouts that may be running.
+    pub(super) drain_timeouts: DrainTimeouts,
     /// The previous agent's checkpoint.
     pub(super) checkpoint: Option<Box<Checkpoint>>,
     pub(super) greatest_incarnation: u64,

@@ -3,6 +3,7 @@
 mod admin;
 mod connections;
 mod counts;
+mod drain_timeouts;
 mod driver;
 mod events;
 mod faults;

@@ -10,6 +10,7 @@ mod fault_isolation;
 mod forecast;
 mod hosts;
 mod invariants;
+mod lasting;
 mod links;
 mod local_state;
 mod maintenance;

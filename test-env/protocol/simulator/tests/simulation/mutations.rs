@@ -3,7 +3,7 @@
 
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::config::{Config, RunKind};
-use onemac_sim::fault::{Fault, Incarnation, PlannedFault, plan};
+use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault, plan};
 use onemac_sim::run::run;
 use onemac_sim::scenarios::{at, config, cut, two_sides, violations};
 use onemac_sim::shorten::shorten;
@@ -44,6 +44,19 @@ fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
             vec![at(4000, Fault::CannotReceive { host: 1, ms: 4000 })],
             config(4, Partition::Serve),
         )),
+        "lasting" => {
+            let command = |ms, command| at(ms, Fault::Command { host: 1, command });
+            let plan = vec![
+                command(3000, AdminCommand::Drain),
+                command(4000, AdminCommand::Resume),
+            ];
+            let mut config = Config {
+                connections_end: 0,
+                ..config(2, Partition::Serve)
+            };
+            config.variants.drain_timeout = Some(config.timing.lease / 2);
+            Some((plan, config))
+        }
         "promise" => {
             let freeze = |ms| Fault::Freeze {
                 host: 1,

@@ -1,0 +1,75 @@
+//! Works out in which slices a host may give up its connections at `drain_timeout`, without asking
+//! its agent for its timers.
+
+use std::collections::BTreeMap;
+
+use onemac_core::report::HostState;
+use onemac_decisions::agent::Agent;
+use onemac_decisions::core_config::connection_tracking;
+
+use super::{CHECK_INTERVAL, World};
+use crate::clock::SimTime;
+use crate::config::on_fastest_clock;
+use crate::mask::Mask;
+use crate::name::name;
+
+/// The timeouts of the moved slices in which one host has connections.
+#[derive(Debug, Default)]
+pub(super) struct DrainTimeouts {
+    running_since: BTreeMap<u32, SimTime>,
+    /// A slice stays here while it has connections, because a kernel may be slow to close it.
+    pub(super) expired: Mask,
+}
+
+impl World {
+    /// Starts, stops and expires a host's timeouts. Call this once in every check interval.
+    pub(super) fn update_drain_timeouts(&mut self, host: usize) {
+        let machine = &self.hosts[host];
+        let moved = machine
+            .kernel
+            .alive
+            .and(&machine.kernel.installed.connections);
+        let Some(agent) = machine.node.as_ref().filter(|_| !moved.is_empty()) else {
+            self.hosts[host].drain_timeouts = DrainTimeouts::default();
+            return;
+        };
+
+        let limited = moved.minus(&self.lasting_slices(host));
+        let timeout = on_fastest_clock(agent.configs().active().timing.drain_timeout);
+
+        let timeouts = &mut self.hosts[host].drain_timeouts;
+        timeouts.expired = timeouts.expired.and(&moved);
+        timeouts
+            .running_since
+            .retain(|&slice, _| limited.contains(slice));
+
+        for slice in limited.iter() {
+            let since = *timeouts.running_since.entry(slice).or_insert(self.now);
+            // Both the start and the end may fall between two checks.
+            if self.now + 2 * CHECK_INTERVAL >= since + timeout {
+                timeouts.expired.insert(slice);
+            }
+        }
+    }
+
+    /// Returns the slices in which a host's connections have no time limit at present.
+    fn lasting_slices(&self, host: usize) -> Mask {
+        let Some(agent) = &self.hosts[host].node else {
+            return Mask::default();
+        };
+
+        let lasting = connection_tracking(agent.configs().active()).lasting;
+        self.config
+            .slices_where(|it| lasting.contains(it) && is_in_service(agent, &name(host), it))
+    }
+}
+
+/// Returns whether a host is serving, healthy and not drained, and may have slices of a service.
+fn is_in_service(agent: &Agent, host: &str, service: &str) -> bool {
+    let member = agent.as_member();
+    let is_fit = agent.state() == HostState::Serving
+        && !member.drained.contains(service)
+        && !member.unhealthy.contains(service);
+
+    is_fit && agent.eligible_hosts(service).contains(&host)
+}
