@@ -48,13 +48,18 @@ pub(super) struct Orphans {
     requested: BTreeMap<String, Claims>,
     ask_at: Option<Time>,
     pause: Duration,
+    /// The number of requests since no list was missing.
+    requests: u32,
 }
 
-/// Maximum interval between requests for the same lists while any slice is orphaned.
+/// Maximum interval between the first requests for the same lists, and between all of them while
+/// any slice is orphaned.
 pub const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The factor by which the interval grows at other times. A list that is too long stays missing for
-/// as long as its connections last.
+/// The number of requests that outlasts a spell of packet loss.
+const FIRST_REQUESTS: u32 = 30;
+/// The factor by which the interval grows after those. A list that is too long stays missing for as
+/// long as its connections last.
 const LASTING_BACKOFF: u32 = 4;
 
 impl Orphans {
@@ -184,7 +189,9 @@ impl Orphans {
             return false;
         }
 
-        self.pause = if self.slices.is_empty() && is_all_requested {
+        self.requests = self.requests.saturating_add(1);
+        let is_urgent = self.requests <= FIRST_REQUESTS || !self.slices.is_empty();
+        self.pause = if is_all_requested && !is_urgent {
             (self.pause * LASTING_BACKOFF).min(LIST_LIFETIME)
         } else if wanted == self.requested {
             (self.pause * 2).min(MAX_REQUEST_INTERVAL)
@@ -377,6 +384,7 @@ impl Node {
         if wanted.is_empty() {
             self.orphans.ask_at = None;
             self.orphans.requested.clear();
+            self.orphans.requests = 0;
             return;
         }
 
@@ -583,6 +591,7 @@ mod tests {
             orphans.schedule_request_if_due(now, wanted.clone(), MAX_REQUEST_INTERVAL / 5)
         };
         let ticks = 0..LIST_LIFETIME.as_secs() * 10;
-        assert_eq!(ticks.filter(is_time).count(), 7);
+        let requests = ticks.filter(is_time).count() as u32;
+        assert_eq!(requests, FIRST_REQUESTS + 5);
     }
 }
