@@ -9,11 +9,11 @@ use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Severity, Violation};
 
-pub(super) fn on_connections_cut(host: usize, cut: &Mask, now: SimTime) -> Violation {
-    Violation {
+pub(super) fn check(host: usize, given_up: &Mask, now: SimTime) -> Option<Violation> {
+    (!given_up.is_empty()).then(|| Violation {
         at: now,
         severity: Severity::Safety,
         property: "no connection is given up on a host that is in service",
-        text: format!("{} drops its connections in {cut:?}", name(host)),
-    }
+        text: format!("{} drops its connections in {given_up:?}", name(host)),
+    })
 }

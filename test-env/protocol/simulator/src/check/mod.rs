@@ -141,7 +141,10 @@ impl Observer for Checks {
     fn on_connections_cut(&mut self, host: usize, cut: &Mask, now: SimTime) {
         self.blast_radius.on_connections_cut(host, cut, now);
         self.on_connections_reset(host, cut, now);
-        self.keep_first(Some(lasting::on_connections_cut(host, cut, now)));
+    }
+
+    fn on_connections_given_up(&mut self, host: usize, slices: &Mask, now: SimTime) {
+        self.keep_first(lasting::check(host, slices, now));
     }
 
     fn on_connections_reset(&mut self, host: usize, reset: &Mask, now: SimTime) {

@@ -102,7 +102,7 @@ impl Config {
             && self.local.stop_timeout.is_some()
             && WITH_SHORT_DRAIN_TIMEOUT.includes(self.seed);
         let by_default = if is_short {
-            self.timing.lease
+            self.timing.lease * 6 / 5
         } else {
             onemac_config::Timing::default().drain_timeout
         };

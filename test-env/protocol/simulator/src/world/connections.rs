@@ -81,6 +81,10 @@ impl World {
         if !cut.is_empty() {
             self.counts.connection_losses += 1;
             self.observer.on_connections_cut(host, &cut, self.now);
+
+            let given_up = cut.and(&self.tracked_slices(host));
+            self.observer
+                .on_connections_given_up(host, &given_up, self.now);
         }
     }
 

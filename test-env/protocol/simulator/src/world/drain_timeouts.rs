@@ -29,10 +29,11 @@ impl World {
             .kernel
             .alive
             .and(&machine.kernel.installed.connections);
-        let Some(agent) = machine.node.as_ref().filter(|_| !moved.is_empty()) else {
+        if moved.is_empty() {
             self.hosts[host].drain_timeouts = DrainTimeouts::default();
             return;
-        };
+        }
+        let Some(agent) = &machine.node else { return };
 
         let limited = moved.minus(&self.lasting_slices(host));
         let timeout = on_fastest_clock(agent.configs().active().timing.drain_timeout);
@@ -50,6 +51,16 @@ impl World {
                 timeouts.expired.insert(slice);
             }
         }
+    }
+
+    /// Returns the slices whose connections are meant to stay on a host when they move.
+    pub(super) fn tracked_slices(&self, host: usize) -> Mask {
+        let Some(agent) = &self.hosts[host].node else {
+            return Mask::default();
+        };
+
+        let tracked = connection_tracking(agent.configs().active()).services;
+        self.config.slices_where(|it| tracked.contains(it))
     }
 
     /// Returns the slices in which a host's connections have no time limit at present.

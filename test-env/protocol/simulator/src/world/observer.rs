@@ -106,6 +106,9 @@ pub trait Observer {
     /// slices.
     fn on_connections_cut(&mut self, _host: usize, _cut: &Mask, _now: SimTime) {}
 
+    /// Like [`Self::on_connections_cut`], for those of the slices whose connections are tracked.
+    fn on_connections_given_up(&mut self, _host: usize, _slices: &Mask, _now: SimTime) {}
+
     /// Called when another host resets the connections of a host that has no lease.
     fn on_connections_reset(&mut self, _host: usize, _reset: &Mask, _now: SimTime) {}
 
