@@ -9,7 +9,7 @@ use onemac_decisions::core_config::connection_tracking;
 
 use super::{CHECK_INTERVAL, World};
 use crate::clock::SimTime;
-use crate::config::on_fastest_clock;
+use crate::config::{ServiceChange, on_fastest_clock};
 use crate::mask::Mask;
 use crate::name::name;
 
@@ -59,7 +59,11 @@ impl World {
             return Mask::default();
         };
 
-        let tracked = connection_tracking(agent.configs().active()).services;
+        let mut tracked = connection_tracking(agent.configs().active()).services;
+        if self.config.service_change == Some(ServiceChange::Added) {
+            // A reload may remove it, and simulated connections do not follow a port.
+            tracked.remove(&self.config.services[0].name);
+        }
         self.config.slices_where(|it| tracked.contains(it))
     }
 
