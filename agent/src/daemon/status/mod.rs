@@ -398,20 +398,21 @@ impl Snapshot<'_> {
     fn moving(&self) -> Vec<MovingSlice> {
         let mut moving = Vec::new();
         for (service, slices) in self.agent.moving_slices() {
-            for (&slice, &since) in slices {
-                moving.push(self.moving_slice(service, slice, since));
+            for &slice in slices.keys() {
+                moving.push(self.moving_slice(service, slice));
             }
         }
         moving
     }
 
-    fn moving_slice(&self, service: &str, slice: u32, since: Time) -> MovingSlice {
+    fn moving_slice(&self, service: &str, slice: u32) -> MovingSlice {
         // The connections are unknown until the first scan has finished.
         let key = (service.to_owned(), slice);
         let scan = self.scanner.live.as_ref();
         let open = scan.map(|scan| scan.get(&key).cloned().unwrap_or_default());
         let oldest_age = open.as_ref().and_then(LiveConnections::oldest_age);
         let drain_timeout = self.context.config.timing.drain_timeout;
+        let timeout_start = self.agent.drain_timeout_start(service, slice);
 
         MovingSlice {
             service: service.to_owned(),
@@ -420,7 +421,7 @@ impl Snapshot<'_> {
             oldest_s: oldest_age.map(|age| age.as_secs()),
             clients: open.map(|open| open.clients()).unwrap_or_default(),
             closes_in_s: drain_timeout
-                .saturating_sub(self.now.since(since))
+                .saturating_sub(self.now.since(timeout_start.unwrap_or(self.now)))
                 .as_secs(),
         }
     }

@@ -252,7 +252,7 @@ pub struct MovingSlice {
     /// The clients of the oldest few connections, oldest first. They are not served over HTTP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clients: Vec<SocketAddr>,
-    /// Seconds until the slice is closed, even if connections remain.
+    /// Seconds left of `drain_timeout`, which may run only while the host is out of service.
     pub closes_in_s: u64,
 }
 
