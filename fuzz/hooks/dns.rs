@@ -3,13 +3,14 @@
 
 use onemac_config::{Rcode, RecordType};
 
-use super::{DnsQuery, Expected};
+use super::{DnsQuery, Expected, Signatures};
 
 /// Evaluates `data` as the reply to a query.
 pub fn reply(data: &[u8]) {
     let Some(id) = data.first_chunk() else { return };
     for record in [RecordType::A, RecordType::Txt] {
-        let mut query = DnsQuery::new("example.org", record).expect("the name is valid");
+        let mut query =
+            DnsQuery::new("example.org", record, Signatures::NotWanted).expect("the name is valid");
         // The query's ID is random, so a fuzzer would almost never match it.
         query.id = u16::from_be_bytes(*id);
         if let Some(reply) = query.parse_response(data) {

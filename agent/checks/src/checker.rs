@@ -10,6 +10,7 @@ use onemac_core::attempt::Ending;
 
 use crate::bounded::{BoundedStream, Endpoints};
 use crate::deadline::Deadline;
+use crate::dns::Signatures;
 use crate::exec::{self, CommandInput, Running};
 use crate::failure::{Cause, Failure};
 use crate::feedback::percentage;
@@ -75,6 +76,9 @@ pub struct Checker {
     lingering: Option<Running>,
     percentage: Option<u8>,
     zone_version: Option<ZoneVersion>,
+    /// Whether the next query asks for DNSSEC signatures. Only a server that has just answered with
+    /// authority is asked, because a forwarder may bypass its cache for such a query.
+    signatures: Signatures,
     has_retransmitted: bool,
 }
 
@@ -88,6 +92,7 @@ impl Checker {
             lingering: None,
             percentage: None,
             zone_version: None,
+            signatures: Signatures::NotWanted,
             has_retransmitted: false,
         }
     }
@@ -105,8 +110,8 @@ impl Checker {
         self.percentage
     }
 
-    /// Returns the version of the zone that the last attempt received, if it passed. If there were
-    /// several responses, the first endpoint's is used.
+    /// Returns the version of the zone that the last attempt received, if it passed and asked for
+    /// signatures. If there were several responses, the first endpoint's is used.
     #[must_use]
     pub fn zone_version(&self) -> Option<ZoneVersion> {
         self.zone_version
@@ -146,11 +151,26 @@ impl Checker {
             })?;
             self.percentage = percentage(&output);
         } else {
-            let successes = self.check_endpoints(deadline).await?;
-            self.percentage = successes.iter().filter_map(|it| it.percentage).min();
-            self.zone_version = successes.iter().find_map(|it| it.zone_version);
+            let result = self.check_endpoints(deadline).await;
+            self.record_zone(result.as_deref().unwrap_or_default());
+            self.percentage = result?.iter().filter_map(|it| it.percentage).min();
         }
         Ok(())
+    }
+
+    fn record_zone(&mut self, successes: &[Success]) {
+        let version = successes.iter().find_map(|it| it.zone_version);
+
+        // Without the signatures, the digest would differ from that of the peers.
+        if self.signatures == Signatures::Wanted {
+            self.zone_version = version;
+        }
+
+        self.signatures = if version.is_some() && checked_zone(&self.kind).is_some() {
+            Signatures::Wanted
+        } else {
+            Signatures::NotWanted
+        };
     }
 
     /// Checks all endpoints concurrently.
@@ -253,10 +273,7 @@ impl Checker {
                 } else {
                     query
                 };
-                let dns_query = match checked_zone(&self.kind) {
-                    Some(_) => dns::DnsQuery::for_zone(name)?,
-                    None => dns::DnsQuery::new(name, *record)?,
-                };
+                let dns_query = dns::DnsQuery::new(name, *record, self.signatures)?;
                 let wanted = dns::Expected {
                     rcode,
                     answer: answer.as_deref(),

@@ -51,22 +51,13 @@ pub(crate) struct Reply {
 
 /// Whether a query asks for DNSSEC signatures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Signatures {
+pub(crate) enum Signatures {
     Wanted,
     NotWanted,
 }
 
 impl DnsQuery {
-    pub(crate) fn new(name: &str, record: onemac_config::RecordType) -> Result<Self, Cause> {
-        Self::build(name, record, Signatures::NotWanted)
-    }
-
-    /// Creates a query for the SOA record and its signatures, which make up a [`ZoneVersion`].
-    pub(crate) fn for_zone(zone: &str) -> Result<Self, Cause> {
-        Self::build(zone, onemac_config::RecordType::Soa, Signatures::Wanted)
-    }
-
-    fn build(
+    pub(crate) fn new(
         name: &str,
         record: onemac_config::RecordType,
         signatures: Signatures,
@@ -410,7 +401,7 @@ mod tests {
     #[test]
     fn supports_all_configurable_record_types_and_rcodes() {
         for record in Configured::ALL {
-            let dns_query = DnsQuery::new("example.org", *record).unwrap();
+            let dns_query = DnsQuery::new("example.org", *record, Signatures::NotWanted).unwrap();
             assert_eq!(dns_query.query.query_type.to_string(), record.as_str());
         }
         let known: Vec<_> = (0..=9)
@@ -427,7 +418,9 @@ mod tests {
             let name = with_random_label(parent);
             assert_ne!(name, with_random_label(parent));
 
-            let query = DnsQuery::new(&name, Configured::A).unwrap().query;
+            let query = DnsQuery::new(&name, Configured::A, Signatures::NotWanted)
+                .unwrap()
+                .query;
             assert_eq!(query.name.base_name().to_ascii(), expected);
         }
     }
@@ -452,7 +445,7 @@ mod tests {
             .unwrap()
             .local_addr()
             .unwrap();
-        let query = DnsQuery::new("example.org", Configured::Txt).unwrap();
+        let query = DnsQuery::new("example.org", Configured::Txt, Signatures::NotWanted).unwrap();
         let expected = Expected {
             rcode: &[Rcode::NoError],
             answer: None,
@@ -494,7 +487,7 @@ mod tests {
         };
 
         let ends = Endpoints::remote(socket.local_addr().unwrap());
-        let query = DnsQuery::new("example.org", Configured::Txt).unwrap();
+        let query = DnsQuery::new("example.org", Configured::Txt, Signatures::NotWanted).unwrap();
         let expected = Expected {
             rcode: &[Rcode::NoError],
             answer: None,

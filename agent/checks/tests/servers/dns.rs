@@ -4,7 +4,7 @@ use std::time::Duration;
 use hickory_proto::op::{Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, MX, NS, SOA};
 use hickory_proto::rr::{Name, RData, Record};
-use onemac_checks::{Target, check_once};
+use onemac_checks::{Checker, Target, check_once};
 use onemac_config::{CheckKind, Protocol, Rcode, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
@@ -393,4 +393,69 @@ async fn nodata_from_a_resolver_is_healthy() {
     ] {
         assert_eq!(failure_message(&check(None), nodata, LONG).await, "");
     }
+}
+
+fn wants_signatures(question: &Message) -> bool {
+    let edns = question.edns.as_ref();
+    edns.is_some_and(|edns| edns.flags().dnssec_ok)
+}
+
+fn soa_response(question: &Message) -> Message {
+    let zone = question.queries[0].name.clone();
+    let soa = SOA::new(zone.clone(), zone.clone(), 7, 1, 2, 3, 4);
+
+    let mut response = answer(question, ADDRESS);
+    response.answers = vec![Record::from_rdata(zone, 60, RData::SOA(soa))];
+    response
+}
+
+/// Has the SOA record, but fails if it is asked for signatures.
+fn without_dnssec<const AUTHORITATIVE: bool>(question: &Message) -> Vec<Vec<u8>> {
+    let mut response = soa_response(question);
+    response.metadata.authoritative = AUTHORITATIVE;
+    if wants_signatures(question) {
+        response.metadata.response_code = ResponseCode::ServFail;
+    }
+    vec![response.to_vec().unwrap()]
+}
+
+async fn soa_checker(answers: Answers) -> Checker {
+    let check = CheckKind::Dns {
+        query: "Example.org".to_owned(),
+        random_label: false,
+        record: RecordType::Soa,
+        rcode: vec![Rcode::NoError],
+        answer: None,
+    };
+    let port = serve_udp(0, answers).await;
+    Checker::new(check, target(port, &[Protocol::Udp], LONG))
+}
+
+#[tokio::test]
+async fn resolver_is_never_asked_for_signatures() {
+    let mut checker = soa_checker(without_dnssec::<false>).await;
+    for _ in 0..3 {
+        checker.check_once().await.unwrap();
+        assert_eq!(checker.zone_version(), None);
+    }
+}
+
+#[tokio::test]
+async fn failed_query_for_signatures_is_followed_by_a_plain_one() {
+    let mut checker = soa_checker(without_dnssec::<true>).await;
+    checker.check_once().await.unwrap();
+    checker.check_once().await.unwrap_err();
+    checker.check_once().await.unwrap();
+}
+
+#[tokio::test]
+async fn zone_version_comes_only_from_a_query_for_signatures() {
+    let mut checker = soa_checker(|question| vec![soa_response(question).to_vec().unwrap()]).await;
+
+    let mut serials = Vec::new();
+    for _ in 0..3 {
+        checker.check_once().await.unwrap();
+        serials.push(checker.zone_version().map(|version| version.serial));
+    }
+    assert_eq!(serials, [None, Some(7), Some(7)]);
 }
