@@ -34,7 +34,17 @@ pub struct ZoneId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
     pub serial: u32,
-    pub digest: u32,
+    /// `None` if it has varied under this serial, as it does on a server that signs each response.
+    pub digest: Option<u32>,
+}
+
+impl Version {
+    fn matches(self, other: Version) -> bool {
+        match (self.digest, other.digest) {
+            (Some(ours), Some(theirs)) if ours != theirs => false,
+            _ => self.serial == other.serial,
+        }
+    }
 }
 
 /// What a host tells its peers about one zone.

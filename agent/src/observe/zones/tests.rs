@@ -18,7 +18,12 @@ fn id(service: &str) -> ZoneId {
 }
 
 fn version(serial: u32) -> Version {
-    Version { serial, digest: 0 }
+    signed(serial, 0)
+}
+
+fn signed(serial: u32, digest: u32) -> Version {
+    let digest = Some(digest);
+    Version { serial, digest }
 }
 
 struct Host {
@@ -196,13 +201,50 @@ fn hosts_that_number_a_common_version_differently_are_not_compared() {
 #[test]
 fn independent_signers_may_pass_through_the_same_serials() {
     let mut cluster = Cluster::new(&[1, 1]);
-    let signed = |serial, digest| Some(Version { serial, digest });
-    cluster.hosts[0].served = signed(2, 10);
-    cluster.hosts[1].served = signed(2, 11);
+    cluster.hosts[0].served = Some(signed(2, 10));
+    cluster.hosts[1].served = Some(signed(2, 11));
     cluster.run_without_warning(HOUR_S);
 
-    cluster.hosts[0].served = signed(3, 12);
+    cluster.hosts[0].served = Some(signed(3, 12));
     cluster.run_without_warning(HOUR_S);
+}
+
+/// Lets two servers with these serials sign each response anew.
+fn run_online_signers(cluster: &mut Cluster, serials: [u32; 2], seconds: u64) {
+    for _ in 0..seconds {
+        let digest = u32::try_from(2 * cluster.now_s).unwrap();
+        cluster.hosts[0].served = Some(signed(serials[0], digest));
+        cluster.hosts[1].served = Some(signed(serials[1], digest + 1));
+        cluster.step();
+    }
+}
+
+#[test]
+fn online_signers_are_compared_by_serial() {
+    let mut cluster = Cluster::new(&[1, 1]);
+    run_online_signers(&mut cluster, [2, 2], HOUR_S);
+    run_online_signers(&mut cluster, [3, 2], LAG_S);
+    assert!(cluster.behind().is_empty());
+
+    run_online_signers(&mut cluster, [3, 2], ROUND_TRIP_S);
+    assert_eq!(cluster.behind(), [1]);
+}
+
+#[test]
+fn online_signer_keeps_its_report() {
+    let mut cluster = Cluster::new(&[1, 1]);
+    run_online_signers(&mut cluster, [2, 2], 2 * ROUND_TRIP_S);
+    let report = cluster.hosts[0].gossiped.clone();
+
+    run_online_signers(&mut cluster, [2, 2], ROUND_TRIP_S);
+    assert_eq!(cluster.hosts[0].gossiped, report);
+}
+
+#[test]
+fn warning_survives_new_signatures_under_the_same_serial() {
+    let mut cluster = Cluster::with_warning();
+    cluster.hosts[1].served = Some(signed(1, 99));
+    cluster.run_with_behind(HOUR_S, &[1]);
 }
 
 #[test]
@@ -333,10 +375,7 @@ fn history_does_not_grow() {
 
 #[test]
 fn largest_report_has_less_than_32_kib() {
-    let largest = Version {
-        serial: u32::MAX,
-        digest: u32::MAX,
-    };
+    let largest = signed(u32::MAX, u32::MAX);
     let mut tracker = ZoneTracker::default();
     let ids = (0..2 * MAX_ZONES).map(|number| ZoneId {
         service: format!("{number:032}"),

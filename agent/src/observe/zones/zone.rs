@@ -47,14 +47,19 @@ impl Zone {
         self.misses = 0;
         self.checked_at = at;
 
-        if self.current == Some(version) {
-            return;
+        match &mut self.current {
+            Some(current) if *current == version => {}
+            Some(current) if current.serial == version.serial => current.digest = None,
+            _ => self.change_to(version),
         }
+    }
+
+    fn change_to(&mut self, version: Version) {
         if let Some(old) = self.current.replace(version) {
             self.remember(old);
         }
         for peer in self.peers.values_mut() {
-            peer.has_had_ours = peer.version == version;
+            peer.has_had_ours = peer.version.matches(version);
             peer.newer_since = None;
         }
     }
@@ -70,7 +75,9 @@ impl Zone {
     }
 
     fn is_on_a_peer(&self, version: Version) -> bool {
-        self.peers.values().any(|peer| peer.version == version)
+        self.peers
+            .values()
+            .any(|peer| peer.version.matches(version))
     }
 
     pub fn retain_peers(&mut self, is_configured: impl Fn(&str) -> bool) {
@@ -84,8 +91,8 @@ impl Zone {
         };
         let old = self.peers.get(host);
 
-        let has_had_ours = report.version == ours
-            || report.had.contains(&ours)
+        let has_had_ours = report.version.matches(ours)
+            || report.had.iter().any(|version| version.matches(ours))
             || old.is_some_and(|old| old.has_had_ours);
         let newer_since = match old {
             _ if !is_newer(report.version.serial, ours.serial) => None,
@@ -118,7 +125,7 @@ impl Zone {
     fn former_versions_of_peers(&self, now: Time) -> Vec<Version> {
         let is_in_use = |version: &Version| {
             let mut peers = self.peers.values();
-            peers.any(|peer| peer.version == *version && peer.is_present(now))
+            peers.any(|peer| peer.version.matches(*version) && peer.is_present(now))
         };
 
         let former = self.former.iter().copied();

@@ -77,7 +77,7 @@ impl Zones {
 
         let version = outcome.zone_version.map(|version| Version {
             serial: version.serial,
-            digest: version.digest,
+            digest: Some(version.digest),
         });
         self.tracker.record_check(outcome.at, &check.id, version);
     }
