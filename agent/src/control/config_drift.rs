@@ -22,14 +22,18 @@ pub async fn active_config(run_dir: &Path) -> Result<ClusterConfig> {
 
 /// Returns a note if the agent's config file has changed since the agent loaded it.
 pub async fn note(run_dir: &Path, status: &Status) -> Option<Warning> {
-    // The file of a pending configuration is expected to differ, and has a warning of its own.
-    if status.staged.is_some() {
-        return None;
-    }
-
     let active = active_config(run_dir).await.ok()?;
     let on_disk = setup::load_config(&status.process.config).ok();
     let change = compare(&active, on_disk.as_ref(), &status.host)?;
+    note_about(change, status)
+}
+
+fn note_about(change: FileChange, status: &Status) -> Option<Warning> {
+    // The file of a pending configuration is expected to differ, and has a warning of its own. It
+    // must still be usable.
+    if status.staged.is_some() && change != FileChange::Unusable {
+        return None;
+    }
 
     let file = status.process.config.display().to_string();
     Some(Condition::ConfigFileChanged { file, change }.into())
@@ -58,6 +62,7 @@ fn compare(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::observe::status::{StagedConfig, example};
 
     #[test]
     fn only_changed_settings_count() {
@@ -73,5 +78,17 @@ mod tests {
         );
         assert_eq!(change("slices: 256"), Some(FileChange::NeedsRestart));
         assert_eq!(compare(&config(""), None, "a"), Some(FileChange::Unusable));
+    }
+
+    #[test]
+    fn pending_config_does_not_hide_an_unusable_file() {
+        let mut status = example();
+        status.staged = Some(StagedConfig {
+            config: "1234".into(),
+            waits_for: vec!["b".into()],
+        });
+
+        assert!(note_about(FileChange::NeedsRestart, &status).is_none());
+        assert!(note_about(FileChange::Unusable, &status).is_some());
     }
 }
