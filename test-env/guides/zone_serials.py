@@ -20,8 +20,6 @@ from nameservers import (
 
 # How long a host may be behind without a warning.
 MAX_LAG_S = 300
-# The last look for an early warning starts this long before one is due, because a busy machine may delay it.
-MARGIN_S = 10
 
 # The primary signs example.org. It notifies every host of changes to busy.test.
 PRIMARY_CONFIG = """\
@@ -144,7 +142,9 @@ def keep_busy_until(lab: Lab, end: float) -> None:
     """Changes busy.test every few seconds, during which no host may warn."""
     while time.monotonic() < end:
         update(lab, "busy.test")
-        if found := warnings(lab.machines["ns1"]):
+        found = warnings(lab.machines["ns1"])
+        # On a busy machine, the status may have been read after the end.
+        if found and time.monotonic() < end:
             raise SystemExit(f"a warning came too early: {found}")
         time.sleep(3)
 
@@ -167,7 +167,7 @@ def warning(lab: Lab) -> None:
     keep_busy_until(lab, updated_at + MAX_LAG_S / 2)
     for host in hosts:
         host.run("onemac restart")
-    keep_busy_until(lab, updated_at + MAX_LAG_S - MARGIN_S)
+    keep_busy_until(lab, updated_at + MAX_LAG_S)
 
     expected = [
         f"{name} has been behind on zone example.org of service dns for over 5 minutes: "
