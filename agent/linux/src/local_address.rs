@@ -1,14 +1,19 @@
 //! Tests whether an address belongs to this host. A `bind` does not show that, because it succeeds
-//! for any address while the sysctl `ip_nonlocal_bind` is set.
+//! for any address while the sysctl `ip_nonlocal_bind` is set. Nor is a route enough, because a
+//! routing rule or a VRF can hide it.
+//!
+//! Unlike `getifaddrs`, nothing here waits for the RTNL lock.
 
-use std::io;
-use std::net::IpAddr;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use nix::errno::Errno;
 use nix::libc;
+use socket2::{Domain, Type};
 
 use crate::netlink::attributes::Writer;
-use crate::netlink::{Error, Expect, Socket};
+use crate::netlink::{Expect, Socket};
 
 /// The size of an `rtmsg`, and the offsets of its fields.
 const RTMSG_BYTES: usize = 12;
@@ -16,22 +21,17 @@ const FAMILY: usize = 0;
 const DESTINATION_LENGTH: usize = 1;
 const ROUTE_TYPE: usize = 7;
 
-/// Fails with `EADDRNOTAVAIL` if this host is known not to have the address, as `bind` does by
-/// default. The wildcard address passes.
-///
-/// This looks up one route. Unlike a list of the addresses, that never waits for the RTNL lock.
-pub fn require(address: IpAddr) -> io::Result<()> {
-    if address.is_unspecified() {
-        return Ok(());
-    }
+/// Lists the IPv6 addresses. It does not exist if the kernel has no IPv6.
+const IPV6_ADDRESSES: &str = "/proc/thread-self/net/if_inet6";
 
-    let is_foreign = match route_type(address.to_canonical()) {
-        Ok(route_type) => route_type.is_some_and(|found| found != libc::RTN_LOCAL),
-        // There is no route, or one of the types unreachable, prohibit and blackhole.
-        Err(Error::Kernel(
-            Errno::ENETUNREACH | Errno::EHOSTUNREACH | Errno::EACCES | Errno::EINVAL,
-        )) => true,
-        Err(_) => false,
+/// Fails with `EADDRNOTAVAIL` if this host is known not to have the address, as `bind` does by
+/// default. The wildcard address and multicast addresses pass.
+pub fn require(address: IpAddr) -> io::Result<()> {
+    let is_foreign = match address.to_canonical() {
+        any if any.is_unspecified() || any.is_multicast() => false,
+        IpAddr::V4(address) => is_foreign_ipv4(address),
+        // The list can be long, so try the route first.
+        IpAddr::V6(address) => !has_local_route(address) && is_unlisted(address),
     };
 
     if is_foreign {
@@ -40,44 +40,107 @@ pub fn require(address: IpAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the `RTN_*` type of the route to an address.
-fn route_type(address: IpAddr) -> Result<Option<u8>, Error> {
-    let (family, octets) = match address {
-        IpAddr::V4(v4) => (libc::AF_INET, v4.octets().to_vec()),
-        IpAddr::V6(v6) => (libc::AF_INET6, v6.octets().to_vec()),
+/// `IP_MULTICAST_IF` looks for the interface that has the address, whatever the sysctl says.
+fn is_foreign_ipv4(address: Ipv4Addr) -> bool {
+    socket2::Socket::new(Domain::IPV4, Type::DGRAM, None)
+        .and_then(|socket| socket.set_multicast_if_v4(&address))
+        .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+fn has_local_route(address: Ipv6Addr) -> bool {
+    let mut header = vec![0; RTMSG_BYTES];
+    header[FAMILY] = libc::AF_INET6 as u8;
+    header[DESTINATION_LENGTH] = Ipv6Addr::BITS as u8;
+    let mut request = Writer(header);
+    request.bytes(libc::RTA_DST, &address.octets());
+
+    let Ok(mut socket) = Socket::open(libc::NETLINK_ROUTE) else {
+        return false;
+    };
+    let replies = socket.request(libc::RTM_GETROUTE, Expect::Object, &request.0);
+
+    let mut routes = replies.iter().flatten();
+    routes.any(|route| route.get(ROUTE_TYPE) == Some(&libc::RTN_LOCAL))
+}
+
+fn is_unlisted(address: Ipv6Addr) -> bool {
+    match fs::read(IPV6_ADDRESSES) {
+        // An interface's name need not be UTF-8.
+        Ok(list) => !String::from_utf8_lossy(&list)
+            .lines()
+            .any(|line| usable_address(line) == Some(address)),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    }
+}
+
+/// Returns the address in a line of [`IPV6_ADDRESSES`], unless it has yet to pass duplicate address
+/// detection.
+fn usable_address(line: &str) -> Option<Ipv6Addr> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let [address, _index, _prefix_length, _scope, flags, ..] = fields[..] else {
+        return None;
     };
 
-    let mut header = vec![0; RTMSG_BYTES];
-    header[FAMILY] = family as u8;
-    header[DESTINATION_LENGTH] = octets.len() as u8 * 8;
-    let mut request = Writer(header);
-    request.bytes(libc::RTA_DST, &octets);
-
-    let mut socket = Socket::open(libc::NETLINK_ROUTE).map_err(Error::Socket)?;
-    let replies = socket.request(libc::RTM_GETROUTE, Expect::Object, &request.0)?;
-    let reply = replies.first();
-    Ok(reply.and_then(|route| route.get(ROUTE_TYPE).copied()))
+    let address = u128::from_str_radix(address, 16).ok()?;
+    let flags = u32::from_str_radix(flags, 16).ok()?;
+    (flags & libc::IFA_F_TENTATIVE == 0).then_some(address.into())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
+    use nix::sched::{CloneFlags, unshare};
+
     use super::*;
 
+    fn assert_foreign(address: &str) {
+        let error = require(address.parse().unwrap()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::AddrNotAvailable, "{address}");
+    }
+
     #[test]
-    fn only_own_addresses_and_the_wildcard_pass() {
+    fn only_addresses_that_can_be_bound_pass() {
         for own in [
             "127.0.0.1",
             "127.0.53.1",
             "::ffff:127.0.0.1",
             "0.0.0.0",
             "::",
+            "239.1.1.1",
         ] {
             require(own.parse().unwrap()).unwrap();
         }
 
-        for foreign in ["198.18.0.1", "2001:2::1"] {
-            let error = require(foreign.parse().unwrap()).unwrap_err();
-            assert_eq!(error.kind(), io::ErrorKind::AddrNotAvailable);
+        assert_foreign("198.18.0.1");
+        assert_foreign("2001:2::1");
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn routing_rules_and_nonlocal_bind_change_nothing() {
+        unshare(CloneFlags::CLONE_NEWNET).expect("this test has to run as root");
+        let script = "
+            ip link add own up type veth peer name unplugged
+            ip address add 192.0.2.11/24 dev own
+            ip address add 2001:db8::11/64 dev own nodad
+            ip address add 2001:db8::12/64 dev own
+            for version in 4 6; do
+                echo 1 >/proc/sys/net/ipv$version/ip_nonlocal_bind
+                ip -$version rule add priority 2 table local
+                ip -$version rule add priority 1 iif lo prohibit
+                ip -$version rule del priority 0
+            done";
+        let status = Command::new("sh").args(["-ec", script]).status().unwrap();
+        assert!(status.success());
+
+        for own in ["192.0.2.11", "2001:db8::11"] {
+            require(own.parse().unwrap()).unwrap();
         }
+        assert_foreign("192.0.2.13");
+        assert_foreign("2001:db8::13");
+
+        // Without a carrier, this address stays tentative.
+        assert_foreign("2001:db8::12");
     }
 }
