@@ -20,8 +20,8 @@ const PEER_ROUTER_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Connectivity {
     /// Whether there is a default route on any interface.
     pub default_route: bool,
-    /// Whether there is a default route outside the main table.
-    pub policy_route: bool,
+    /// Whether a default route in any table has its gateway on the service interface.
+    pub router: bool,
     /// Whether the service interface has a directly connected subnet.
     pub network: bool,
     /// Whether the kernel has a source address for resolving the MAC addresses of routers and
@@ -84,10 +84,13 @@ impl Baseline {
         let has_link_local_router =
             version == IpVersion::V6 && has.default_route && next_hops.iter().any(is_link_local);
         let has_path = has.network || has_link_local_router;
-        let has_route = has.default_route || has.policy_route;
+        let has_route = has.default_route || has.router;
 
+        // IPv4 routes disappear with an interface's last address, so a host that has a router but
+        // no address is meant to have none.
+        let needs_no_address = version == IpVersion::V4 && has.router;
         let has_earlier_loss = self.has_earlier_loss.get_mut(version);
-        let is_repaired = *has_earlier_loss && has_path && has_route;
+        let is_repaired = *has_earlier_loss && has_route && (has_path || needs_no_address);
         *has_earlier_loss &= !is_repaired;
 
         // Routes and addresses may be configured shortly after the agent starts.
@@ -156,12 +159,13 @@ mod tests {
 
     const ALL: Connectivity = Connectivity {
         default_route: true,
-        policy_route: false,
+        router: true,
         network: true,
         can_resolve_neighbours: true,
     };
     const NO_ROUTE: Connectivity = Connectivity {
         default_route: false,
+        router: false,
         ..ALL
     };
     const NO_ADDRESS: Connectivity = Connectivity {
@@ -198,6 +202,10 @@ mod tests {
         v4: true,
         v6: false,
     };
+    const LOST_IPV6: PerVersion<bool> = PerVersion {
+        v4: false,
+        v6: true,
+    };
 
     #[test]
     fn earlier_loss_lasts_until_a_repair_that_joins_the_baseline() {
@@ -211,16 +219,28 @@ mod tests {
             ]
         );
         assert_eq!(
-            losses(LOST_IPV4, "192.0.2.1", [NO_ADDRESS, ALL]),
+            losses(LOST_IPV6, "2001:db8::1", [NO_ADDRESS, ALL]),
             [Some(Loss::Earlier(Missing::Address)), None]
         );
         assert_eq!(losses(LOST_IPV4, "fe80::1", [NO_ROUTE]), [None]);
     }
 
     #[test]
+    fn route_repairs_an_earlier_loss_on_a_host_without_an_ipv4_address() {
+        let nothing = Connectivity {
+            network: false,
+            ..NO_ROUTE
+        };
+        assert_eq!(
+            losses(LOST_IPV4, "192.0.2.1", [nothing, NO_ADDRESS]),
+            [Some(Loss::Earlier(Missing::DefaultRoute)), None]
+        );
+    }
+
+    #[test]
     fn restart_accepts_a_route_that_has_moved_to_another_table() {
         let moved = Connectivity {
-            policy_route: true,
+            router: true,
             ..NO_ROUTE
         };
         assert_eq!(losses(LOST_IPV4, "192.0.2.1", [moved, moved]), [None; 2]);

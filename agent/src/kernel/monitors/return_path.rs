@@ -181,12 +181,13 @@ mod tests {
 
     const WORKING: Connectivity = Connectivity {
         default_route: true,
-        policy_route: false,
+        router: true,
         network: true,
         can_resolve_neighbours: true,
     };
     const NO_ROUTE: Connectivity = Connectivity {
         default_route: false,
+        router: false,
         ..WORKING
     };
 

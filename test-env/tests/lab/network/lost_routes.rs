@@ -23,6 +23,11 @@ fn stop_and_start(host: &Host) -> Result<()> {
     host.start_agent()
 }
 
+fn kill_and_start(host: &Host) -> Result<()> {
+    host.kill_agent();
+    host.start_agent()
+}
+
 fn ensure_never_acquired_slices(host: &Host) -> Result<()> {
     let status = host.status()?;
     let acquired = status["counters"]["slices_acquired"].as_u64();
@@ -34,7 +39,7 @@ fn ensure_never_acquired_slices(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Breaks h2's return path with an `ip` command, and restarts its agent in both ways.
+/// Breaks h2's return path with an `ip` command, and restarts its agent in every way.
 fn ensure_restarts_remember(lab: &Lab, fault: &str, repair: &str) -> Result<()> {
     let host = lab.host(2);
     let incident = Incident::new(lab, CODE, Verdict::Warning).with_failover();
@@ -43,7 +48,7 @@ fn ensure_restarts_remember(lab: &Lab, fault: &str, repair: &str) -> Result<()> 
     host.netns().ip(fault)?;
     incident.ensure_reported()?;
 
-    for restart in [restart_in_place, stop_and_start] {
+    for restart in [restart_in_place, kill_and_start, stop_and_start] {
         restart(host)?;
         sleep(OBSERVATION);
         incident.ensure_reported()?;
@@ -58,7 +63,12 @@ fn ensure_restarts_remember(lab: &Lab, fault: &str, repair: &str) -> Result<()> 
 #[test]
 #[ignore = "needs root"]
 fn restarted_agent_remembers_a_lost_default_route() -> Result<()> {
-    let lab = Lab::start(&Plan::hosts(2))?;
+    let lab = Lab::start(&Plan::hosts(2).with_gossip_network())?;
+
+    // A management network's default route carries no replies to clients.
+    let management_route = "route add ::/0 via fe80::1 dev eth1 table 100";
+    lab.host(2).netns().ip(management_route)?;
+
     let repair = format!("route add ::/0 via {}", addr::ROUTER6);
     ensure_restarts_remember(&lab, "route del ::/0", &repair)
 }

@@ -137,29 +137,31 @@ impl NetworkSnapshot {
             return None;
         }
 
+        let [v4, v6] =
+            IpVersion::BOTH.map(|version| next_hops::default_routes(self, service, version));
+        let default_routes = PerVersion { v4, v6 };
+
         let connectivity = PerVersion {
             v4: Connectivity {
                 default_route: !self.default.v4.is_empty(),
-                policy_route: next_hops::has_policy_default(&self.gateways, IpVersion::V4),
+                router: !default_routes.v4.routers.is_empty(),
                 network: self.networks_on(service).any(|net| net.addr().is_ipv4()),
                 can_resolve_neighbours: true,
             },
             v6: Connectivity {
                 default_route: !self.default.v6.is_empty(),
-                policy_route: next_hops::has_policy_default(&self.gateways, IpVersion::V6),
+                router: !default_routes.v6.routers.is_empty(),
                 network: self.networks_on(service).any(|net| net.addr().is_ipv6()),
                 can_resolve_neighbours: self.link_local.contains(&service),
             },
         };
-        let [v4, v6] =
-            IpVersion::BOTH.map(|version| next_hops::default_routes(self, service, version));
 
         Some(Routing {
             interface: external.name.clone(),
             vips: external.vips.clone(),
             connectivity,
             next_hops: next_hops::select(&self.gateways, external),
-            default_routes: PerVersion { v4, v6 },
+            default_routes,
         })
     }
 

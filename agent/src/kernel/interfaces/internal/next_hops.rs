@@ -64,11 +64,6 @@ pub(super) fn select(all: &BTreeSet<NextHop>, external: &ExternalNetwork) -> Vec
     selected
 }
 
-pub(super) fn has_policy_default(all: &BTreeSet<NextHop>, version: IpVersion) -> bool {
-    all.iter()
-        .any(|hop| hop.route == RouteKind::PolicyDefault && version_of(&hop.address) == version)
-}
-
 /// Returns the default routes of one IP version, in any table. `service` is the service interface.
 pub(super) fn default_routes(
     snapshot: &NetworkSnapshot,
