@@ -106,7 +106,7 @@ impl Cutting {
             } else if let Some(sockets) = self.sockets.get_mut(service)
                 && sockets.state == State::InUse
             {
-                if local.is_interrupted(service) && !local.has_failed_check(service) {
+                if local.is_interrupted(service) && !local.healths.has_failed_check(service) {
                     sockets.state = State::Kept;
                 } else {
                     self.sockets.remove(service);
@@ -156,11 +156,15 @@ impl Cutting {
     pub fn handle_reload(&mut self, local: LocalState, before: &ClusterConfig) -> Option<Cut> {
         let config = local.config;
 
-        // The new config may not find the unused sockets any more.
+        // A removed host may have served, and will not be asked.
+        let mut former_hosts = before.hosts.iter();
+        let removes_host = former_hosts.any(|host| config.host(&host.name).is_none());
+
         let cut = self.cut_where(|service, sockets| {
+            // The new config may not find the sockets any more.
             let has_changed =
                 before.service(service) != config.service(service) || before.vips != config.vips;
-            has_changed && matches!(sockets.state, State::Kept | State::Stale)
+            (has_changed || removes_host) && matches!(sockets.state, State::Kept | State::Stale)
         });
 
         let services: BTreeSet<&String> = cutting_services(config).collect();
@@ -244,7 +248,7 @@ impl Sockets {
                 && !Defect::TrustsCurrentClaims.is(local.defect)
         };
         self.state == State::Stale
-            || local.has_failed_check(service)
+            || local.healths.has_failed_check(service)
             || local.peers().any(has_changed)
     }
 
@@ -274,11 +278,6 @@ impl<'a> LocalState<'a> {
         let owner = self.node.table(service).and_then(|table| table.owner(0));
         let has_lost_interface = self.healths.link_failure(service).is_some();
         self.node.state() == HostState::Joining || (has_lost_interface && owner.is_none())
-    }
-
-    fn has_failed_check(self, service: &str) -> bool {
-        let leader = self.config.leader_name_of(service);
-        self.healths.has_failed_check(service) || self.healths.has_failed_check(leader)
     }
 }
 

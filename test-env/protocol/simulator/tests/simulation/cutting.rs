@@ -11,7 +11,8 @@ use onemac_sim::check::cutting::StaleSockets;
 use onemac_sim::clock::{MS, SimTime};
 use onemac_sim::config::{Config, Releases};
 use onemac_sim::fault::{self, AdminCommand, Fault, Incarnation, PlannedFault};
-use onemac_sim::files::NO_OP_CHANGE;
+use onemac_sim::files::{FEWER_HOSTS, NO_OP_CHANGE, file};
+use onemac_sim::name::name;
 use onemac_sim::scenarios::{advance, at, bits, config};
 use onemac_sim::world::{Violation, World};
 
@@ -225,6 +226,27 @@ fn peer_that_stays_away_cuts() {
         at(START_MS + 3000, Fault::PowerCut { host: 1 }),
     ];
     assert_eq!(fate(&cluster(2), &plan), Ok(Fate::Cut));
+}
+
+#[test]
+fn removal_of_a_peer_that_has_served_cuts() {
+    let keeps_only_ns0 = |config: &Config| {
+        let hosts = &file(config, FEWER_HOSTS).config.hosts;
+        hosts.len() == 1 && hosts[0].name == name(0)
+    };
+    let mut configs = (0..100).map(|seed| Config { seed, ..cluster(2) });
+    let config = configs.find(keeps_only_ns0).expect("a file omits ns1");
+
+    let removal = Fault::Stage {
+        host: 0,
+        config: FEWER_HOSTS,
+    };
+    let plan = [
+        unplug(0, 0, 12_000),
+        at(START_MS + 3000, Fault::PowerCut { host: 1 }),
+        at(START_MS + 5000, removal),
+    ];
+    assert_eq!(fate(&config, &plan), Ok(Fate::Cut));
 }
 
 #[test]
