@@ -182,6 +182,11 @@ fn earlier_reload_and_restarts_do_not_cost_the_sockets() {
     assert_eq!(fate(&cluster(2), &plan), Ok(Fate::Kept));
 }
 
+#[test]
+fn crash_of_the_active_agent_keeps_the_sockets_if_the_next_one_resumes() {
+    assert_eq!(fate(&cluster(2), &crash(0, 0, 50)), Ok(Fate::Kept));
+}
+
 /// Returns the ways in which ns1 serves while ns0 is unplugged, and stops before ns0 returns.
 fn unseen_turns() -> Vec<Vec<PlannedFault>> {
     let ends = [
