@@ -158,7 +158,7 @@ impl Plan<'_> {
     /// Returns the rules with which the receiver does the switch's job in relay mode. No host relays
     /// a broadcast frame, so the copy cannot loop.
     fn broadcast_notify(&self) -> Vec<Rule> {
-        if !self.wanted.is_relay_mode() || self.wanted.is_network_routed {
+        if !self.wanted.is_relay_mode() {
             return Vec::new();
         }
 
@@ -179,9 +179,6 @@ impl Plan<'_> {
     }
 
     fn copy_local_notify(&self) -> Vec<Rule> {
-        if self.wanted.is_network_routed {
-            return Vec::new();
-        }
         let all_hosts = if self.wanted.is_relay_mode() {
             BROADCAST
         } else {
@@ -220,9 +217,11 @@ impl Plan<'_> {
         self.notified_versions().next().is_some()
     }
 
-    /// Returns the IP versions in which a VIP has a nameserver.
+    /// Returns the IP versions in which a VIP has a nameserver. A routed network carries no copies,
+    /// so there the slice lookup must get every message.
     fn notified_versions(&self) -> impl Iterator<Item = IpTerms> {
         self.versions()
+            .filter(|_| !self.wanted.is_network_routed)
             .filter(|version| !self.nameserver_keys(version).is_empty())
     }
 

@@ -165,6 +165,7 @@ fn lookalikes() -> Vec<Vec<u8>> {
     let mut packets = [
         datagrams(53, &QUERY),
         datagrams(443, &NOTIFY),
+        datagrams(53, &NOTIFY[..5]),
         response,
         update,
         no_question,
@@ -319,6 +320,38 @@ fn routed_network_gets_no_copy() {
         let mut host =
             relaying_secondary(SliceState::Own, |wanted| wanted.is_network_routed = true);
         assert_seen(&mut host, INTERFACE_MAC, &notifies(), ACCEPTED);
+    });
+}
+
+/// Checks where a NOTIFY goes that a local client or a guest sends while another host serves.
+fn assert_local_notify_seen(host: &mut Host, expected: Seen) {
+    for packet in notifies() {
+        let frame = ethernet_ip(CLUSTER_MAC.0, INTERFACE_MAC.0, &packet);
+        assert_eq!(send_all(host, &[&frame]), expected, "{packet:02x?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn standby_broadcasts_a_guests_notify() {
+    in_namespace(|| {
+        let mut host = relaying_secondary(SliceState::Foreign, |_| {});
+        let expected = Seen {
+            broadcast: 1,
+            ..NOWHERE
+        };
+        assert_local_notify_seen(&mut host, expected);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn standby_in_a_routed_network_relays_a_local_notify() {
+    in_namespace(|| {
+        let mut host = relaying_secondary(SliceState::Foreign, |wanted| {
+            wanted.is_network_routed = true;
+        });
+        assert_local_notify_seen(&mut host, TO_OWNER);
     });
 }
 
