@@ -43,8 +43,10 @@ fn all_clients_get_a_new_record(setting: &str) -> Result<()> {
     wait_for_hosts(&lab, 1)?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    for host in lab.hosts().iter().filter(|_| setting.starts_with("xdp")) {
-        ensure!(host.status()?["xdp"] == "native", "XDP is not in use");
+    if setting.starts_with("xdp") {
+        for host in lab.hosts() {
+            ensure!(host.status()?["xdp"] == "native", "XDP is not in use");
+        }
     }
 
     let mut clients = clients_per_host(&lab, client_v4(100), 1)?;
