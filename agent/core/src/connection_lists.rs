@@ -1,9 +1,9 @@
-//! Connection lists exchanged during failover.
+//! Connection lists, which let the owner of a slice reset the connections that no host has.
 //!
-//! After a host fails, the new owner of a slice asks the other hosts which connections they still
-//! have in that slice ([`crate::node::Action::RequestConnections`]). This module stores the
-//! requests and lists received from other hosts. The caller chooses the connection type: an address
-//! and port in production, or a number in a simulator.
+//! After a failure, or if connections may stay on other hosts indefinitely, the owner asks those
+//! hosts for theirs ([`crate::node::Action::RequestConnections`]). This module stores the requests
+//! and lists received from other hosts. The caller chooses the connection type: an address and port
+//! in production, or a number in a simulator.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

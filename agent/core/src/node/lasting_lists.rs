@@ -67,6 +67,13 @@ impl LastingLists {
         let needed = self.0.iter().filter(|(_, need)| need.is_now());
         needed.map(|(service, _)| service)
     }
+
+    /// Has a service's lists replaced at the next update, to make room for those after a failure.
+    pub(super) fn expire(&mut self, service: &str, now: Time) {
+        if let Some(Need::Now { refresh_at }) = self.0.get_mut(service) {
+            *refresh_at = now;
+        }
+    }
 }
 
 impl Node {

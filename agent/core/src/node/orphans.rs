@@ -50,6 +50,9 @@ pub(super) struct Orphans {
     pause: Duration,
     /// The number of requests since no list was missing.
     requests: u32,
+    /// The lists for which the interval has reached its maximum. Unlike `requested`, this outlasts
+    /// a round, so that a refresh of the other lists does not make their requests frequent again.
+    overdue: BTreeMap<String, Claims>,
 }
 
 /// Maximum interval between the first requests for the same lists, and between all of them while
@@ -182,34 +185,40 @@ impl Orphans {
         wanted: BTreeMap<String, Claims>,
         shortest: Duration,
     ) -> bool {
-        let is_all_requested = wanted
-            .iter()
-            .all(|(host, claims)| self.was_requested(host, claims));
+        let is_all_requested = covers(&self.requested, &wanted);
         if is_all_requested && self.ask_at.is_some_and(|at| now < at) {
             return false;
         }
 
         self.requests = self.requests.saturating_add(1);
         let is_urgent = self.requests <= FIRST_REQUESTS || !self.slices.is_empty();
-        self.pause = if is_all_requested && !is_urgent {
+        self.pause = if covers(&self.overdue, &wanted) && !is_urgent {
+            LIST_LIFETIME
+        } else if is_all_requested && !is_urgent {
             (self.pause * LASTING_BACKOFF).min(LIST_LIFETIME)
         } else if wanted == self.requested {
             (self.pause * 2).min(MAX_REQUEST_INTERVAL)
         } else {
             shortest
         };
+
+        if self.pause == LIST_LIFETIME {
+            self.overdue.clone_from(&wanted);
+        }
         self.requested = wanted;
         self.ask_at = Some(now + self.pause);
         true
     }
+}
 
-    /// Returns whether the last request to `host` covered all of these slices.
-    fn was_requested(&self, host: &str, claims: &Claims) -> bool {
+/// Returns whether `lists` includes each host's slices in `wanted`.
+fn covers(lists: &BTreeMap<String, Claims>, wanted: &BTreeMap<String, Claims>) -> bool {
+    wanted.iter().all(|(host, claims)| {
         claims.iter().all(|(service, slices)| {
-            let requested = slices_for_host(&self.requested, host, service);
-            slices.difference(requested).is_empty()
+            let included = slices_for_host(lists, host, service);
+            slices.difference(included).is_empty()
         })
-    }
+    })
 }
 
 fn slices_for_host<'a>(
@@ -228,6 +237,7 @@ impl Node {
             for (service, slices) in claims {
                 if self.connections.is_tracked(service) {
                     self.orphans.add_slices(service, slices);
+                    self.orphans.lasting.expire(service, now);
                 }
             }
         }
@@ -262,6 +272,27 @@ impl Node {
         self.orphans
             .listed
             .retain(|host, _| peers.get(host).is_some_and(|peer| peer.alive));
+    }
+
+    /// Drops the lists for slices in which their host has no connections any more, to make room.
+    fn clear_ended_lists(&mut self) {
+        if !self.has_all_connection_reports() {
+            return;
+        }
+
+        let mut listed = core::mem::take(&mut self.orphans.listed);
+        for report in self.live_reports() {
+            for (service, slices) in listed.get_mut(&report.host).into_iter().flatten() {
+                *slices = slices.intersection(service_slices(&report.moving, service));
+            }
+        }
+        self.orphans.listed = listed;
+    }
+
+    /// Returns whether lists are needed for more than a precaution: a host is known to have failed,
+    /// or slices with sessions have moved.
+    pub fn has_orphaned_slices(&self) -> bool {
+        self.orphans.slices.values().any(|it| !it.is_empty())
     }
 
     /// Returns the current request round. Lists from any other round are ignored.
@@ -380,10 +411,13 @@ impl Node {
             return;
         }
 
+        self.clear_ended_lists();
+
         let wanted = self.missing_lists();
         if wanted.is_empty() {
             self.orphans.ask_at = None;
             self.orphans.requested.clear();
+            self.orphans.overdue.clear();
             self.orphans.requests = 0;
             return;
         }
@@ -585,13 +619,52 @@ mod tests {
     fn unanswered_requests_become_rare_once_no_slice_is_orphaned() {
         let mut orphans = Orphans::default();
         let wanted = BTreeMap::from([("b".into(), claims())]);
+        let lifetime_ticks = LIST_LIFETIME.as_secs() * 10;
 
         let is_time = |tick: &u64| {
             let now = Time::from_millis(100 * tick);
+            if tick % lifetime_ticks == 0 {
+                orphans.clear_lists_of("dns", 1);
+            }
             orphans.schedule_request_if_due(now, wanted.clone(), MAX_REQUEST_INTERVAL / 5)
         };
-        let ticks = 0..LIST_LIFETIME.as_secs() * 10;
-        let requests = ticks.filter(is_time).count() as u32;
-        assert_eq!(requests, FIRST_REQUESTS + 5);
+        let requests = (0..3 * lifetime_ticks).filter(is_time).count() as u32;
+
+        // Each of the two refreshes adds one request.
+        assert_eq!(requests, FIRST_REQUESTS + 5 + 2);
+    }
+
+    #[test]
+    fn drops_the_list_of_a_slice_whose_connections_have_ended() {
+        use super::super::testing::{host, report};
+        for (moving, is_needed) in [(claims(), true), (Claims::new(), false)] {
+            let mut node = host(&["a"]);
+            node.orphans.listed.insert("a".into(), claims());
+            report(&mut node, "a").moving = moving;
+
+            node.request_lists(Time::default());
+            assert_eq!(node.needs_list("a", "dns", SLICE), is_needed);
+        }
+    }
+
+    #[test]
+    fn failure_refreshes_the_lists_of_a_lasting_service() {
+        use super::super::testing::{NOW, host, peer};
+        let mut node = host(&["a", "c"]);
+        node.connections.follow.services.insert("dns".into());
+        node.connections.follow.lasting.insert("dns".into());
+        node.update_lasting_lists(NOW);
+        node.orphans.listed.insert("a".into(), claims());
+        node.update_lasting_lists(NOW);
+        assert!(node.needs_list("a", "dns", SLICE));
+
+        let failed = Report {
+            moving: claims(),
+            ..Report::clone(&peer(&mut node, "c").report)
+        };
+        node.record_host_failure(NOW, &failed);
+        node.update_lasting_lists(NOW);
+        assert!(!node.needs_list("a", "dns", SLICE));
+        assert!(node.has_orphaned_slices());
     }
 }

@@ -90,6 +90,8 @@ impl Connections {
         match self.lists.handle_list(node, from, list) {
             StoreOutcome::Stored(input) => Some(input),
             StoreOutcome::Late => None,
+            // The list was only a precaution, and a failure makes room for those that it needs.
+            StoreOutcome::Full if !node.has_orphaned_slices() => None,
             StoreOutcome::Full => {
                 static WARNED: Once = Once::new();
                 WARNED.call_once(|| {

@@ -1,5 +1,6 @@
 //! Finds the connections that the server has closed and the client has left open, as a connection
-//! pool does. Conntrack keeps them for ten minutes, but a handover need not wait for them.
+//! pool does. Conntrack keeps them for ten minutes, but a handover need not wait for them. Likewise, a
+//! connection list need not include those that have been in TIME_WAIT for a while.
 //!
 //! Conntrack does not report the time of the last packet. Every packet restarts the entry's timer,
 //! so that time is derived from what is left of the timeout.
@@ -15,24 +16,33 @@ use crate::kernel::sysctl;
 
 /// A server may close its direction and go on reading, so the client gets this long to send more.
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
+/// Conntrack enters TIME_WAIT at any ACK after the second FIN, even if data is still in flight.
+const TIME_WAIT_IDLE_LIMIT: Duration = Duration::from_secs(5);
 /// The kernel reports whole seconds, and a scan takes time.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(2);
 
-/// The values at which a packet may restart the timer of a half-closed connection. The kernel uses
+/// The values at which a packet may restart the timer of a connection in one state. The kernel uses
 /// shorter ones while data is unacknowledged or retransmitted, or the receive window is closed.
 pub(super) struct Timeouts(Vec<Duration>);
 
 impl Timeouts {
-    pub(super) fn read() -> Self {
+    /// Reads the timeouts for a state, which is named as in the sysctls.
+    pub(super) fn read(state: &str) -> Self {
         let read = |name| {
             let seconds = sysctl::read(&format!("net/netfilter/nf_conntrack_tcp_timeout_{name}"));
             Some(Duration::from_secs(seconds.ok()?.into()))
         };
 
         // Unless all of them are known, no connection counts as idle.
-        let names = ["close_wait", "unacknowledged", "max_retrans"];
+        let names = [state, "unacknowledged", "max_retrans"];
         let timeouts: Option<Vec<Duration>> = names.into_iter().map(read).collect();
         Timeouts(timeouts.unwrap_or_default())
+    }
+
+    /// Returns whether a connection is idle in TIME_WAIT, given the timeouts of that state.
+    pub(super) fn has_ended(&self, connection: &Connection) -> bool {
+        let is_idle = |expires_in| self.least_idle_time(expires_in) > TIME_WAIT_IDLE_LIMIT;
+        connection.state == TcpState::TimeWait && connection.expires_in.is_some_and(is_idle)
     }
 
     /// Returns the time for which an entry has certainly seen no packet.
@@ -96,13 +106,10 @@ mod tests {
 
     use super::*;
 
-    /// Returns whether a connection is idle after these scans, each given as its time and the
-    /// seconds that the entry has left.
-    fn is_idle(closed_first: Side, scans: &[(u64, u64)]) -> bool {
-        let timeouts = Timeouts([600, 300, 300].map(Duration::from_secs).into());
+    fn connection(state: TcpState, closed_first: Side) -> Connection {
         let client = [198, 51, 100, 7].into();
         let vip = [192, 0, 2, 80].into();
-        let mut connections = [Connection {
+        Connection {
             protocol: Protocol::Tcp,
             client,
             client_port: 4000,
@@ -110,12 +117,19 @@ mod tests {
             port: 80,
             server: (vip, 80),
             reply_dst: (client, 4000),
-            state: TcpState::CloseWait,
+            state,
             closed_first: Some(closed_first),
             replied: true,
             age: None,
             expires_in: None,
-        }];
+        }
+    }
+
+    /// Returns whether a connection is idle after these scans, each given as its time and the
+    /// seconds that the entry has left.
+    fn is_idle(closed_first: Side, scans: &[(u64, u64)]) -> bool {
+        let timeouts = Timeouts([600, 300, 300].map(Duration::from_secs).into());
+        let mut connections = [connection(TcpState::CloseWait, closed_first)];
 
         let mut idle = IdleHalfClosed::default();
         for &(at_s, left_s) in scans {
@@ -129,6 +143,21 @@ mod tests {
     fn connection_closed_by_server_is_idle_after_a_minute() {
         assert!(!is_idle(Side::Server, &[(0, 540)]));
         assert!(is_idle(Side::Server, &[(0, 539)]));
+    }
+
+    #[test]
+    fn only_a_connection_that_is_idle_in_time_wait_has_ended() {
+        let timeouts = Timeouts([120, 300, 300].map(Duration::from_secs).into());
+        let has_ended = |state, left_s| {
+            timeouts.has_ended(&Connection {
+                expires_in: Some(Duration::from_secs(left_s)),
+                ..connection(state, Side::Server)
+            })
+        };
+
+        assert!(has_ended(TcpState::TimeWait, 114));
+        assert!(!has_ended(TcpState::TimeWait, 115));
+        assert!(!has_ended(TcpState::Established, 114));
     }
 
     #[test]

@@ -84,7 +84,7 @@ impl LiveConnections {
 /// Live connections by service and slice.
 type LiveConnectionsBySlice = BTreeMap<(String, u32), LiveConnections>;
 
-/// All clients with their ports, by service and slice, including those with closed connections.
+/// All clients with their ports, by service and slice, including those that have just closed.
 pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 
 /// What a scan has found. Clients are included only if they were requested.
@@ -215,7 +215,8 @@ impl ConntrackScanner {
         if found.is_none() && !self.failed {
             tracing::warn!(
                 "cannot list this host's connections (is the nf_conntrack_netlink module \
-                 available?); handovers will wait for the full drain timeout"
+                 available?); a drain will wait for the full drain timeout, and other hosts will \
+                 reset no lost connection in the slices that they have taken over from this one"
             );
         }
         self.failed = found.is_none();
@@ -304,11 +305,13 @@ impl Scan {
         self.stranded
             .reset(rules, &config.vips, &mut connections, slice_of);
 
-        let clients = self
-            .with_clients
-            .then(|| (self.id, clients(&connections, slice_of)));
+        let clients = self.with_clients.then(|| {
+            let time_wait = Timeouts::read("time_wait");
+            let listed = connections.iter().filter(|it| !time_wait.has_ended(it));
+            (self.id, clients(listed, slice_of))
+        });
 
-        half_closed.update(clock::now(), &Timeouts::read(), &connections);
+        half_closed.update(clock::now(), &Timeouts::read("close_wait"), &connections);
         connections.retain(|connection| !half_closed.contains(connection));
         Ok((live(&connections, slice_of), clients))
     }
@@ -422,7 +425,10 @@ fn live(
     live
 }
 
-fn clients(connections: &[Connection], slice_of: impl Fn(&Connection) -> (String, u32)) -> Clients {
+fn clients<'a>(
+    connections: impl Iterator<Item = &'a Connection>,
+    slice_of: impl Fn(&Connection) -> (String, u32),
+) -> Clients {
     let mut clients = Clients::new();
     for connection in connections {
         clients
