@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use onemac_config::{Balance, ClusterConfig, Mode, Track};
 use onemac_core::report::HostState;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::core_config::connection_tracking;
@@ -73,10 +74,22 @@ impl World {
             return Mask::default();
         };
 
-        let lasting = connection_tracking(agent.configs().active()).lasting;
+        let file = agent.configs().active();
         self.config
-            .slices_where(|it| lasting.contains(it) && is_in_service(agent, &name(host), it))
+            .slices_where(|it| !always_has_limit(file, it) && is_in_service(agent, &name(host), it))
     }
+}
+
+/// Returns whether the run has given a service a setting with which its timeout runs from every
+/// move. This must not use the agent's own rule, which is what the check tests.
+fn always_has_limit(file: &ClusterConfig, service: &str) -> bool {
+    let Some(entry) = file.service(service) else {
+        return service != "default";
+    };
+    let leader = entry.follows.as_ref().and_then(|it| file.service(it));
+    let leader = leader.unwrap_or(entry);
+
+    entry.track == Track::Sessions || leader.mode == Mode::Single || leader.balance == Balance::Load
 }
 
 /// Returns whether a host is serving, healthy and not drained, and may have slices of a service.

@@ -107,6 +107,23 @@ fn healthy_standby_keeps_the_limit() {
     assert_eq!(moved_connections(&world), Mask::default());
 }
 
+/// Unlike a standby, this host has slices of the service, so only the setting starts its timeout.
+#[test]
+fn host_in_service_keeps_the_limit_only_for_sessions() {
+    for has_sessions in [true, false] {
+        let mut config = Config {
+            services: vec![Service::shared("dns")],
+            ..cluster(2)
+        };
+        config.variants.sessions = Some(has_sessions);
+        let mut world = after_maintenance(&config);
+
+        advance(&mut world, DRAIN_TIMEOUT_MS);
+        assert!(!world.accepted_slices(0).is_empty());
+        assert_eq!(moved_connections(&world).is_empty(), has_sessions);
+    }
+}
+
 #[test]
 fn owner_resets_unknown_connections_from_drain_timeout_onwards() {
     let mut world = converged_cluster(&cluster(2));
