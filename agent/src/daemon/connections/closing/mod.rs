@@ -36,7 +36,7 @@ use crate::util::error::Result;
 /// `drain_timeout` is, in multiples of the expiry time.
 const REJOIN_EXPIRIES: u32 = 10;
 
-const DRAIN_TIMEOUT_CAUSE: &str = "`timing.drain_timeout` has passed since the clients moved";
+const DRAIN_TIMEOUT_CAUSE: &str = "`timing.drain_timeout` has passed";
 const STOP_CAUSE: &str = "the agent is stopping, and waits for at most `timing.stop_timeout`";
 
 /// Runs one sweep at a time, on a thread of its own, and reports the results.
