@@ -21,10 +21,10 @@ pub enum SliceState {
     /// local one. Those are dropped silently, because their connection may be on the slice's
     /// previous owner.
     Shared,
-    /// Like `Own`, for a slice whose owner has failed while another host still has connections in
-    /// it. Non-SYN segments from the clients in
+    /// Like `Own`, for a slice in which other hosts still have connections and have listed
+    /// them. Non-SYN segments from the clients in
     /// [`DesiredState::remote_connections`](crate::desired::DesiredState::remote_connections) are treated as
-    /// in `Shared`. All other clients of the failed host get a reset.
+    /// in `Shared`. Other unknown connections, such as those of a failed host, get a reset.
     Successor,
     /// Like `Shared`, but packets relayed by the previous owner are also accepted. If a packet
     /// arrives both directly and relayed, the second copy is dropped.

@@ -17,8 +17,8 @@ use crate::model::*;
 
 /// Chain for packets that another host has relayed.
 const RELAYED: &str = "relayed";
-/// The port from which an FTP server opens the data connections of active FTP.
-const FTP_DATA: u16 = 20;
+/// The ports from which a server opens the data connections of active FTP and FTPS.
+const FTP_DATA: [u16; 2] = [20, 989];
 /// Chain that stores a packet's fingerprint in its mark.
 const FINGERPRINT: &str = "fingerprint";
 
@@ -259,7 +259,7 @@ impl Plan<'_> {
         }
         rules.extend(Self::protect_ftp_transfers(service));
         rules.push(rule(
-            "Accept everything else, so that the failed host's clients get a reset.",
+            "Accept everything else, so that the clients of lost connections get a reset.",
             "",
             vec![goto(&service.object_name(LEASED))],
         ));
@@ -268,25 +268,27 @@ impl Plan<'_> {
             &service.object_name(SUCCESSOR),
             "successor: accepts all packets except those of connections that other hosts \
              have listed",
-            "Slices of a failed host in which another host still has connections.",
+            "Slices in which other hosts still have connections, and have listed them.",
             rules,
         )
     }
 
-    /// Returns the rule that protects the data connections of active FTP, if the service lists
-    /// their port. The previous owner still opens them after it has sent its list.
-    fn protect_ftp_transfers(service: &Service) -> Option<Rule> {
-        let mut ports = service.ports.iter().flatten();
-        let has_ftp_data =
-            ports.any(|(protocol, range)| *protocol == Protocol::Tcp && range.contains(FTP_DATA));
+    /// Returns the rules that protect the data connections of active FTP, if the service may have
+    /// their ports. The previous owner still opens them after it has sent its list.
+    fn protect_ftp_transfers(service: &Service) -> impl Iterator<Item = Rule> {
+        let ranges = service.ports.as_deref().unwrap_or_default();
+        let may_have = move |port: &u16| {
+            let mut tcp_ranges = ranges.iter().filter(|(it, _)| *it == Protocol::Tcp);
+            ranges.is_empty() || tcp_ranges.any(|(_, range)| range.contains(*port))
+        };
 
-        has_ftp_data.then(|| {
+        FTP_DATA.into_iter().filter(may_have).map(move |port| {
             rule(
                 "An FTP server on another host may have opened this connection since it was listed.",
                 "not a SYN, and may belong to an FTP transfer",
                 vec![
                     Statement::TcpNotSyn,
-                    is(Field::TcpDport, Value::Number2(FTP_DATA)),
+                    is(Field::TcpDport, Value::Number2(port)),
                     goto(&service.object_name(SHARED)),
                 ],
             )

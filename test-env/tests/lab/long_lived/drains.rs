@@ -128,13 +128,15 @@ fn rebooted_host_resets_its_clients_beside_old_connections_in_relay_mode() -> Re
 }
 
 /// These connections are in no list, because h1 opens them after h2 has asked for one.
-#[test]
-#[ignore = "needs root"]
-fn active_ftp_transfers_start_after_a_peers_return() -> Result<()> {
-    let service = "{ name: ftp, ports: [20, 7008], protocols: [tcp] }";
-    let (lab, sessions) = start_with_late_peer(&plan(2, "unicast", "", service))?;
-    let h1 = lab.host(1).netns();
-    sleep(LAB_LEASE);
+fn transfers_start_after_a_peers_return(services: &str, data_port: u16) -> Result<()> {
+    let (lab, sessions) = start_with_late_peer(&plan(2, "unicast", "", services))?;
+    let (h1, h2) = (lab.host(1).netns(), lab.host(2).netns());
+
+    // The set has elements only for slices in the state *successor*.
+    lab.wait_until("h2 to use h1's list", PATIENCE, || {
+        let listed = h2.run("nft", &["list set netdev onemac elsewhere4"])?;
+        Ok(listed.contains("elements"))
+    })?;
 
     for session in sessions.iter().filter(|it| it.client().is_ipv4()) {
         let listener = lab
@@ -142,7 +144,7 @@ fn active_ftp_transfers_start_after_a_peers_return() -> Result<()> {
             .within(|| Ok(TcpListener::bind((session.client().ip(), 0))?))?;
         let mut server = h1.within(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
         server.set_reuse_address(true)?;
-        server.bind(&SocketAddr::from((addr::VIP4, 20)).into())?;
+        server.bind(&SocketAddr::from((addr::VIP4, data_port)).into())?;
         server.connect_timeout(&listener.local_addr()?.into(), PATIENCE)?;
         server.set_read_timeout(Some(PATIENCE))?;
 
@@ -154,6 +156,19 @@ fn active_ftp_transfers_start_after_a_peers_return() -> Result<()> {
         client.read_exact(&mut [0])?;
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn active_ftp_transfers_start_after_a_peers_return() -> Result<()> {
+    let service = "{ name: ftp, ports: [20, 7008], protocols: [tcp] }";
+    transfers_start_after_a_peers_return(service, 20)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn active_ftps_transfers_of_the_default_service_start_after_a_peers_return() -> Result<()> {
+    transfers_start_after_a_peers_return("", 989)
 }
 
 /// Drains h1 with a command on the host with the number `operator_at`.
