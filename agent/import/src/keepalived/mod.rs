@@ -476,7 +476,7 @@ impl<'a> Reader<'a> {
                 }
                 "lvs_timeouts" => self.read_lvs_timeouts(statement),
                 "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
-                    self.read_startup_delay(statement)
+                    self.read_startup_delay(statement);
                 }
                 _ => {}
             }

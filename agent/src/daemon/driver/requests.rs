@@ -55,7 +55,7 @@ impl Driver {
             }
             ControlRequest::Reload(force, reply_to) => self.reload(force, reply_to),
             ControlRequest::Restart(reply_to) => {
-                self.request_restart(Initiator::Operator(reply_to))
+                self.request_restart(Initiator::Operator(reply_to));
             }
             ControlRequest::Status(reply_to) => {
                 let _ = reply_to.send(self.snapshot().status());
