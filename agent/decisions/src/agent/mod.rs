@@ -387,6 +387,7 @@ impl Agent {
                         .observe(&self.node, self.configs.active(), &report);
                     if report.report.host != self.configs.me.name {
                         self.cutting.handle_peer_report(&report.report);
+                        self.reachability.record_sign_of_life();
                     }
                     reports.push(report);
                 }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use onemac_config::{ClusterConfig, Service};
 use onemac_core::delivery::IpVersion;
 use onemac_core::grade::ProbeState;
 use onemac_core::node::Input;
@@ -71,11 +72,13 @@ impl Agent {
     }
 
     /// Returns whether any neighbour counts like a client. A standby that is cut off together with
-    /// one then takes over, which must not run hooks that promote a database.
+    /// one then takes over, which must have no effect beyond the service network.
     fn trusts_neighbours(&self) -> bool {
         let config = self.configs.active();
-        let has_role_hooks = config.services.iter().any(|it| !it.role_hooks.is_empty());
-        self.is_relay_mode() && config.hosts.len() > 1 && !has_role_hooks
+        let mut services = config.services.iter();
+        self.is_relay_mode()
+            && config.hosts.len() > 1
+            && !services.any(|service| acts_beyond_service_network(config, service))
     }
 
     fn follow_routers(&mut self, now: Time, sensors: &mut impl Sensors) {
@@ -143,4 +146,12 @@ impl Agent {
             is_unacknowledged: self.is_isolated() && !self.is_acknowledged(now),
         }
     }
+}
+
+/// Returns whether a host that becomes active runs hooks, which may promote a database, or adds
+/// addresses on another interface, which may still work.
+fn acts_beyond_service_network(config: &ClusterConfig, service: &Service) -> bool {
+    let is_other_interface = |name: &str| config.hosts.iter().any(|host| host.interface != name);
+    let mut addresses = service.addresses.iter();
+    !service.role_hooks.is_empty() || addresses.any(|it| is_other_interface(&it.interface))
 }

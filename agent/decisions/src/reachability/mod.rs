@@ -20,7 +20,7 @@ use onemac_core::grade::Answered;
 use onemac_core::time::{Time, Timing};
 
 use self::default_router::{DefaultRouterMonitor, DefaultRoutes};
-use self::neighbours::{NeighbourSearch, Neighbourhood};
+use self::neighbours::{Heard, NeighbourSearch, Neighbourhood};
 use self::prober::Prober;
 use crate::arp_budget::ArpBudget;
 use crate::delivery::version_of;
@@ -83,6 +83,11 @@ pub struct Reachability {
     /// whether a probed machine sent one.
     contact: Option<bool>,
     search: Option<NeighbourSearch>,
+    /// The request that a neighbour last answered in an earlier search.
+    last_answered: Option<Probe>,
+    /// Whether a peer or a target has been heard during a search, and probes have been lost ever
+    /// since. The link may then be lossy, whatever a neighbour replies.
+    has_sign_of_life: bool,
     /// Whether the router and the peers have fallen silent together while a neighbour replies. The
     /// lost probes then say nothing about this host.
     is_excused_by_neighbour: bool,
@@ -100,6 +105,8 @@ impl Reachability {
             peers: Peers::default(),
             contact: None,
             search: None,
+            last_answered: None,
+            has_sign_of_life: false,
             is_excused_by_neighbour: false,
         }
     }
@@ -122,7 +129,13 @@ impl Reachability {
         let prober = self.probers.get_mut(version_of(&address));
         if prober.handle_reply(address, mac, self.peers) {
             self.contact = Some(true);
+            self.record_sign_of_life();
         }
+    }
+
+    /// Records that a peer's report or a target's frame has arrived.
+    pub(crate) fn record_sign_of_life(&mut self) {
+        self.has_sign_of_life |= self.search.is_some();
     }
 
     /// Handles a client's frame.
@@ -140,32 +153,33 @@ impl Reachability {
     pub(crate) fn search_neighbours(
         &mut self,
         now: Time,
-        Neighbourhood { heard, known }: Neighbourhood,
+        mut news: Neighbourhood,
         budget: &mut ArpBudget,
     ) -> Vec<Probe> {
-        let mut search = self.search.take().unwrap_or_default();
+        for heard in &news.heard {
+            self.handle_neighbour_frame(*heard);
+        }
 
         // A router is being probed already, and may limit its replies.
-        for neighbour in known {
-            if !self.is_target(neighbour.mac) {
-                search.add(neighbour);
-            }
-        }
-        for heard in heard {
-            // Replies count only once they are confirmed. Asking for long enough would get one
-            // through any lossy link.
-            if !heard.has_replied {
-                self.record_contact(heard.neighbour.mac);
-            }
-            if !self.is_target(heard.neighbour.mac) {
-                search.handle_frame(now, heard);
-            }
-        }
+        news.known.retain(|it| !self.is_target(it.mac));
+        news.heard.retain(|it| !self.is_target(it.neighbour.mac));
+
+        let new_search = || NeighbourSearch::starting_with(self.last_answered);
+        let search = self.search.get_or_insert_with(new_search);
+        search.learn(now, news);
 
         if search.is_confirmed() {
             self.contact.get_or_insert(false);
         }
-        self.search.insert(search).poll(now, budget)
+        search.poll(now, budget)
+    }
+
+    fn handle_neighbour_frame(&mut self, heard: Heard) {
+        // Replies count only once they are confirmed. Asking for long enough would get one through
+        // any lossy link.
+        if !heard.has_replied {
+            self.record_contact(heard.neighbour.mac);
+        }
     }
 
     /// Returns whether a peer is unresponsive and the latest probe was lost. The probes may be about
@@ -176,7 +190,12 @@ impl Reachability {
 
     /// Ends the search for a neighbour, and returns whether there was one.
     pub(crate) fn end_search(&mut self) -> bool {
-        self.search.take().is_some()
+        let Some(search) = self.search.take() else {
+            return false;
+        };
+
+        self.last_answered = search.last_answered().or(self.last_answered);
+        true
     }
 
     fn is_target(&self, mac: [u8; 6]) -> bool {
@@ -186,7 +205,13 @@ impl Reachability {
     fn record_contact(&mut self, mac: [u8; 6]) {
         let is_v4_target = self.probers.v4.handle_frame_from(mac);
         let is_v6_target = self.probers.v6.handle_frame_from(mac);
-        self.contact = Some(is_v4_target || is_v6_target || self.contact == Some(true));
+
+        if is_v4_target || is_v6_target {
+            self.contact = Some(true);
+            self.record_sign_of_life();
+        } else {
+            self.contact.get_or_insert(false);
+        }
     }
 
     /// Returns the time of the next poll, if there is anything to probe.
@@ -233,15 +258,23 @@ impl Reachability {
         probes.extend(self.probers.v4.poll(now, peers, needs_check));
         probes.extend(self.probers.v6.poll(now, peers, needs_check));
 
+        if self.search.is_none() && self.probers().any(Prober::is_loss_free) {
+            self.has_sign_of_life = false;
+        }
+
         // A fault that has been reported is not excused later. The core would forget what it has
         // learned since about a lossy uplink.
         let is_unreported = self.is_excused_by_neighbour || !had_fault;
-        let is_confirmed = self
-            .search
-            .as_ref()
-            .is_some_and(NeighbourSearch::is_confirmed);
-        self.is_excused_by_neighbour = is_unreported && is_confirmed && peers.unresponsive > 0;
+        self.is_excused_by_neighbour = is_unreported && self.hears_only_neighbours();
         probes
+    }
+
+    /// Returns whether a neighbour replies, while the targets and the peers are entirely silent.
+    fn hears_only_neighbours(&self) -> bool {
+        let search = self.search.as_ref();
+        search.is_some_and(NeighbourSearch::is_confirmed)
+            && self.peers.unresponsive > 0
+            && !self.has_sign_of_life
     }
 
     fn has_fault(&self) -> bool {

@@ -29,7 +29,7 @@ const KNOWN_MAX: usize = 64;
 pub struct Neighbour {
     /// Its MAC address.
     pub mac: [u8; 6],
-    /// Its IP address, if that is on the link.
+    /// Its IP address, if this host can ask for it.
     pub address: Option<IpAddr>,
 }
 
@@ -72,32 +72,61 @@ struct Responsive {
 }
 
 impl NeighbourSearch {
+    /// Creates a search that begins with a request which has been answered before.
+    pub fn starting_with(request: Option<Probe>) -> Self {
+        NeighbourSearch {
+            requests: request.into_iter().collect(),
+            ..NeighbourSearch::default()
+        }
+    }
+
+    /// Returns the request of the neighbour that is replying.
+    pub fn last_answered(&self) -> Option<Probe> {
+        self.responsive.map(|it| it.request)
+    }
+
+    pub fn learn(&mut self, now: Time, news: Neighbourhood) {
+        for neighbour in news.known {
+            self.add(neighbour);
+        }
+        for heard in news.heard {
+            self.handle_frame(now, heard);
+        }
+    }
+
     /// Adds a neighbour, which is asked after the others.
-    pub fn add(&mut self, neighbour: Neighbour) {
+    fn add(&mut self, neighbour: Neighbour) {
         let Some(request) = request_for(neighbour) else {
             return;
         };
 
-        let is_known = self.requests.iter().any(|it| it.mac == request.mac);
+        let is_known = self.requests.iter().any(|it| is_duplicate(*it, request));
         if !is_known && self.requests.len() < KNOWN_MAX {
             self.requests.push_back(request);
         }
     }
 
-    /// Makes a neighbour that has just been heard the next one to ask.
-    pub fn handle_frame(&mut self, now: Time, heard: Heard) {
-        let Some(request) = request_for(heard.neighbour) else {
+    /// Makes a neighbour that has just been heard the next one to ask. A reply introduces nobody,
+    /// because the router of another VLAN may have the same link-local address as this host's.
+    fn handle_frame(&mut self, now: Time, heard: Heard) {
+        if !heard.has_replied {
+            if let Some(request) = request_for(heard.neighbour) {
+                self.ask_next(request);
+            }
             return;
-        };
+        }
 
-        self.requests.retain(|it| it.mac != request.mac);
-        self.requests.push_front(request);
-        self.requests.truncate(KNOWN_MAX);
-
-        let asked = self.outstanding.iter().find(|it| it.mac == request.mac);
-        if let Some(&request) = asked.filter(|_| heard.has_replied) {
+        let mac = Some(heard.neighbour.mac);
+        if let Some(&request) = self.outstanding.iter().find(|it| it.mac == mac) {
+            self.ask_next(request);
             self.record_reply(now, request);
         }
+    }
+
+    fn ask_next(&mut self, request: Probe) {
+        self.requests.retain(|it| !is_duplicate(*it, request));
+        self.requests.push_front(request);
+        self.requests.truncate(KNOWN_MAX);
     }
 
     fn record_reply(&mut self, now: Time, request: Probe) {
@@ -151,6 +180,11 @@ impl NeighbourSearch {
         self.requests.rotate_left(size);
         round
     }
+}
+
+/// Returns whether two requests ask the same machine in the same IP version.
+fn is_duplicate(a: Probe, b: Probe) -> bool {
+    a.mac == b.mac && a.target.is_ipv4() == b.target.is_ipv4()
 }
 
 fn request_for(neighbour: Neighbour) -> Option<Probe> {
@@ -218,6 +252,25 @@ mod tests {
         assert_eq!(asked(&mut search, 1010), [2]);
         assert_eq!(asked(&mut search, 2010).len(), ROUND_SIZE);
         assert!(!search.is_confirmed());
+    }
+
+    #[test]
+    fn neighbour_is_asked_in_each_ip_version() {
+        let mut search = NeighbourSearch::default();
+        for address in ["2001:db8::1", "fe80::1", "192.0.2.1"] {
+            search.add(Neighbour {
+                address: address.parse().ok(),
+                ..neighbour(1)
+            });
+        }
+        assert_eq!(asked(&mut search, 0), [1, 1]);
+    }
+
+    #[test]
+    fn reply_of_a_stranger_does_not_make_it_known() {
+        let mut search = NeighbourSearch::default();
+        search.handle_frame(Time::from_millis(0), reply(1));
+        assert!(asked(&mut search, 0).is_empty());
     }
 
     #[test]

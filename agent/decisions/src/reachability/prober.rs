@@ -226,6 +226,10 @@ impl Prober {
         self.history.lost_of_last(1) > 0
     }
 
+    pub fn is_loss_free(&self) -> bool {
+        self.has_answered && self.history.is_loss_free()
+    }
+
     pub fn is_improving(&self) -> bool {
         self.history.is_failing && self.history.lost_of_last(1) == 0
     }

@@ -46,6 +46,11 @@ impl History {
         self.lost_of_last(WINDOW) >= WINDOW / 2
     }
 
+    /// Returns whether all of the latest probes were answered.
+    pub fn is_loss_free(&self) -> bool {
+        self.lost_of_last(WINDOW) == 0
+    }
+
     pub fn lost_of_last(&self, probes: u32) -> u32 {
         (self.losses & ((1 << probes) - 1)).count_ones()
     }

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use super::neighbours::Neighbour;
 use super::*;
 
 const ROUTER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
@@ -285,4 +286,74 @@ fn replies_from_before_a_stall_do_not_count() {
     host.reachability.handle_stall();
     assert_eq!(host.reachability.results().v4, None);
     assert_eq!(host.run(0, HEALTHY, |_, _| true), Some(true));
+}
+
+fn neighbour(number: u8) -> Neighbour {
+    Neighbour {
+        mac: [number; 6],
+        address: Some([192, 0, 2, number].into()),
+    }
+}
+
+impl Host {
+    /// Returns the requests that the search for a neighbour sends.
+    fn search(&mut self, heard: Vec<Heard>, known: Vec<Neighbour>) -> Vec<Probe> {
+        let now = Time::from_millis(self.now_ms);
+        let news = Neighbourhood { heard, known };
+        self.reachability
+            .search_neighbours(now, news, &mut ArpBudget::new())
+    }
+
+    fn confirm(&mut self, neighbour: Neighbour) {
+        let reply = Heard {
+            neighbour,
+            has_replied: true,
+        };
+        self.search(vec![], vec![neighbour]);
+        self.search(vec![reply], vec![]);
+        self.search(vec![reply], vec![]);
+    }
+}
+
+#[test]
+fn neighbour_excuses_lost_probes_until_a_peer_or_the_router_is_heard() {
+    let signs: [fn(&mut Host); 3] = [
+        |host| host.reachability.record_sign_of_life(),
+        |host| host.reachability.handle_reply(ROUTER, MAC),
+        |host| host.client_frame(None),
+    ];
+
+    for sign in signs {
+        let mut host = Host::settled();
+        host.confirm(neighbour(7));
+        assert_eq!(host.run(300, SILENT, |_, _| false), None);
+
+        sign(&mut host);
+        assert_eq!(host.run(1500, SILENT, |_, _| false), Some(false));
+    }
+}
+
+#[test]
+fn sign_of_life_counts_in_later_searches_until_the_loss_has_ended() {
+    for (recovery_ms, expected) in [(0, Some(false)), (6000, None)] {
+        let mut host = Host::settled();
+        host.run(60, SILENT, |_, _| false);
+        host.search(vec![], vec![]);
+        host.reachability.record_sign_of_life();
+        host.reachability.end_search();
+
+        host.run(recovery_ms, HEALTHY, |_, _| true);
+        host.confirm(neighbour(7));
+        assert_eq!(host.run(2000, SILENT, |_, _| false), expected);
+    }
+}
+
+#[test]
+fn next_search_begins_with_the_neighbour_that_replied() {
+    let mut host = Host::settled();
+    host.confirm(neighbour(70));
+    host.reachability.end_search();
+
+    let requests = host.search(vec![], (10..=70).map(neighbour).collect());
+    assert_eq!(requests[0].mac, Some(neighbour(70).mac));
 }

@@ -111,10 +111,11 @@ impl Driver {
         relay::update_warnings(now, &self.context, &self.agent);
 
         self.files.record(&mut self.agent, &self.context);
+
+        let roles = &mut self.housekeeping.roles;
+        roles.set_address_refresh(self.agent.address_refresh());
         if !self.activation.is_installing() {
-            self.housekeeping
-                .roles
-                .poll_hooks(&self.context, &self.agent);
+            roles.poll_hooks(&self.context, &self.agent);
         }
     }
 

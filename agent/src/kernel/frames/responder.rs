@@ -66,13 +66,6 @@ impl Responder {
             })?;
         }
 
-        let listener = Arc::clone(&senders);
-        runtime::thread("broadcasts", move || {
-            if let Err(error) = listener.listen_to_broadcasts(index) {
-                tracing::debug!("cannot listen for neighbours: {error}");
-            }
-        })?;
-
         Ok(Responder {
             answers,
             senders,
@@ -85,7 +78,7 @@ impl Responder {
         self.sockets.iter().all(|socket| socket.is_bound_to(index))
     }
 
-    /// Returns the machines whose requests or broadcasts have arrived, the latest first.
+    /// Returns the machines whose requests have arrived, the latest first.
     pub fn recent_senders(&self) -> Vec<Endpoint> {
         self.senders.list()
     }

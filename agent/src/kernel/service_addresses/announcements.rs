@@ -8,8 +8,8 @@ use std::net::IpAddr;
 
 use netlink_packet_route::link::InfoKind;
 use onemac_core::time::Time;
-use onemac_decisions::arp_budget::{ArpBudget, BACKGROUND, ROUTER_PROBES, SERIES};
-use onemac_decisions::relay::{Announcer, Refresh};
+use onemac_decisions::arp_budget::{ArpBudget, BACKGROUND, REPEATS, ROUTER_PROBES, SERIES};
+use onemac_decisions::relay::{Announcement, Announcer, Refresh};
 use onemac_rules::MacAddr;
 
 use crate::kernel::frames::arp_budget;
@@ -77,7 +77,7 @@ fn switch_port(interface: &Interface) -> u32 {
 pub(super) struct Announcements {
     schedules: BTreeMap<IpAddr, (Sender, Announcer)>,
     /// The addresses that are due, in the order in which they get the ARP budget.
-    queue: VecDeque<IpAddr>,
+    queue: VecDeque<(IpAddr, Announcement)>,
     /// The ARP budgets of the other switch ports.
     budgets: BTreeMap<u32, ArpBudget>,
 }
@@ -115,7 +115,7 @@ impl Announcements {
 
     pub(super) fn send_due(&mut self, now: Time, refresh: Refresh) {
         let mut sockets = BTreeMap::new();
-        for (address, sender) in self.take_due(now, refresh) {
+        for (address, sender) in self.take_due(now, refresh, arp_budget::try_spend) {
             // The rules drop the frame if the lease has expired, and the interface may just have
             // gone down.
             if let Err(error) = sender.announce(address, &mut sockets) {
@@ -124,15 +124,32 @@ impl Announcements {
         }
     }
 
-    fn take_due(&mut self, now: Time, refresh: Refresh) -> Vec<(IpAddr, Sender)> {
+    fn queue_due(&mut self, now: Time, refresh: Refresh) {
         for (address, (_, schedule)) in &mut self.schedules {
-            if schedule.poll(now, refresh).is_some() && !self.queue.contains(address) {
-                self.queue.push_back(*address);
+            let Some(announcement) = schedule.poll(now, refresh) else {
+                continue;
+            };
+
+            match self.queue.iter_mut().find(|(queued, _)| queued == address) {
+                Some((_, queued)) if announcement == Announcement::Change => *queued = announcement,
+                Some(_) => {}
+                None => self.queue.push_back((*address, announcement)),
             }
         }
+    }
+
+    /// Returns what to send now. `spend` takes a frame from the budget of the service interface's
+    /// port, within a limit.
+    fn take_due(
+        &mut self,
+        now: Time,
+        refresh: Refresh,
+        mut spend: impl FnMut(usize) -> bool,
+    ) -> Vec<(IpAddr, Sender)> {
+        self.queue_due(now, refresh);
 
         let mut due = Vec::new();
-        for address in std::mem::take(&mut self.queue) {
+        for (address, announcement) in std::mem::take(&mut self.queue) {
             let Some((sender, _)) = self.schedules.get(&address) else {
                 continue;
             };
@@ -142,14 +159,16 @@ impl Announcements {
             } else if let Some(port) = sender.other_port {
                 let budget = self.budgets.entry(port).or_default();
                 budget.spend(now, BACKGROUND + ROUTER_PROBES)
+            } else if announcement == Announcement::Refresh {
+                spend(REPEATS)
             } else {
-                arp_budget::try_spend(SERIES)
+                spend(SERIES)
             };
 
             if may_send {
                 due.push((address, sender.clone()));
             } else {
-                self.queue.push_back(address);
+                self.queue.push_back((address, announcement));
             }
         }
         due
@@ -180,7 +199,7 @@ mod tests {
         });
         announcements.set(Time::from_millis(0), held.collect());
         let [first, early, second] = [0, 500, 1100]
-            .map(|ms| announcements.take_due(Time::from_millis(ms), Refresh::Unneeded));
+            .map(|ms| announcements.take_due(Time::from_millis(ms), Refresh::Unneeded, |_| false));
         assert_eq!((first.len(), early.len()), (9, 0));
         assert_eq!(
             first
@@ -193,10 +212,30 @@ mod tests {
         );
         announcements.set(Time::from_millis(2000), BTreeMap::new());
         assert_eq!(
-            announcements.take_due(Time::from_millis(3000), Refresh::Needed),
+            announcements.take_due(Time::from_millis(3000), Refresh::Needed, |_| false),
             []
         );
         assert!(!announcements.are_pending());
+    }
+
+    #[test]
+    fn refreshes_of_many_addresses_leave_room_in_the_budget() {
+        let sender = Sender::new(&interface(2), Some(&interface(2))).unwrap();
+        let held = (1..=60).map(|n| ([203, 0, 113, n].into(), sender.clone()));
+        let mut announcements = Announcements::default();
+        announcements.set(Time::from_millis(0), held.collect());
+
+        let mut budget = ArpBudget::new();
+        let mut rounds = Vec::new();
+        for now in (0..80).map(|round| Time::from_millis(round * 1100)) {
+            let spend = |limit| budget.spend(now, limit);
+            rounds.push(announcements.take_due(now, Refresh::Needed, spend));
+        }
+        assert_eq!(rounds[0].len(), SERIES);
+
+        let refreshes = &rounds[60..];
+        assert!(refreshes.iter().all(|round| round.len() == REPEATS));
+        assert_eq!(BTreeMap::from_iter(refreshes.concat()).len(), 60);
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! The router and the active host fail together, and the standby must tell that from a failure of
 //! its own link.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::dns::Prober;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::network::frames::{Injector, arp_request, mac, udp_datagram};
-use onemac_test_env::{LAB_LEASE, Lab, Netns, Plan, addr, owned_slices};
+use onemac_test_env::{LAB_LEASE, Lab, Netns, Plan, addr, ensure_on_time};
 
 use super::{EVERY, PATIENCE, plan};
 use crate::host_setup::{call_iptables, move_to_bridge};
@@ -75,6 +76,14 @@ fn chatter() -> Vec<u8> {
     arp_request(mac(addr::NEIGHBOUR_MAC), addr::NEIGHBOUR4, UNUSED)
 }
 
+/// Builds an mDNS frame that could come from any VLAN.
+fn link_local_multicast() -> Vec<u8> {
+    let from = (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 7).into(), 5353);
+    let to = (Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb).into(), 5353);
+    let group = mac("33:33:00:00:00:fb");
+    udp_datagram(mac(addr::NEIGHBOUR_MAC), group, from, to, b"")
+}
+
 fn ensure_chatter_causes_takeover(lab: &Lab) -> Result<()> {
     let neighbour = Injector::open(lab.neighbour(), "eth0")?;
     lab.wait_until("h2 to take over", PATIENCE, || {
@@ -104,7 +113,7 @@ fn silent_client_is_served(vip: IpAddr, client: IpAddr) -> Result<()> {
 
     lose_router_and_active_host(&lab)?;
     wait_neighbour_served(&lab, client, "h2")?;
-    ensure!(
+    ensure_on_time!(
         lab.host(2).incarnation()? == incarnation,
         "h2 has left the view, which triples the outage"
     );
@@ -114,37 +123,13 @@ fn silent_client_is_served(vip: IpAddr, client: IpAddr) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn standby_asks_an_ipv4_client_and_takes_over() -> Result<()> {
-    silent_client_is_served(addr::VIP4.into(), addr::NEIGHBOUR4.into())
+    retry_on_disturbance(|| silent_client_is_served(addr::VIP4.into(), addr::NEIGHBOUR4.into()))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn standby_asks_an_ipv6_client_and_takes_over() -> Result<()> {
-    silent_client_is_served(addr::VIP6.into(), addr::NEIGHBOUR6.into())
-}
-
-#[test]
-#[ignore = "needs root"]
-fn new_standby_knows_the_sender_of_a_broadcast() -> Result<()> {
-    let lab = Lab::build(&active_standby(addr::VIP4.into(), ""))?;
-    silence_neighbour(&lab)?;
-    lab.start_agents()?;
-
-    let from = (addr::NEIGHBOUR4.into(), 9);
-    let to = (Ipv4Addr::BROADCAST.into(), 9);
-    let broadcast = udp_datagram(mac(addr::NEIGHBOUR_MAC), [0xff; 6], from, to, b"");
-    let neighbour = Injector::open(lab.neighbour(), "eth0")?;
-    lab.wait_until("h2 to join", PATIENCE, || {
-        let has_joined = lab.host(2).has_lease()?;
-        neighbour.send(&broadcast)?;
-        Ok(has_joined)
-    })?;
-    lab.wait_settled()?;
-
-    lose_router_and_active_host(&lab)?;
-    let is_active = || Ok(owned_slices(&lab.host(2).agent_status()?)? > 0);
-    lab.wait_until("h2 to take over", PATIENCE, is_active)
-        .map(drop)
+    retry_on_disturbance(|| silent_client_is_served(addr::VIP6.into(), addr::NEIGHBOUR6.into()))
 }
 
 #[test]
@@ -163,6 +148,7 @@ fn reflected_frames_and_other_vlans_do_not_count() -> Result<()> {
     let senders = [
         (lab.neighbour(), tagged),
         (lab.neighbour(), other_subnet),
+        (lab.neighbour(), link_local_multicast()),
         (&guest, arp_request(mac(GUEST_MAC), GUEST, UNUSED)),
         (
             standby.netns(),

@@ -40,11 +40,19 @@ impl Probes {
 
         if targets::is_member(config, address) || self.own_addresses.contains(address) {
             AddressKind::Member
-        } else if is_link_local || self.own_addresses.is_on_link(address) {
+        } else if is_link_local {
+            AddressKind::LinkLocal
+        } else if self.own_addresses.is_on_link(address) {
             AddressKind::OnLink
         } else {
             AddressKind::Remote
         }
+    }
+
+    /// Returns whether this host has an address from which it can probe `target`.
+    pub fn can_probe(&self, config: &ClusterConfig, target: IpAddr) -> bool {
+        let version = version_of(&target);
+        self.own_addresses.address(version, &config.vips).is_some()
     }
 
     /// Sends a probe, if this host has an address of its IP version.

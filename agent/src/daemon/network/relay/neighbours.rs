@@ -42,6 +42,8 @@ pub enum AddressKind {
     Member,
     /// It belongs to another machine in a subnet of the service interface.
     OnLink,
+    /// It is an IPv6 link-local address, which says nothing about the network that it is on.
+    LinkLocal,
     Remote,
 }
 
@@ -144,7 +146,9 @@ impl NeighbourWatch {
         let mut known = Vec::new();
         for &(mac, address) in recent.iter().chain(&survey.neighbours) {
             let kind = around.probes.address_kind(around.config, address);
-            if kind == AddressKind::OnLink && self.locate(survey, mac) != Some(Place::ThisHost) {
+            let can_ask = matches!(kind, AddressKind::OnLink | AddressKind::LinkLocal)
+                && around.probes.can_probe(around.config, address);
+            if can_ask && self.locate(survey, mac) != Some(Place::ThisHost) {
                 known.push(Neighbour {
                     mac: mac.0,
                     address: Some(address),
@@ -181,9 +185,14 @@ impl NeighbourWatch {
             };
 
             let kind_of = |address| around.probes.address_kind(around.config, address);
-            if let Some(sender) = sender(&frame[..length.min(LENGTH)], around.path.mac, kind_of) {
-                merge(&mut senders, sender);
-            }
+            let captured = &frame[..length.min(LENGTH)];
+            let Some(mut sender) = sender(captured, around.path.mac, kind_of) else {
+                continue;
+            };
+
+            let address = &mut sender.neighbour.address;
+            *address = address.filter(|it| around.probes.can_probe(around.config, *it));
+            merge(&mut senders, sender);
         }
         senders
     }
@@ -212,14 +221,15 @@ impl NeighbourWatch {
     }
 }
 
-/// Adds a sender, without losing an earlier reply of its.
+/// Adds a sender, without losing an earlier reply or address of its.
 fn merge(senders: &mut BTreeMap<MacAddr, Heard>, heard: Heard) {
     let entry = senders.entry(MacAddr(heard.neighbour.mac)).or_insert(heard);
     entry.has_replied |= heard.has_replied;
+    entry.neighbour.address = entry.neighbour.address.or(heard.neighbour.address);
 }
 
 /// Returns the sender of a frame, if it is outside the cluster and on the service network. A port
-/// in the wrong VLAN receives only the broadcasts of other subnets.
+/// in the wrong VLAN receives only the broadcasts of other subnets, and link-local multicasts.
 fn sender(
     frame: &[u8],
     own_mac: [u8; 6],
@@ -228,16 +238,18 @@ fn sender(
     let mac = *frame.get(6..)?.first_chunk()?;
     let source = source_address(frame)?;
     let is_for_this_host = frame.starts_with(&own_mac);
+    let is_reply = parse_request(frame).is_none() && parse_neighbour_reply(frame).is_some();
+    let has_replied = is_for_this_host && is_reply;
 
     let address = match kind_of(source) {
         AddressKind::OnLink => Some(source),
+        AddressKind::LinkLocal if has_replied => None,
         AddressKind::Remote if is_for_this_host => None,
-        AddressKind::Remote | AddressKind::Member => return None,
+        AddressKind::LinkLocal | AddressKind::Remote | AddressKind::Member => return None,
     };
-    let is_reply = parse_request(frame).is_none() && parse_neighbour_reply(frame).is_some();
     Some(Heard {
         neighbour: Neighbour { mac, address },
-        has_replied: is_for_this_host && is_reply,
+        has_replied,
     })
 }
 
@@ -271,7 +283,7 @@ fn filter() -> [Instruction; 10] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::frames::arp_ndp::request;
+    use crate::kernel::frames::arp_ndp::{announcement, request};
 
     const OWN: [u8; 6] = [2, 0, 0, 0, 0, 1];
     const OTHER: [u8; 6] = [2, 0, 0, 0, 0, 7];
@@ -293,5 +305,23 @@ mod tests {
             assert_eq!(heard(to_this_host, AddressKind::Remote), Some(None));
             assert_eq!(heard(to_this_host, AddressKind::Member), None);
         }
+    }
+
+    #[test]
+    fn link_local_sender_counts_only_if_it_replies_to_this_host() {
+        let address: IpAddr = "fe80::7".parse().unwrap();
+        let has_replied = |frame: &[u8]| {
+            sender(frame, OWN, |_| AddressKind::LinkLocal).map(|heard| heard.has_replied)
+        };
+
+        for to in [None, Some(MacAddr(OWN))] {
+            let frame = request((MacAddr(OTHER), address), address, to).unwrap();
+            assert_eq!(has_replied(&frame), None);
+        }
+
+        let mut advertisement = announcement(MacAddr(OTHER), address, MacAddr(OTHER)).unwrap();
+        assert_eq!(has_replied(&advertisement), None);
+        advertisement[..6].copy_from_slice(&OWN);
+        assert_eq!(has_replied(&advertisement), Some(true));
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use onemac_config::Role;
 use onemac_decisions::agent::Agent;
+use onemac_decisions::relay::Refresh;
 use onemac_decisions::roles::Transition;
 
 use self::hook_routes::{LostRoute, active_hooks};
@@ -59,11 +60,13 @@ impl RoleReporter {
         self.hooks.pending_timeout()
     }
 
-    /// Reports the hooks that have finished, and restores the routes of theirs that are lost. The
-    /// announcements of the services' addresses follow the agent here too.
-    pub fn poll_hooks(&mut self, context: &Context, agent: &Agent) {
-        self.addresses.set_refresh(agent.address_refresh());
+    /// See [`AddressKeeper::set_refresh`].
+    pub fn set_address_refresh(&self, refresh: Refresh) {
+        self.addresses.set_refresh(refresh);
+    }
 
+    /// Reports the hooks that have finished, and restores the routes of theirs that are lost.
+    pub fn poll_hooks(&mut self, context: &Context, agent: &Agent) {
         while let Some(finished) = self.hooks.poll() {
             self.handle_finished_hooks(context, finished);
         }

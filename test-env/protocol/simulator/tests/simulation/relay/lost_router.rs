@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use onemac_config::RoleHook;
+use onemac_config::{RoleHook, ServiceAddress};
 use onemac_sim::clock::nanos;
 use onemac_sim::network::Impairment;
 use onemac_sim::relay::Bystander;
@@ -122,10 +122,24 @@ fn neighbours_do_not_count_with_role_hooks() {
         repeat: false,
     };
 
+    assert_neighbours_do_not_count(|service| service.role_hooks = vec![hook.clone()]);
+}
+
+#[test]
+fn neighbours_do_not_count_with_addresses_on_another_interface() {
+    let address = ServiceAddress {
+        address: [203, 0, 113, 80].into(),
+        prefix_length: 24,
+        interface: "uplink".into(),
+    };
+    assert_neighbours_do_not_count(|service| service.addresses = vec![address.clone()]);
+}
+
+fn assert_neighbours_do_not_count(edit: impl Fn(&mut onemac_config::Service)) {
     for mut config in configs(2, Bystander::Known) {
         config.services[0].mode = Mode::Single { preempt: true };
         let mut world = new_world(&config);
-        world.edit_first_file(|file| file.services[0].role_hooks = vec![hook.clone()]);
+        world.edit_first_file(|file| edit(&mut file.services[0]));
         let mut world = warm_up(world);
 
         lose_router_and_first_host(&mut world);
@@ -158,6 +172,26 @@ fn host_with_a_one_way_link_does_not_stop_its_peer() {
             assert_eq!(owned(&world), [0, 16], "{config:?}");
             assert_eq!(node(&world, 1).incarnation(), incarnation);
         }
+    }
+}
+
+/// With a short lease, such an uplink may pass nothing for a whole expiry: a known outage.
+#[test]
+fn host_behind_a_lossy_uplink_does_not_stop_its_peer() {
+    for mut config in configs(2, Bystander::Known).map(with_long_lease) {
+        config.variants.noisy_neighbour = Some(true);
+        let mut world = new_world(&config);
+        advance(&mut world, 12_000 + config.seed * 130);
+        let incarnation = node(&world, 0).incarnation();
+
+        world.inject_fault(Fault::Uplink {
+            far: bits(&[1]),
+            inbound_loss: 900,
+            blocks_outbound: false,
+            ms: FOREVER,
+        });
+        advance(&mut world, 15_000);
+        assert_eq!(node(&world, 0).incarnation(), incarnation, "{config:?}");
     }
 }
 
