@@ -12,7 +12,7 @@ use super::Surroundings;
 
 /// Period after agent startup during which new routes and addresses are added to the baseline.
 pub(crate) const STARTUP_PERIOD: Duration = Duration::from_secs(60);
-/// Time for an agent that has just started to hear its peers, or to get a reply from its router.
+/// Time for a peer that has just started to get a reply from its router.
 const PEER_ROUTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The routes and addresses available for replying to clients of one IP version.
@@ -132,10 +132,13 @@ impl PeerRouters {
 
     /// The last report of a peer that has stopped still counts, because that repairs nothing.
     pub(super) fn update(&mut self, now: Time, around: Surroundings) {
+        // Without word from any peer, nothing suggests that the cluster can do without.
+        let is_unknown = !around.peers().any(|peer| around.node.is_heard(peer));
+
         for peer in around.peers() {
             let routers = &around.node.details_of(peer).default_routers;
             for version in IpVersion::BOTH {
-                if *routers.get(version) == DefaultRouter::Answers {
+                if is_unknown || *routers.get(version) == DefaultRouter::Answers {
                     *self.seen_at.get_mut(version) = now;
                 }
             }

@@ -87,6 +87,35 @@ fn restarted_agent_remembers_a_lost_address_in_relay_mode() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn restarted_agent_remembers_a_lost_route_while_its_peer_is_stopped() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    let host = lab.host(2);
+    let incident = Incident::new(&lab, CODE, Verdict::Warning).with_failover();
+    incident.ensure_healthy()?;
+    host.netns().ip("route del ::/0")?;
+    incident.ensure_reported()?;
+
+    lab.host(1).stop_agent()?;
+    stop_and_start(host)?;
+    lab.wait_until("h2 to serve as the last resort", PATIENCE, || {
+        Ok(owned_slices(&host.status()?)? > 0)
+    })?;
+    sleep(OBSERVATION);
+    ensure!(has_warning(&host.status()?, CODE), "the loss is forgotten");
+
+    lab.host(1).start_agent()?;
+    lab.wait_served("after h1's return", &["h1"])?;
+    lab.wait_until("the headline to clear h1's clients", PATIENCE, || {
+        let status = host.onemac(&["status"])?.stdout;
+        ensure!(status.starts_with("WARNING:"), "{status}");
+        ensure!(!status.contains("may be failing"), "{status}");
+        Ok(true)
+    })?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
 fn restart_accepts_a_route_that_no_host_has_any_more() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     for host in lab.hosts() {
