@@ -149,9 +149,35 @@ impl Agent {
 }
 
 /// Returns whether a host that becomes active runs hooks, which may promote a database, or adds
-/// addresses on another interface, which may still work.
+/// addresses or a gateway on another interface, which may still work.
 fn acts_beyond_service_network(config: &ClusterConfig, service: &Service) -> bool {
     let is_other_interface = |name: &str| config.hosts.iter().any(|host| host.interface != name);
     let mut addresses = service.addresses.iter();
-    !service.role_hooks.is_empty() || addresses.any(|it| is_other_interface(&it.interface))
+    let has_other_addresses = addresses.any(|it| is_other_interface(&it.interface));
+    let backends = service.backends.as_ref();
+    let has_gateway = backends.is_some_and(|backends| backends.gateway.is_some());
+
+    !service.role_hooks.is_empty() || has_other_addresses || has_gateway
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gateway_of_a_director_is_beyond_the_service_network() {
+        let gateway = "gateway: { address: 10.0.0.1, interface: eth1 }";
+        for (return_path, expected) in [(gateway, true), ("snat: true", false)] {
+            let text = format!(
+                "{{ cluster: c, secret_file: s, link: relay, vips: [192.0.2.1],
+                    hosts: [{{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}],
+                    services: [{{ name: web, ports: [80], backends: {{
+                        method: nat, {return_path}, servers: [{{ address: 10.0.0.21 }}] }} }}] }}"
+            );
+            let config = onemac_config::parse("", &text).unwrap();
+
+            let found = acts_beyond_service_network(&config, &config.services[0]);
+            assert_eq!(found, expected, "{return_path}");
+        }
+    }
 }
