@@ -79,7 +79,7 @@ fn obstacle(service: &Service, delay: Duration) -> Option<&'static str> {
     } else if !service.preempt {
         Some("does not preempt")
     } else if service.all_failed == AllFailed::Silent {
-        Some("has `all_failed: silent`")
+        Some("has `all_failed: silent`, which stands for a tracker without a `weight`")
     } else if delay > LONGEST {
         Some("would wait for more than an hour")
     } else {

@@ -388,12 +388,20 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Notes what onemac does in place of a setting, unless a related setting has that note.
+    /// Notes what onemac does in place of a setting. Related settings share one note.
     fn report_replaced(&mut self, statement: &Statement, instead: &str) {
+        let setting = format!("`{}`", statement.words.join(" "));
         let notes = &mut self.source.to_review;
-        if !notes.iter().any(|note| note.what.ends_with(instead)) {
-            let what = format!("`{}`: {instead}", statement.words.join(" "));
-            notes.push(Note::new(statement.line, what));
+        let Some(note) = notes.iter_mut().find(|note| note.what.ends_with(instead)) else {
+            notes.push(Note::new(statement.line, format!("{setting}: {instead}")));
+            return;
+        };
+
+        // Each keyword is named once, however many instances have it.
+        let keyword = statement.keyword();
+        let mut words = note.what.split(['`', ' ']);
+        if !words.any(|word| word == keyword) {
+            note.what.insert_str(0, &format!("{setting}, "));
         }
     }
 

@@ -136,6 +136,10 @@ fn replaced_protections_are_up_for_review() {
     let notes = review_notes(&text);
     assert!(notes.contains("`init_fail`: "), "{notes}");
 
+    let notes = review_notes(&node("", "garp_master_repeat 5\ngarp_master_refresh 60"));
+    let both = "`garp_master_refresh 60`, `garp_master_repeat 5`: ";
+    assert!(notes.contains(both), "{notes}");
+
     let notes = review_notes(&node("", "garp_master_refresh 0"));
     assert!(!notes.contains("garp_master_refresh"), "{notes}");
 }
