@@ -623,7 +623,7 @@ mod tests {
 
         let is_time = |tick: &u64| {
             let now = Time::from_millis(100 * tick);
-            if tick % lifetime_ticks == 0 {
+            if tick.is_multiple_of(lifetime_ticks) {
                 orphans.clear_lists_of("dns", 1);
             }
             orphans.schedule_request_if_due(now, wanted.clone(), MAX_REQUEST_INTERVAL / 5)
