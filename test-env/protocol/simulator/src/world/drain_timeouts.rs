@@ -54,6 +54,17 @@ impl World {
         }
     }
 
+    /// Ends the connections that a host's kernel has just given up at their timeout. Their slice may
+    /// return before the next check, which does not bring them back.
+    pub(super) fn end_expired_connections(&mut self, host: usize) {
+        let machine = &mut self.hosts[host];
+        let kernel = &mut machine.kernel;
+
+        let open_slices = kernel.installed.accepted.or(&kernel.installed.connections);
+        let given_up = machine.drain_timeouts.expired.minus(&open_slices);
+        kernel.alive = kernel.alive.minus(&given_up);
+    }
+
     /// Returns the slices whose connections are meant to stay on a host when they move.
     pub(super) fn tracked_slices(&self, host: usize) -> Mask {
         let Some(agent) = &self.hosts[host].node else {

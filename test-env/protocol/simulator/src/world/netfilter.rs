@@ -142,6 +142,7 @@ impl World {
         if kernel_cuts {
             machine.kernel.oldest_socket = None;
         }
+        self.end_expired_connections(host);
 
         if !ok {
             // The agent retries the request one heartbeat later.
