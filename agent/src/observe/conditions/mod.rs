@@ -54,7 +54,6 @@ pub use self::probe::ProbeFault;
 pub use self::probe::relay::switch_to_relay_mode;
 pub use self::rotation::RotationStage;
 pub use self::server::ServerFault;
-pub use self::status::is_loss;
 pub use self::text::{Text, subject_state};
 pub use self::zone::StaleZone;
 use crate::config::secret::SecretId;

@@ -4,12 +4,6 @@ use super::codes::network::{GOSSIP_ADDRESS_MISSING, RETURN_PATH_LOST};
 use super::{ClientFault, Condition, LoadFault, Severity, Text};
 use crate::observe::status::{Problem, Status, Subject, Warning};
 
-/// Returns whether a code is that of a lost route or address, which is urgent only while the host
-/// has clients.
-pub fn is_loss(code: &str) -> bool {
-    [RETURN_PATH_LOST.id, GOSSIP_ADDRESS_MISSING.id].contains(&code)
-}
-
 impl Status {
     /// Makes a lost route or address an ordinary warning if the affected hosts have no clients left.
     #[must_use]
@@ -26,7 +20,8 @@ impl Status {
                 [] => std::slice::from_ref(&self.host),
                 peers => peers,
             };
-            is_loss(code) && !affected.iter().any(|host| with_clients.contains(&host))
+            let is_loss = [RETURN_PATH_LOST.id, GOSSIP_ADDRESS_MISSING.id].contains(&code);
+            is_loss && !affected.iter().any(|host| with_clients.contains(&host))
         };
 
         for problem in &mut self.problems {

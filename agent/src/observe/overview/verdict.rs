@@ -10,7 +10,6 @@ use super::{
 };
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::observe::conditions::codes::{Code, Effect, cluster, network, service};
-use crate::observe::conditions::is_loss;
 use crate::observe::status::{CheckState, Service, State, Status, Warning};
 use crate::util::names::join_with_and;
 
@@ -240,7 +239,7 @@ fn possibly_harmful_warning(status: &Status) -> Option<Verdict> {
 /// code from a later release may not.
 fn is_harmless(warning: &Warning) -> bool {
     let code = warning.cause.as_ref().unwrap_or(&warning.code);
-    is_loss(code) || Code::find(code).is_some_and(|code| code.effect == Effect::Harmless)
+    Code::find(code).is_some_and(|code| code.effect == Effect::Harmless)
 }
 
 /// Returns the verdict for a cluster in which nothing suggests that clients fail.

@@ -105,12 +105,6 @@ fn restarted_agent_remembers_a_lost_route_while_its_peer_is_stopped() -> Result<
 
     lab.host(1).start_agent()?;
     lab.wait_served("after h1's return", &["h1"])?;
-    lab.wait_until("the headline to clear h1's clients", PATIENCE, || {
-        let status = host.onemac(&["status"])?.stdout;
-        ensure!(status.starts_with("WARNING:"), "{status}");
-        ensure!(!status.contains("may be failing"), "{status}");
-        Ok(true)
-    })?;
     Ok(())
 }
 
