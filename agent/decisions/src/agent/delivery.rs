@@ -18,6 +18,11 @@ impl Agent {
         Surroundings::new(&self.node, &self.configs, &self.exchange, self.defect).probed_peers(now)
     }
 
+    /// Makes the next poll run a tick of the delivery probes, because there is new evidence.
+    pub fn hasten_delivery_check(&mut self, now: Time) {
+        self.delivery.hasten_tick(now);
+    }
+
     /// Runs a tick of the delivery probes, which must be due, and passes any new assessment to the
     /// core.
     pub(super) fn check_delivery(&mut self, now: Time, sensors: &mut impl Sensors) {

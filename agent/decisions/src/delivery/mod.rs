@@ -192,6 +192,11 @@ impl DeliveryMonitor {
         self.next_tick
     }
 
+    /// Makes the next tick due.
+    pub(crate) fn hasten_tick(&mut self, now: Time) {
+        self.next_tick = now;
+    }
+
     /// Returns the state of the relay test.
     pub fn relay_tests(&self) -> &RelayTests {
         &self.relay

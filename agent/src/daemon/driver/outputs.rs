@@ -98,6 +98,11 @@ impl Driver {
             .feed(now, &self.context.config, &mut self.agent, &self.path);
         self.relay.pass_on_packet_count(now, &mut self.agent);
 
+        // A host can join in less than a tick of the delivery probes.
+        if self.agent.state() == HostState::Joining && self.probes.has_new_fault(&self.kernel) {
+            self.agent.hasten_delivery_check(now);
+        }
+
         while let Some(output) = self.poll_agent() {
             self.execute(output);
         }

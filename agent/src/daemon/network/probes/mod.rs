@@ -57,6 +57,8 @@ pub struct Probes {
     resolution: ResolutionSockets,
     /// Socket for client frames, open only while the agent needs them.
     client_socket: Option<PacketSocket>,
+    /// The IP versions that this host could not serve in the last [`Evidence`].
+    cannot_serve: PerVersion<bool>,
 }
 
 impl Probes {
@@ -75,6 +77,7 @@ impl Probes {
             }),
             resolution: ResolutionSockets::default(),
             client_socket: None,
+            cannot_serve: PerVersion::default(),
         }
     }
 
@@ -101,14 +104,21 @@ impl Probes {
     ) -> Evidence {
         kernel.return_path.count_earlier_loss(wanted.earlier_loss);
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
+        self.cannot_serve = PerVersion { v4, v6 };
 
         Evidence {
             counters: self.counters.poll(now, wanted, &kernel.netfilter),
             client_frames: self
                 .tap
                 .poll(wanted.client_frames, path, config, &self.own_addresses),
-            cannot_serve: PerVersion { v4, v6 },
+            cannot_serve: self.cannot_serve,
         }
+    }
+
+    /// Returns whether this host has become unable to serve an IP version since the last evidence.
+    pub fn has_new_fault(&self, kernel: &Kernel) -> bool {
+        let mut versions = IpVersion::BOTH.into_iter();
+        versions.any(|version| kernel.cannot_serve(version) && !*self.cannot_serve.get(version))
     }
 
     /// Makes the rules accept probes from any peers whose MAC addresses are new.
