@@ -57,6 +57,7 @@ impl World {
             self.drop_connections_if_expired(host);
             self.drop_refused_connections(host);
             self.update_drain_timeouts(host);
+            self.forget_old_orphans(host);
 
             self.hosts[host].kernel.connect(served, self.now);
             if self.rng.chance(self.close_permille(host)) {

@@ -54,6 +54,20 @@ impl World {
         }
     }
 
+    /// Stops expecting early resets in a service with a limit, `drain_timeout` after the last
+    /// failure. That limit then ends the owner's wait for other hosts' connections.
+    pub(super) fn forget_old_orphans(&mut self, host: usize) {
+        let machine = &self.hosts[host];
+        let Some(agent) = &machine.node else { return };
+
+        let file = agent.configs().active();
+        let timeout = on_fastest_clock(file.timing.drain_timeout);
+        if !machine.orphaned.is_empty() && self.now >= machine.last_failure_at + timeout {
+            let limited = self.config.slices_where(|it| always_has_limit(file, it));
+            self.hosts[host].orphaned = machine.orphaned.minus(&limited);
+        }
+    }
+
     /// Ends the connections that a host's kernel has just given up at their timeout. Their slice may
     /// return before the next check, which does not bring them back.
     pub(super) fn end_expired_connections(&mut self, host: usize) {

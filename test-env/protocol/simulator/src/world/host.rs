@@ -186,6 +186,8 @@ pub struct Host {
     pub(super) orphaned: Mask,
     /// When this agent learned of the most recent of those failures.
     pub(super) failures_known_since: SimTime,
+    /// The same, except that a new incarnation does not start it again.
+    pub(super) last_failure_at: SimTime,
     /// The drain timeouts that may be running.
     pub(super) drain_timeouts: DrainTimeouts,
     /// The previous agent's checkpoint.

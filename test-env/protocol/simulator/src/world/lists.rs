@@ -195,6 +195,7 @@ impl World {
                     .collect();
                 machine.orphaned = machine.orphaned.or(&lost);
                 machine.failures_known_since = self.now;
+                machine.last_failure_at = self.now;
             }
             _ => {}
         }
