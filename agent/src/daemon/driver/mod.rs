@@ -158,7 +158,10 @@ impl Driver {
             ensure_threads_are_alive()?;
             self.transports.update_interface(clock::now(), &self.path);
 
-            match self.next_event(&mut inputs, &mut datagrams).await {
+            let event = self.next_event(&mut inputs, &mut datagrams).await;
+            self.report_new_fault_if_joining();
+
+            match event {
                 Event::Alarm => {
                     // Read pending messages first, so that the next heartbeat acknowledges them.
                     let has_new_frames = self.receive_frames();

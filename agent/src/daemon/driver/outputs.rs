@@ -91,17 +91,22 @@ impl Driver {
         );
     }
 
+    /// Tells a joining agent of a lost route or address before its next input, which may complete the
+    /// join. That can take less than a tick of the delivery probes.
+    pub(super) fn report_new_fault_if_joining(&mut self) {
+        if self.agent.state() == HostState::Joining && self.probes.has_new_fault(&self.kernel) {
+            let now = self.now();
+            self.agent.hasten_delivery_check(now);
+            self.process_outputs();
+        }
+    }
+
     /// Polls the agent until it has nothing more to do, and executes its outputs.
     pub(super) fn process_outputs(&mut self) {
         let now = self.now();
         self.probes
             .feed(now, &self.context.config, &mut self.agent, &self.path);
         self.relay.pass_on_packet_count(now, &mut self.agent);
-
-        // A host can join in less than a tick of the delivery probes.
-        if self.agent.state() == HostState::Joining && self.probes.has_new_fault(&self.kernel) {
-            self.agent.hasten_delivery_check(now);
-        }
 
         while let Some(output) = self.poll_agent() {
             self.execute(output);
