@@ -94,7 +94,8 @@ codes! {
         "A host has no working default gateway"
         "Another host's default gateway responds, but this host has no default route for that IP \
          version, or its gateway has never responded. The host keeps its clients, and those behind \
-         the router probably get no reply. This is not reported in an agent's first minute."
+         the router probably get no reply. This is not reported in an agent's first minute, \
+         unless the previous agent had reported it."
         "Compare `ip route` and `ip -6 route` with another host, and correct the default route, \
          also in the host's network configuration. `onemac drain` moves its clients away in the \
          meantime.";
@@ -156,7 +157,8 @@ codes! {
         "This host has lost a route or address"
         "This host has lost its default route or an address that it needs to reply to clients of \
          one IP version. The warning is urgent until its clients have moved to other hosts. A \
-         restarted agent remembers the loss while another host's default gateway responds."
+         restarted agent remembers the loss while another host's default gateway responds, and \
+         until it has heard another host."
         "Compare `ip address` and `ip route` with another host and restore what is missing. If the \
          change was intended, make it on every host, and then run `onemac restart` on each. If it \
          is meant for this host alone, make it permanent and reboot the host.";
