@@ -148,7 +148,7 @@ impl Driver {
             .ensure_restartable(clock::now(), setup::load_config(&self.context.file).ok())?;
 
         // The Debian package's postinst waits and retries if the message says "try again when".
-        if self.housekeeping.roles.has_pending_hooks() {
+        if self.housekeeping.roles.has_pending_commands() {
             return Err(Failure::failed(
                 "a role hook is running, and a restart would kill it; try again when it has \
                  finished",
@@ -244,9 +244,14 @@ impl Driver {
         crash_marker::set(&self.context.run_dir);
     }
 
-    /// Flushes the log and the recording, or says which one is blocked. exec waits for every thread
-    /// to stop, and a thread that is writing to a hung disk never does.
+    /// Flushes the log and the recording, or says which writer is still busy. exec waits for every
+    /// thread to stop, and a thread that is writing to a hung disk never does.
     fn flush_writers(&mut self) -> std::result::Result<(), &'static str> {
+        // A role without hooks to run is only being saved, as after every restart.
+        if self.housekeeping.roles.has_pending_hooks() {
+            return Err("the roles have not been saved yet");
+        }
+
         if !self.context.log.finish(FLUSH_TIMEOUT) {
             return Err("the log destination is blocked");
         }

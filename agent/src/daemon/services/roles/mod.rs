@@ -50,9 +50,14 @@ impl RoleReporter {
         self.addresses.retain_routes(services);
     }
 
-    /// Returns whether a hook is running or waiting to run.
+    /// Returns whether a transition is in progress or waiting, even one without hooks to run.
     pub fn has_pending_hooks(&self) -> bool {
         self.hooks.is_busy()
+    }
+
+    /// Returns whether a hook's command is running or waiting to run.
+    pub fn has_pending_commands(&self) -> bool {
+        !self.pending_timeout().is_zero()
     }
 
     /// Returns the longest time that the pending hooks can take.
