@@ -247,9 +247,10 @@ impl Driver {
     /// Flushes the log and the recording, or says which writer is still busy. exec waits for every
     /// thread to stop, and a thread that is writing to a hung disk never does.
     fn flush_writers(&mut self) -> std::result::Result<(), &'static str> {
-        // A role without hooks to run is only being saved, as after every restart.
+        // A role without hooks to run is only being saved, as after every restart. The Debian
+        // package's postinst retries on these words.
         if self.housekeeping.roles.has_pending_hooks() {
-            return Err("the roles have not been saved yet");
+            return Err("the roles are being saved; try again when that has finished");
         }
 
         if !self.context.log.finish(FLUSH_TIMEOUT) {
