@@ -238,8 +238,7 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
 /// have flows whose end the host cannot be sure to see.
 fn has_lasting_connections(config: &ClusterConfig, name: &str) -> bool {
     let needs_limit = |service: &onemac_config::Service| {
-        let leader = service.follows.as_ref().and_then(|it| config.service(it));
-        let leader = leader.unwrap_or(service);
+        let leader = config.leader_of(service);
 
         leader.mode == onemac_config::Mode::Single
             || leader.balance == Balance::Load
