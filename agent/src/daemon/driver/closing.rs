@@ -38,7 +38,7 @@ impl Driver {
     pub(super) fn cut_before_restart(&mut self) {
         if self.agent.has_unused_sockets()
             && self.can_restart().is_ok()
-            && !self.housekeeping.roles.has_pending_hooks()
+            && !self.housekeeping.roles.has_pending_transitions()
             && let Some(cut) = self.agent.give_up_unused_sockets()
         {
             self.kernel.netfilter.cut(cut);

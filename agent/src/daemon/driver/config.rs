@@ -249,7 +249,7 @@ impl Driver {
     fn flush_writers(&mut self) -> std::result::Result<(), &'static str> {
         // A role without hooks to run is only being saved, as after every restart. The Debian
         // package's postinst retries on these words.
-        if self.housekeeping.roles.has_pending_hooks() {
+        if self.housekeeping.roles.has_pending_transitions() {
             return Err("the roles are being saved; try again when that has finished");
         }
 

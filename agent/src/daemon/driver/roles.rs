@@ -24,11 +24,11 @@ impl Driver {
             timeout.as_secs_f64().ceil(),
             names().unit
         );
-        if self.housekeeping.roles.has_pending_hooks() {
+        if self.housekeeping.roles.has_pending_transitions() {
             tracing::info!("{waiting}");
         }
 
-        while self.housekeeping.roles.has_pending_hooks() {
+        while self.housekeeping.roles.has_pending_transitions() {
             // Keep systemd's watchdog from killing the agent, and the hook with it.
             self.housekeeping
                 .systemd

@@ -51,7 +51,7 @@ impl RoleReporter {
     }
 
     /// Returns whether a transition is in progress or waiting, even one without hooks to run.
-    pub fn has_pending_hooks(&self) -> bool {
+    pub fn has_pending_transitions(&self) -> bool {
         self.hooks.is_busy()
     }
 
