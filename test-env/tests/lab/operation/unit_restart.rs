@@ -4,6 +4,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -12,6 +13,10 @@ use onemac_test_env::{AgentOptions, Host, Lab, PATIENCE, Plan, binary};
 
 /// The unit's `RestartKillSignal`.
 const RESTART_SIGNAL: Signal = Signal::SIGINT;
+
+/// A start that outlasts the lease is a failover. On a slow machine, two unoptimised agents need
+/// several seconds to start at once, so these labs give them as long as any other step.
+const LONG_LEASE: Duration = PATIENCE;
 
 /// The hook waits while the file `block` exists, and then logs its role. The hosts share a file
 /// system and a configuration, so it finds its directory through the network namespace.
@@ -138,20 +143,23 @@ fn hands_over_while_a_hook_runs_and_on_ctrl_c() -> Result<()> {
 
 /// Restarts one host after the other, and then both at once.
 fn restarts_change_nothing(plan: Plan) -> Result<()> {
-    let lab = start(plan)?;
+    let lab = build(plan.lease(&format!("{}s", LONG_LEASE.as_secs())))?;
     let (h1, h2) = (lab.host(1), lab.host(2));
+
+    // A host that started alone would wait for its peer for longer than the lease.
+    start_unit(h1)?;
+    start_unit(h2)?;
+    lab.wait_settled()?;
+    lab.wait_until("the hooks of the first roles", PATIENCE, || {
+        Ok(hooks(h1).ends_with("active") && hooks(h2).ends_with("standby"))
+    })?;
+
+    let logs_before = [hooks(h1), hooks(h2)];
     let incarnations = [h1.incarnation()?, h2.incarnation()?];
     let connections = ConnectionPool::open(&lab, 40)?;
 
     for hosts in [&[h1][..], &[h2], &[h1, h2]] {
-        for host in hosts {
-            host.signal_agent(RESTART_SIGNAL)?;
-        }
-        for host in hosts {
-            ensure!(host.wait_agent_exit(PATIENCE)?.success());
-            start_unit(host)?;
-        }
-
+        restart_units(&lab, hosts)?;
         lab.wait_settled()?;
         connections.wait_unbroken("after a restart", PATIENCE)?;
     }
@@ -161,19 +169,49 @@ fn restarts_change_nothing(plan: Plan) -> Result<()> {
         "a host has left the cluster and rejoined"
     );
     let logs = [hooks(h1), hooks(h2)];
-    ensure!(logs == ["standby active", "standby"], "{logs:?}");
+    ensure!(logs == logs_before, "{logs:?} after {logs_before:?}");
     Ok(())
 }
 
-/// Starts a pair in which h1 is active for `app`.
-fn start(mut plan: Plan) -> Result<Lab> {
+/// Each host has a systemd of its own. An agent exits only after a lease renewal, so it may wait for
+/// its peer's next agent.
+fn restart_units(lab: &Lab, hosts: &[&Host]) -> Result<()> {
+    for host in hosts {
+        host.signal_agent(RESTART_SIGNAL)?;
+    }
+
+    let mut waiting = hosts.to_vec();
+    while !waiting.is_empty() {
+        let has_exited = |host: &&Host| !host.agent_is_running();
+        lab.wait_until("an agent to exit", PATIENCE, || {
+            Ok(waiting.iter().any(has_exited))
+        })?;
+
+        for host in waiting.extract_if(.., |host| has_exited(host)) {
+            ensure!(host.wait_agent_exit(PATIENCE)?.success());
+            start_unit(host)?;
+        }
+    }
+    Ok(())
+}
+
+/// Builds a pair with the service `app`, and starts its servers.
+fn build(mut plan: Plan) -> Result<Lab> {
     plan.config.more += SERVICES;
     let lab = Lab::build(&plan)?;
     lab.start_echo_servers()?;
 
-    for (host, expected) in lab.hosts().iter().zip(["standby active", "standby"]) {
+    for host in lab.hosts() {
         let dir = host.dir().display();
         host.netns().ip(&format!("link set lo alias {dir}"))?;
+    }
+    Ok(lab)
+}
+
+/// Starts a pair in which h1 is active for `app`.
+fn start(plan: Plan) -> Result<Lab> {
+    let lab = build(plan)?;
+    for (host, expected) in lab.hosts().iter().zip(["standby active", "standby"]) {
         start_unit(host)?;
         wait_for_hooks(&lab, host, expected)?;
     }
