@@ -34,7 +34,7 @@ mod userdata;
 
 pub use desired::{
     ALIVE_PORT, Affinity, CHECKS_GROUP, ComparedPort, DesiredState, FORWARD_SLOTS, Forward,
-    ForwardedConnection, Forwarding, Gateway, Indexes, LOCAL_PRIORITY, Lease,
+    ForwardedConnection, Forwarding, Gateway, HostFirewall, Indexes, LOCAL_PRIORITY, Lease,
     MAX_INTERNAL_INTERFACES, MAX_REMOTE_CONNECTIONS, NOTIFY_RATE, Persistence, Probes,
     RELAYED_RETENTION, RealServer, Route, SIGHTING_RETENTION, ServerLocation, ServerTraffic,
     Service, ServiceAddress, SliceState, TEST_CLIENT4, TEST_CLIENT6, Token, director_source_mac,

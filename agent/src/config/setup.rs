@@ -235,6 +235,7 @@ pub fn state_without_forwarding(
         remote_connections: Default::default(),
         just_moved: false,
         has_local_dnat: false,
+        host_firewall: Default::default(),
         is_network_routed: false,
         counts_reverse_path_failures: false,
         internal_interfaces: Default::default(),

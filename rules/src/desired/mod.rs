@@ -17,6 +17,7 @@ mod comparison;
 mod director;
 mod dns_notify;
 mod egress;
+mod host_firewall;
 pub(crate) mod lease;
 pub(crate) mod local;
 mod multicast;
@@ -54,6 +55,7 @@ pub use self::director::gateway::{Gateway, gateway_mac};
 pub use self::director::peer_directors::director_source_mac;
 pub use self::director::persistent::Persistence;
 pub use self::dns_notify::NOTIFY_RATE;
+pub use self::host_firewall::HostFirewall;
 pub use self::lease::{Lease, Token};
 pub use self::local::clients::{CHECKS_GROUP, LOCAL_PRIORITY};
 pub use self::local::guests::placeholder_network;
@@ -194,6 +196,8 @@ pub struct DesiredState {
     /// for published ports. The rules that deal with it would otherwise activate NAT and
     /// conntrack for every packet.
     pub has_local_dnat: bool,
+    /// What the rules of other software do, which must apply to the VIPs too.
+    pub host_firewall: HostFirewall,
     /// In relay mode, whether the network ignores MAC addresses, and would return a relayed packet
     /// to this host.
     pub is_network_routed: bool,
@@ -525,6 +529,7 @@ pub(crate) mod tests {
             compared: Vec::new(),
             watched: Default::default(),
             has_local_dnat: false,
+            host_firewall: Default::default(),
             is_network_routed: false,
             counts_reverse_path_failures: false,
             internal_interfaces: BTreeSet::new(),

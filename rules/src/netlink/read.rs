@@ -412,9 +412,19 @@ pub(crate) fn each_element(
 }
 
 pub(crate) fn chains(socket: &mut Socket, table_id: TableId<'_>) -> Result<Vec<FoundChain>, Error> {
+    let mut found = Vec::new();
+    each_chain(socket, table_id, &mut |chain| found.push(chain))?;
+    Ok(found)
+}
+
+/// Calls `each` for every chain of a table, without its rules.
+pub(crate) fn each_chain(
+    socket: &mut Socket,
+    table_id: TableId<'_>,
+    each: &mut dyn FnMut(FoundChain),
+) -> Result<(), Error> {
     let what = format!("list the chains of table {table_id}");
 
-    let mut found = Vec::new();
     socket.query(
         &what,
         libc::NFT_MSG_GETCHAIN,
@@ -437,13 +447,13 @@ pub(crate) fn chains(socket: &mut Socket, table_id: TableId<'_>) -> Result<Vec<F
                     sys::NFTNL_CHAIN_TABLE as u16,
                 ));
                 if table == table_id.table {
-                    found.push(copy_chain(chain));
+                    each(copy_chain(chain));
                 }
             }
             true
         },
     )?;
-    Ok(found)
+    Ok(())
 }
 
 /// Copies the name and the hook of a chain.

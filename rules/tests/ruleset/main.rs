@@ -15,6 +15,7 @@ mod dns_notify;
 mod duplicates;
 mod firewall;
 mod handover;
+mod host_firewall;
 mod jhash;
 mod kernel;
 mod lease;

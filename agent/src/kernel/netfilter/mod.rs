@@ -4,6 +4,7 @@
 //! our rules (for example with `nft flush ruleset`), it reinstalls everything. If that also fails,
 //! it fails closed by taking the macvlan interface down before reporting anything.
 
+mod host_firewall;
 mod inheritance;
 mod kept_socket;
 mod lease;
@@ -26,10 +27,12 @@ use onemac_decisions::waking::closed::Closed;
 use onemac_linux::release::Release;
 use onemac_rules::netlink::Error;
 use onemac_rules::{
-    ComparedPort, DesiredState, Forward, MacAddr, ProbeArrivals, Route, Service, SliceState,
+    ComparedPort, DesiredState, Forward, HostFirewall, MacAddr, ProbeArrivals, Route, Service,
+    SliceState,
 };
 use tokio::sync::{Notify, mpsc as async_mpsc, oneshot};
 
+use self::host_firewall::Requested;
 pub use self::kept_socket::with_kept_socket;
 use self::lease::LeaseHandle;
 pub use self::stalls::UpdateStalls;
@@ -43,9 +46,13 @@ use crate::observe::warnings::Warnings;
 use crate::util::clock::ThreadClock;
 use crate::util::error::{Failure, Result};
 
+/// How long a cold start waits for the host's firewall to be read.
+const FIREWALL_PATIENCE: Duration = Duration::from_secs(5);
+
 /// A handle to the netfilter thread. Dropping it stops the thread and leaves the rules in place.
 pub struct Netfilter {
     requests: mpsc::Sender<Request>,
+    requested: Arc<parking_lot::Mutex<Requested>>,
     lease: LeaseHandle,
     /// The CPU time of the thread, which includes the kernel's work on its transactions.
     pub clock: ThreadClock,
@@ -214,6 +221,15 @@ impl Netfilter {
         let own_requests = requests.clone();
         let table = wanted.table;
 
+        // Nothing renews an inherited lease meanwhile.
+        let patience = if take_over {
+            wanted.longest_lease / 4
+        } else {
+            FIREWALL_PATIENCE
+        };
+        let (requested, firewall_reader) = host_firewall::follow(wanted, patience).await?;
+        let wanted = requested.lock().begin(requests.clone());
+
         crate::util::runtime::realtime_thread("netfilter", move || {
             let opened = State::open(wanted, take_over, shared, xdp_filter, own_requests.clone());
             let (mut state, leftover) = match opened {
@@ -224,7 +240,7 @@ impl Netfilter {
                 }
             };
 
-            state.watch = Watch::start(table, own_requests, check_queued);
+            state.watch = Watch::start(table, own_requests, check_queued, firewall_reader);
             let handles = (leftover, state.lease.clone(), ThreadClock::current());
             if outcome_sender.send(Ok(handles)).is_ok() {
                 state.serve(&inbox, &commit_sender);
@@ -235,6 +251,7 @@ impl Netfilter {
         let (leftover, lease, clock) = outcome.map_err(Failure::failed)?;
         let netfilter = Netfilter {
             requests,
+            requested,
             lease,
             clock,
             state_changed,
@@ -273,13 +290,8 @@ impl Netfilter {
     /// Replaces the rules for a new set of addresses and services. The lease and the slice states
     /// of the remaining services are kept.
     pub async fn rebase(&self, wanted: DesiredState, sources: Sources) -> Result<()> {
-        let is_installed = self
-            .call(|done| Request::Rebase {
-                wanted: Box::new(wanted),
-                sources,
-                done,
-            })
-            .await?;
+        let answer = self.requested.lock().rebase(wanted, sources);
+        let is_installed = answer.await.map_err(|_| thread_exited())?;
 
         if !is_installed {
             return Err(Failure::failed(
@@ -288,6 +300,11 @@ impl Netfilter {
             ));
         }
         Ok(())
+    }
+
+    /// Returns what the host's firewall has been seen to do since the agent started.
+    pub fn host_firewall(&self) -> HostFirewall {
+        self.requested.lock().host_firewall()
     }
 
     /// Returns a function that replaces the list of internal interfaces (see

@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
+use std::thread::Thread;
 
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -31,11 +32,13 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Starts the listener thread. Logs a warning and returns `None` on failure.
+    /// Starts the listener thread, which also unparks `firewall_reader` at each commit. Logs a
+    /// warning and returns `None` on failure.
     pub(super) fn start(
         table: &str,
         requests: mpsc::Sender<Request>,
         queued: Arc<AtomicBool>,
+        firewall_reader: Thread,
     ) -> Option<Self> {
         let watch = Watch {
             socket: Arc::new(open().map_err(warn).ok()?),
@@ -47,7 +50,8 @@ impl Watch {
 
         let listener = watch.clone();
         let table = table_attribute(table);
-        crate::util::runtime::realtime_thread("netfilter-watch", move || listener.listen(&table))
+        let listen = move || listener.listen(&table, &firewall_reader);
+        crate::util::runtime::realtime_thread("netfilter-watch", listen)
             .map_err(warn)
             .ok()?;
         Some(watch)
@@ -59,7 +63,7 @@ impl Watch {
             || !self.is_subscribed.load(Ordering::Acquire)
     }
 
-    fn listen(&self, table: &[u8]) {
+    fn listen(&self, table: &[u8], firewall_reader: &Thread) {
         let mut buffer = vec![0; RECEIVE_BYTES];
         loop {
             let is_unrelated = match self.socket.recv(&mut &mut buffer[..], 0) {
@@ -76,6 +80,7 @@ impl Watch {
                 self.may_have_changed.store(true, Ordering::Release);
             }
 
+            firewall_reader.unpark();
             if !queue_check(&self.requests, &self.queued) {
                 return;
             }

@@ -141,6 +141,7 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
         compared: Vec::new(),
         watched: Default::default(),
         has_local_dnat: false,
+        host_firewall: Default::default(),
         is_network_routed: false,
         counts_reverse_path_failures: false,
         internal_interfaces: Default::default(),

@@ -258,6 +258,7 @@ pub fn desired_state(services: Vec<Service>) -> DesiredState {
         compared: Vec::new(),
         watched: Default::default(),
         has_local_dnat: false,
+        host_firewall: Default::default(),
         is_network_routed: false,
         counts_reverse_path_failures: false,
         internal_interfaces: Default::default(),

@@ -1,5 +1,7 @@
 //! Reads the firewalls of this network namespace.
 
+mod summary;
+
 use std::collections::BTreeMap;
 
 use nftnl::nftnl_sys::{self as sys, libc};
@@ -229,7 +231,8 @@ fn iptables_target(name: &str, parameters: &[u8]) -> Step {
         "SYNPROXY" => Step::SynProxy,
         "NOTRACK" => Step::NoTrack,
         "CT" if has_notrack_flag(parameters) => Step::NoTrack,
-        "LOG" | "NFLOG" | "MARK" | "CONNMARK" | "CT" | "TCPMSS" => Step::Neutral,
+        "AUDIT" | "CHECKSUM" | "CONNMARK" | "CONNSECMARK" | "CT" | "DSCP" | "LOG" | "MARK"
+        | "NFLOG" | "SECMARK" | "SET" | "TCPMSS" | "TEE" | "TOS" | "TRACE" => Step::Neutral,
         _ => Step::Decide(Verdict::Unknown),
     }
 }
