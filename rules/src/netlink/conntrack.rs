@@ -13,7 +13,7 @@ use std::{
 use nftnl::nftnl_sys::libc;
 use onemac_linux::netlink::attributes::{Reader, Writer};
 
-use super::{Error, error::Object, socket::Socket};
+use super::{Error, Netfilter, error::Object, socket::Socket};
 use crate::{Protocol, model::Label};
 
 /// A TCP connection or UDP session from a client to a VIP.
@@ -173,11 +173,33 @@ const IPPROTO_UDP: u8 = 17;
 /// Size of `struct nfgenmsg` (family, version, resource ID), which precedes the attributes.
 const NFGENMSG: usize = 4;
 
+impl Netfilter {
+    /// Like [`Self::connections`], but keeps only those that `is_selected` accepts. A nameserver's
+    /// queries alone can be a million entries.
+    pub fn selected_connections(
+        &mut self,
+        vips: &[IpAddr],
+        others: bool,
+        is_selected: &dyn Fn(&Connection) -> bool,
+    ) -> Result<Vec<Connection>, Error> {
+        selected_connections(&mut self.socket, vips, others, is_selected)
+    }
+}
+
 /// Queries the kernel for all connections to `vips`, or to any address if `others` is set.
 pub(super) fn connections(
     socket: &mut Socket,
     vips: &[IpAddr],
     others: bool,
+) -> Result<Vec<Connection>, Error> {
+    selected_connections(socket, vips, others, &|_| true)
+}
+
+fn selected_connections(
+    socket: &mut Socket,
+    vips: &[IpAddr],
+    others: bool,
+    is_selected: &dyn Fn(&Connection) -> bool,
 ) -> Result<Vec<Connection>, Error> {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -188,10 +210,13 @@ pub(super) fn connections(
         let Some(connection) = connection(entry, now) else {
             return;
         };
-        match connection.clone().oriented_to_vip(vips) {
-            Some(oriented) => found.push(oriented),
-            None if others => found.push(connection),
-            None => {}
+        let connection = match connection.clone().oriented_to_vip(vips) {
+            Some(oriented) => oriented,
+            None if others => connection,
+            None => return,
+        };
+        if is_selected(&connection) {
+            found.push(connection);
         }
     })?;
     Ok(found)

@@ -47,12 +47,16 @@ impl Sweep {
     pub(super) fn run(&self, rules: &mut Rules) -> Result<Swept, NetlinkError> {
         let started_at = clock::now();
         let config = &self.config;
-        let entries = rules.connections(&config.vips, config.router)?;
         let selector = Selector {
             sweep: self,
             filter: ConnectionFilter::new(config),
             own_addresses: addresses::list(None).collect(),
         };
+
+        let is_relevant = |entry: &Connection| {
+            entry.protocol == Protocol::Tcp || selector.filter.needs_slice(entry)
+        };
+        let entries = rules.selected_connections(&config.vips, config.router, &is_relevant)?;
 
         let mut counts = GivenUpByService::new();
         let sockets = close_sockets(&selector, &entries, &mut counts);

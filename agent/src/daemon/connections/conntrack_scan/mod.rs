@@ -294,11 +294,12 @@ impl Scan {
         } = state;
         let config = &self.config;
         let mut rules = socket.take().map_or_else(Rules::open, Ok)?;
-        let mut connections = rules.connections(&config.vips, config.router)?;
+        let filter = ConnectionFilter::new(config);
+        let needs_slice = |connection: &Connection| filter.needs_slice(connection);
+        let mut connections =
+            rules.selected_connections(&config.vips, config.router, &needs_slice)?;
         let rules = socket.insert(rules);
 
-        let filter = ConnectionFilter::new(config);
-        connections.retain(|connection| filter.needs_slice(connection));
         self.delete_abandoned(rules, &filter, &mut connections);
 
         let slice_of = |connection: &Connection| service_and_slice(config, self.seed, connection);
