@@ -14,7 +14,7 @@ use onemac_rules::{DesiredState, HostFirewall};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::Request;
+use super::{Request, with_kept_socket};
 use crate::util::error::Result;
 
 /// Time between two looks if no commit is announced. iptables-legacy announces nothing.
@@ -133,7 +133,7 @@ impl Reader {
         let before = self.found;
 
         self.found = self.found.union(HostFirewall::of_legacy_tables());
-        if let Err(error) = self.read_nftables() {
+        if let Err(error) = with_kept_socket(|rules| self.read_nftables(rules)) {
             tracing::debug!("cannot read the host's firewall: {error}");
         }
 
@@ -146,8 +146,7 @@ impl Reader {
         (started_at.elapsed() * REST_FACTOR).clamp(MIN_REST, MAX_REST)
     }
 
-    fn read_nftables(&mut self) -> std::result::Result<(), Error> {
-        let mut rules = Rules::open()?;
+    fn read_nftables(&mut self, rules: &mut Rules) -> std::result::Result<(), Error> {
         let generation = Some(rules.generation()?);
         if generation != self.generation {
             self.found = rules.host_firewall_beyond(self.found)?;
