@@ -11,7 +11,6 @@ hosts:
 services:
   - name: default
     mode: single
-    track: always
     addresses:
       - { address: 203.0.113.80/24, interface: eth1 }
     routes:

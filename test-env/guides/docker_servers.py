@@ -42,7 +42,6 @@ def advice(pair: Pair) -> str:
 
 def published_ports(pair: Pair) -> None:
     pair.create_cluster(f"onemac init --vip {VIP} --peer web2={ADDRESSES['web2']} --service web --service dns")
-    pair.run(f"grep -q 'track: always' {CONFIG} || echo '    track: always' >>{CONFIG}")
 
     pair.run(f"{RUN} -p 80:80 app busybox httpd -f -h /srv")
     start_dns(pair, PUBLISHED)

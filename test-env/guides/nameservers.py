@@ -227,7 +227,7 @@ def check_examples(host: Machine) -> None:
 def check_notrack(lab: Lab) -> None:
     host = lab.machines["ns1"]
     upstream_entries = "-p udp --dport 53"
-    write(host, "/run/notrack.nft", fenced(GUIDE["Conntrack"], "text")[0])
+    write(host, "/run/notrack.nft", fenced(GUIDE["Conntrack"], "text")[1])
     # The deletion fails if the cache misses have made no entries so far.
     host.run(f"nft -f /run/notrack.nft && conntrack -D {upstream_entries}")
 

@@ -148,6 +148,7 @@ fn kernel_service(
         sessions: tracking.sessions.contains(name),
         affinity: affinity(config, name),
         routes: (config.link == onemac_config::Link::Relay).then(Default::default),
+        tracks_for_firewall: true,
         ..onemac_rules::Service::catch_all(name, tracking.services.contains(name))
     };
     let Some(service) = config.service(name) else {
@@ -167,12 +168,15 @@ fn kernel_service(
         .map(|protocol| (protocol.number(), protocol.as_str()));
     let datagrams_tracked =
         matches!(service.track, Track::Always | Track::Sessions) || uses_nft_nat(service);
+    let has_only_tcp =
+        service.protocols == [onemac_config::Protocol::Tcp] && service.portless.is_empty();
 
     onemac_rules::Service {
         ports,
         portless: portless.collect(),
         vips: service.vips.clone(),
         datagrams_tracked,
+        tracks_for_firewall: service.track == Track::Auto && !has_only_tcp,
         cut: service.cut_connections,
         forwarded: service.forwarded,
         ..catch_all

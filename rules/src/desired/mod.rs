@@ -34,6 +34,7 @@ mod slices;
 mod subnet_arp;
 mod terms;
 mod tracking;
+mod unlisted_datagrams;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

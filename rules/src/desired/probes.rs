@@ -182,7 +182,12 @@ impl Plan<'_> {
 
     /// Builds a rule that matches probes for each IP version. The match that excludes nearly all
     /// other packets comes first: one word of IPv4 options, or an IPv6 destination options header.
-    fn for_probes(&self, port: u16, why: &str, action: fn(&IpTerms) -> Statement) -> Vec<Rule> {
+    pub(super) fn for_probes(
+        &self,
+        port: u16,
+        why: &str,
+        action: fn(&IpTerms) -> Statement,
+    ) -> Vec<Rule> {
         let mut rules = Vec::new();
         for version in self.versions() {
             let has_option = if version.is_v4 {

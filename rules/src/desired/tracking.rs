@@ -34,14 +34,14 @@ pub(super) const RAW: i32 = -300;
 
 /// Whether packets are sent to this host's addresses or from them.
 #[derive(Clone, Copy)]
-enum Direction {
+pub(super) enum Direction {
     Incoming,
     Outgoing,
 }
 
 impl Direction {
     /// Returns the field that holds this host's address.
-    fn local_address(self, version: &IpTerms) -> Field {
+    pub(super) fn local_address(self, version: &IpTerms) -> Field {
         match self {
             Self::Incoming => version.daddr,
             Self::Outgoing => version.saddr,
@@ -55,7 +55,7 @@ impl Direction {
         }
     }
 
-    fn protocol_and_local_port(self) -> Expr {
+    pub(super) fn protocol_and_local_port(self) -> Expr {
         match self {
             Self::Incoming => Expr::ProtocolPort,
             Self::Outgoing => Expr::ProtocolSourcePort,
@@ -75,12 +75,17 @@ impl Plan<'_> {
     }
 
     /// Whether conntrack tracks the packets of any service.
-    fn uses_conntrack(&self) -> bool {
+    pub(super) fn uses_conntrack(&self) -> bool {
         self.tracked || (self.has_ipvs_replies() && self.datagrams_tracked())
     }
 
-    /// Builds the set of service ports whose packets are not tracked.
-    pub(super) fn untracked_set(&self) -> Option<Set> {
+    /// Builds the sets that tell which ports are not tracked.
+    pub(super) fn untracked_set(&self) -> impl Iterator<Item = Set> {
+        let sets = [self.untracked_ports_set(), self.tracked_datagrams_set()];
+        sets.into_iter().flatten()
+    }
+
+    fn untracked_ports_set(&self) -> Option<Set> {
         let ports = self.untracked_ports();
         if !self.uses_conntrack() || ports.is_empty() {
             return None;
@@ -228,6 +233,7 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         if self.uses_conntrack() {
             rules.extend(self.untracked(Direction::Incoming));
+            rules.extend(self.untracked_probes());
         } else if self.has_ipvs_replies() {
             for version in self.versions() {
                 let why = "Conntrack is only needed for the real servers' own connections. IPVS \
@@ -240,9 +246,21 @@ impl Plan<'_> {
         rules
     }
 
-    pub(super) fn untracked_out(&self) -> Option<Chain> {
+    /// Returns the rules that keep a firewall from changing how delivery probes are tracked.
+    fn untracked_probes(&self) -> Vec<Rule> {
+        match &self.wanted.probes {
+            Some(probes) if self.tracks_datagrams_only_for_firewall() => {
+                let why = "Like gossip, delivery probes must get past a full conntrack table.";
+                self.for_probes(probes.port, why, |_| Statement::NoTrack)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Builds the output chain, and the chains that it and [`Self::untracked_in`] jump to.
+    pub(super) fn untracked_out(&self) -> Vec<Chain> {
         if !self.uses_conntrack() {
-            return None;
+            return Vec::new();
         }
 
         let to_loopback = is(Expr::OutputName, Value::Name(LOOPBACK.into()));
@@ -259,13 +277,15 @@ impl Plan<'_> {
         }
         rules.extend(self.untracked(Direction::Outgoing));
 
-        Some(hooked(
+        let mut chains = self.unlisted_datagram_chains();
+        chains.push(hooked(
             "untracked_out",
             HookPoint::Output.with_priority(RAW),
             "exempts outgoing packets from conntrack",
             "Exempts outgoing packets from connection tracking.",
             rules,
-        ))
+        ));
+        chains
     }
 
     /// Builds the chain for packets that this host sends to itself. Both directions of a flow must
@@ -302,7 +322,16 @@ impl Plan<'_> {
     /// those on the other services' ports, because a reply that has yet to be translated can come
     /// from any port.
     fn datagrams_tracked(&self) -> bool {
-        self.all().any(|service| service.datagrams_tracked)
+        self.all().any(|service| self.tracks_datagrams_of(service))
+    }
+
+    /// Whether datagrams are tracked, but none would be without the host's firewall.
+    pub(super) fn tracks_datagrams_only_for_firewall(&self) -> bool {
+        self.datagrams_tracked() && self.all().all(|service| !service.datagrams_tracked)
+    }
+
+    pub(super) fn tracks_datagrams_of(&self, service: &Service) -> bool {
+        service.tracks_datagrams(self.wanted.host_firewall)
     }
 
     /// Returns the ports that must be exempted from conntrack individually.
@@ -335,7 +364,7 @@ impl Plan<'_> {
     fn is_exempt_by_port(&self, service: &Service, protocol: Protocol) -> bool {
         match protocol {
             Protocol::Tcp => !service.tracked && !service.cut,
-            Protocol::Udp => self.datagrams_tracked() && !service.datagrams_tracked,
+            Protocol::Udp => self.datagrams_tracked() && !self.tracks_datagrams_of(service),
         }
     }
 
@@ -346,6 +375,7 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         for version in self.versions() {
             rules.extend(self.untracked_vip_traffic(direction, &version));
+            rules.extend(self.exempt_unlisted_datagrams(direction, &version));
         }
         if let Some(gossip) = self.wanted.gossip {
             rules.push(untracked_gossip(direction, gossip));
@@ -424,7 +454,7 @@ fn untracked_gossip(direction: Direction, gossip: SocketAddr) -> Rule {
     )
 }
 
-fn neither_tcp_nor_icmp(version: &IpTerms) -> Vec<Statement> {
+pub(super) fn neither_tcp_nor_icmp(version: &IpTerms) -> Vec<Statement> {
     if !version.is_v4 {
         return vec![
             is_not(Expr::L4Proto, TCP),

@@ -29,7 +29,6 @@ pub fn receives(interface: &str, vip: IpAddr, port: u16) -> bool {
         to: vip,
         protocol: Protocol::Udp,
         port,
-        // The firewall check reports a published port that is untracked.
         tracked: true,
     };
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::maps::Handling;
+use crate::HostFirewall;
 use crate::desired::Route;
 use crate::desired::terms::ip::IpTerms;
 use crate::model::*;
@@ -82,6 +83,8 @@ pub struct Service {
     /// not, the rules exempt them from conntrack when any service is tracked, and otherwise do not
     /// use conntrack at all.
     pub datagrams_tracked: bool,
+    /// Whether the datagrams also pass through conntrack if the host's firewall uses it.
+    pub tracks_for_firewall: bool,
     /// Whether datagrams are treated like segments of a connection, so that sessions survive when
     /// slices move. Requires both `datagrams_tracked` and `tracked`.
     pub sessions: bool,
@@ -121,6 +124,7 @@ impl Service {
             tracked,
             cut: false,
             datagrams_tracked: false,
+            tracks_for_firewall: false,
             sessions: false,
             forwarded: false,
             ports: None,
@@ -146,6 +150,11 @@ impl Service {
         }
     }
 
+    /// Whether the service's datagrams pass through conntrack on a host with this firewall.
+    pub fn tracks_datagrams(&self, firewall: HostFirewall) -> bool {
+        self.datagrams_tracked || (self.tracks_for_firewall && firewall.uses_conntrack)
+    }
+
     /// Whether any slice accepts new flows.
     pub fn accepts(&self) -> bool {
         self.slices.values().any(|state| state.accepts())
@@ -163,6 +172,7 @@ impl Service {
             && self.tracked == other.tracked
             && self.cut == other.cut
             && self.datagrams_tracked == other.datagrams_tracked
+            && self.tracks_for_firewall == other.tracks_for_firewall
             && self.sessions == other.sessions
             && self.forwarded == other.forwarded
             && self.affinity == other.affinity

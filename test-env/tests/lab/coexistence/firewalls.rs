@@ -21,8 +21,7 @@ const SSH: u16 = 22;
 
 /// A host firewall. SSH to the host's own addresses is always allowed.
 trait Firewall: Sized {
-    /// Blocks incoming traffic except gossip between the hosts. Where the firewall can express it,
-    /// new UDP flows are allowed too, which does not match untracked packets.
+    /// Blocks incoming traffic except gossip between the hosts.
     fn close(host: &Host) -> Result<Self>;
     /// Allows DNS, as described in docs/reference/firewalls.md.
     fn open(&self, host: &Host) -> Result<()>;
@@ -64,14 +63,14 @@ impl Nft {
 
 impl Firewall for Nft {
     fn close(host: &Host) -> Result<Self> {
-        Self::load(host, "iifname \"eth0\" udp dport 53 ct state new accept")?;
+        Self::load(host, "")?;
         Ok(Self)
     }
 
     fn open(&self, host: &Host) -> Result<()> {
         Self::load(
             host,
-            "iifname \"eth0\" udp dport 53 accept\niifname \"eth0\" tcp dport 53 accept",
+            "iifname \"eth0\" udp dport 53 ct state new accept\niifname \"eth0\" tcp dport 53 accept",
         )
     }
 
@@ -111,16 +110,13 @@ impl Iptables {
 
 impl Firewall for Iptables {
     fn close(host: &Host) -> Result<Self> {
-        Self::load(
-            host,
-            "-A INPUT -i eth0 -p udp --dport 53 -m conntrack --ctstate NEW -j ACCEPT\n",
-        )?;
+        Self::load(host, "")?;
         Ok(Self)
     }
 
     fn open(&self, host: &Host) -> Result<()> {
         let (udp, tcp) = (
-            "-p udp --dport 53 -j ACCEPT\n",
+            "-p udp --dport 53 -m conntrack --ctstate NEW -j ACCEPT\n",
             "-p tcp --dport 53 -j ACCEPT\n",
         );
         Self::load(
@@ -574,33 +570,13 @@ fn docker_published_port_is_served_on_vip() -> Result<()> {
     let (lab, _servers) = docker("")?;
     ensure_published(&lab, |client, server| {
         fetch_tcp(lab.clients(), client, server, 20_000, PATIENCE)
-    })?;
-    // UDP packets to the VIP are untracked, so NAT does not apply to them.
-    let vip = SocketAddr::new(addr::VIP4.into(), PORT);
-    let answer = query_udp(
-        lab.clients(),
-        client_v4(1)[0],
-        vip,
-        50,
-        Duration::from_secs(2),
-    );
-    ensure!(answer.is_err(), "{answer:?}");
-    let said = lab.host(1).onemac(&["doctor"])?.stdout;
-    ensure!(
-        said.contains("does not apply to port 9000/udp of the VIPs"),
-        "{said}"
-    );
-    let own = SocketAddr::new(lab.host(1).v4().into(), PORT);
-    let (who, _) = query_udp(lab.clients(), client_v4(1)[0], own, 50, PATIENCE)?;
-    ensure!(who == "h1", "{who}");
-    Ok(())
+    })
 }
 
 #[test]
 #[ignore = "needs root"]
-fn docker_published_udp_port_works_with_tracking() -> Result<()> {
-    let service = "{ name: app, ports: [9000], protocols: [tcp, udp], track: always }";
-    let (lab, _servers) = docker(&format!("services:\n  - {service}\n"))?;
+fn docker_published_udp_port_is_served_on_vip() -> Result<()> {
+    let (lab, _servers) = docker("services:\n  - { name: app, ports: [9000] }\n")?;
     ensure_published(&lab, |client, server| {
         query_udp(lab.clients(), client, server, 50, PATIENCE).map(|(who, _)| who)
     })
@@ -628,12 +604,16 @@ fn all_hosts_report_rules_that_drop_service_traffic() -> Result<()> {
             Ok(true)
         })
     };
-    let _container = publish(&lab, lab.host(1))?;
-    wait_named("does not reach the container that has published port 9000/udp")?;
+    let input = "table inet closed { chain input { type filter hook input priority filter; udp dport \
+                 9000 drop; }; }";
+    lab.host(1).netns().run("nft", &[input])?;
+    wait_named("drops every client of app")?;
     let rules = "table inet out { chain output { type filter hook output priority filter; policy \
-                 drop; ct state established,related accept; oif lo accept; meta l4proto { icmp, \
-                 ipv6-icmp } accept; udp dport 7946 accept; udp sport 9000 accept; }; }";
-    lab.host(1).netns().run("iptables", &["-t", "nat", "-F"])?;
+                 drop; oif lo accept; meta l4proto { tcp, icmp, ipv6-icmp } accept; udp dport \
+                 7946 accept; udp sport 9000 accept; }; }";
+    lab.host(1)
+        .netns()
+        .run("nft", &["delete table inet closed"])?;
     lab.host(1).netns().run("nft", &[rules])?;
     wait_named("drops the replies to clients of udp 53").map(drop)
 }

@@ -10,4 +10,5 @@ mod services;
 mod shares;
 mod small_datagrams;
 mod track;
+mod track_for_firewall;
 mod xdp;
