@@ -282,7 +282,7 @@ pub(super) fn services(
         single_mode_service(&merged, hosts)
     };
 
-    // A router's NAT rules need conntrack for UDP too.
+    // A router's UDP flows depend on their conntrack entries.
     if is_router {
         default.track = Track::Sessions;
     }
@@ -319,7 +319,6 @@ fn follower_of_virtual_server(vip_groups: &[VipGroup], lost: &mut Vec<Note>) -> 
     }
     Some(Service {
         follows: Some(first.clone()),
-        track: Track::Always,
         ..Service::default()
     })
 }
@@ -389,8 +388,6 @@ fn single_mode_service(vip_group: &VipGroup, hosts: &[Host]) -> Service {
             .collect(),
         preempt: vip_group.preempt,
         preempt_delay: delay.map(|delay| delay.max(Duration::from_secs(1))),
-        // keepalived exempts nothing from conntrack, so the host's NAT rules apply to UDP too.
-        track: Track::Always,
         addresses: vip_group.further.clone(),
         routes: vip_group.routes.clone(),
         check: vip_group.checks.clone(),

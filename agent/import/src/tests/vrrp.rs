@@ -264,14 +264,14 @@ fn weights_in_a_sync_group_follow_keepalived() {
 }
 
 #[test]
-fn udp_stays_tracked_for_nat_rules() {
+fn udp_is_tracked_only_if_the_firewall_needs_it() {
     for text in [
         instance("one", "", "192.0.2.7"),
         tracking("script /bin/a", "s"),
     ] {
         assert_eq!(
             read(keepalived, &text).0.services[0].track,
-            onemac_config::Track::Always
+            onemac_config::Track::Auto
         );
     }
 }

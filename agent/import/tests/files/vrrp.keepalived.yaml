@@ -25,7 +25,6 @@ services:
     hosts: [director2, director1]
     preempt: true
     cut_connections: true
-    track: always
     vips: [203.0.113.10]
     all_failed: silent
     check: { type: exec, command: [/usr/bin/pgrep, haproxy], user: root, interval: 2s, timeout: 2s, fall: 1, rise: 1 }
