@@ -3,4 +3,5 @@
 pub mod closing;
 pub mod connection_lists;
 pub mod conntrack_scan;
+pub mod guest_flows;
 pub mod waking;

@@ -2,6 +2,7 @@
 
 mod connections;
 pub mod dns_notify;
+mod guest_flows;
 mod guests;
 mod local_clients;
 mod packets;

@@ -241,9 +241,7 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         page: "reference/applications.md",
         sentence: "A guest's tracked UDP from a fixed source port",
         applies: |seen| {
-            let tracks_udp = |service: &Service| {
-                matches!(service.track, Track::Always | Track::Sessions) || service.forwarded
-            };
+            let tracks_udp = |service: &Service| service.track != Track::Never;
             seen.is_interrupted()
                 && seen.is_container()
                 && seen.is(Kind::Udp)
