@@ -3,6 +3,7 @@
 
 use super::Report;
 use crate::control::messages::{Status, version_text};
+use crate::observe::conditions::codes::network::FIREWALL_DROPS_TRAFFIC;
 use crate::observe::conditions::switch_to_relay_mode;
 use crate::observe::summary::group_warnings;
 
@@ -51,6 +52,21 @@ fn report_warnings(report: &mut Report, status: &Status) {
 
     for note in &status.notes {
         report.note(&*note.what, "reported by the agent", &*note.advice);
+    }
+}
+
+/// Removes the agent's summary of this host's firewall faults, if the report lists each of them.
+pub fn remove_repeated_firewall_warning(report: &mut Report, status: &Status) {
+    let findings = &mut report.findings;
+    if findings.iter().all(|finding| finding.firewall.is_none()) {
+        return;
+    }
+
+    for warning in &status.warnings {
+        if warning.code == FIREWALL_DROPS_TRAFFIC.id && warning.reported_by.is_empty() {
+            findings
+                .retain(|finding| finding.firewall.is_some() || finding.advice != warning.advice);
+        }
     }
 }
 

@@ -35,6 +35,7 @@ use serde_json::{Map, Value};
 
 pub use self::commands::find_program;
 pub use self::firewall::client::{ClientFirewall, FirewallVerdict};
+pub use self::firewall::upgrade::{bypasses_firewall, rules_needed_for_upgrade};
 pub use self::listeners::unchecked_ports;
 pub use self::site::Site;
 use crate::config::instance::{Names, names};
@@ -121,8 +122,8 @@ impl Report {
         self.add(true, what, why, advice);
     }
 
-    fn firewall_fault(&mut self, fault: FirewallFault, why: impl Into<String>) {
-        let Text { what, advice } = fault.text();
+    fn firewall_fault(&mut self, text: Text, fault: FirewallFault, why: impl Into<String>) {
+        let Text { what, advice } = text;
         self.findings.push(Finding {
             what,
             bad: true,
@@ -341,6 +342,7 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
     cluster::check(&mut report, &status);
     machine::check(&mut report, Some(&status));
     config::check_running_agent(&mut report, &status).await;
+    cluster::remove_repeated_firewall_warning(&mut report, &status);
     Ok(Diagnosis {
         report,
         agent_missing: false,

@@ -146,13 +146,15 @@ impl Firewall {
         bases
     }
 
-    /// Whether a rule might redirect a packet addressed to this host, assuming that conntrack
-    /// tracks it.
+    /// Whether a rule might redirect a packet addressed to this host, assuming that onemac lets
+    /// conntrack see it.
     pub fn translates(&self, packet: &Packet) -> bool {
         let bases = self.base_chains(packet, Kind::Translating);
-        bases
+        let has_rule = bases
             .iter()
-            .any(|(_, table, name)| table.walk(name, packet, DEPTH).translates)
+            .any(|(_, table, name)| table.walk(name, packet, DEPTH).translates);
+
+        has_rule && self.notrack_rule(packet).is_none()
     }
 
     /// Returns a postrouting chain that sets the priority of this packet whatever its output
@@ -208,6 +210,11 @@ impl Firewall {
     }
 
     fn evaluate_chains(&self, packet: &Packet, is_selected: impl Fn(&Base) -> bool) -> Outcome {
+        let packet = &Packet {
+            tracked: packet.tracked && self.notrack_rule(packet).is_none(),
+            ..packet.clone()
+        };
+
         let mut bases = self.base_chains(packet, packet.kind());
         bases.retain(|(base, ..)| is_selected(base));
         bases.sort_by_key(|(base, ..)| (base.hook, base.priority));

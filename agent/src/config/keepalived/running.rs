@@ -5,20 +5,11 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use onemac_config::Protocol;
 use onemac_linux::processes;
 
 use super::input::Input;
 
 const DEFAULT_CONFIG: &str = "/etc/keepalived/keepalived.conf";
-
-/// The addresses and ports that a load balancer serves. `None` stands for any.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VirtualServer {
-    pub address: Option<IpAddr>,
-    pub protocol: Option<Protocol>,
-    pub port: Option<u16>,
-}
 
 /// Whether keepalived runs, and is not known to manage only other addresses.
 pub fn manages(vips: &[IpAddr]) -> bool {
@@ -42,13 +33,6 @@ pub fn owns_ipvlan(name: &str) -> bool {
             .any(|pair| pair == ["use_ipvlan", name])
     };
     configs().any(|config| name.starts_with("vrrp") || config.is_some_and(names_it))
-}
-
-pub fn virtual_servers() -> Vec<VirtualServer> {
-    let configs = configs().flatten();
-    configs
-        .flat_map(|config| config.virtual_servers())
-        .collect()
 }
 
 /// Returns the config of each keepalived process, or `None` for one that cannot be read.
@@ -131,33 +115,6 @@ impl Config {
             is_vip || word.starts_with("include") || word.starts_with('$')
         })
     }
-
-    /// A group, a firewall mark or a parameter stands for any address and port.
-    fn virtual_servers(&self) -> Vec<VirtualServer> {
-        let blocks = self.words.split(|word| word == "virtual_server").skip(1);
-        blocks.map(parse_virtual_server).collect()
-    }
-}
-
-/// Parses the words that follow `virtual_server`.
-fn parse_virtual_server(words: &[String]) -> VirtualServer {
-    let Some(address) = words.first().and_then(|word| word.parse().ok()) else {
-        return VirtualServer::default();
-    };
-
-    let port = words.get(1).and_then(|word| word.parse().ok());
-    let setting = words.windows(2).find(|pair| pair[0] == "protocol");
-    let protocol = match setting.map(|pair| pair[1].to_uppercase()).as_deref() {
-        Some("TCP") => Some(Protocol::Tcp),
-        Some("UDP") => Some(Protocol::Udp),
-        _ => None,
-    };
-
-    VirtualServer {
-        address: Some(address),
-        protocol,
-        port: port.filter(|port| *port != 0),
-    }
 }
 
 #[cfg(test)]
@@ -181,30 +138,5 @@ mod tests {
         assert!(!is_enabled(
             "# enable_script_security\n! enable_script_security"
         ));
-    }
-
-    #[test]
-    fn finds_virtual_servers() {
-        let config = Config::parse(
-            "virtual_server 192.0.2.8 80 { protocol TCP }\nvirtual_server 192.0.2.8 0 { }\n\
-             virtual_server fwmark 80 { }\nvirtual_server_group web { 192.0.2.9 80 }",
-        );
-        let address = Some([192, 0, 2, 8].into());
-        assert_eq!(
-            config.virtual_servers(),
-            [
-                VirtualServer {
-                    address,
-                    protocol: Some(Protocol::Tcp),
-                    port: Some(80)
-                },
-                VirtualServer {
-                    address,
-                    protocol: None,
-                    port: None
-                },
-                VirtualServer::default(),
-            ]
-        );
     }
 }

@@ -6,8 +6,10 @@ use std::collections::BTreeSet;
 use onemac_rules::firewall::Outcome;
 use onemac_rules::{Protocol, Service};
 
+use super::packets::{ClientPath, lists_nearly_all};
 use super::search::Search;
-use super::{first_of_each_family, is_tracked, is_translated, lists_nearly_all, uses_input_chain};
+use super::tracking::is_tracked;
+use super::{first_of_each_family, is_translated};
 use crate::config::setup;
 use crate::doctor::Report;
 
@@ -22,10 +24,9 @@ pub(super) fn check(report: &mut Report, search: &Search<'_>) {
         .all(|service| service.name == setup::DEFAULT_SERVICE);
 
     for service in setup::kernel_services(site.config) {
-        let configured = site.config.service(&service.name);
-        let is_local = configured.is_none_or(|service| uses_input_chain(service, &site.host.name));
+        let path = ClientPath::of(site.config, &service.name, &site.host.name);
 
-        if is_local && (has_only_default || lists_most_ports(&service)) {
+        if path == ClientPath::Local && (has_only_default || lists_most_ports(&service)) {
             report.note(
                 describe(&service.name, blocked_ports(search, &service)),
                 "the service has nearly all ports, so onemac cannot tell which ones must be open",

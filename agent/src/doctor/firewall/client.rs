@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 use std::net::IpAddr;
 
-use onemac_config::ClusterConfig;
+use onemac_config::{ClusterConfig, Method};
 use onemac_rules::Protocol;
 use onemac_rules::firewall::{Firewall, Outcome, Packet};
 use onemac_rules::netlink::Netfilter;
 use serde::Serialize;
 
-use super::{
-    Interface, MAX_PORTS_IN_USE, client_address, config_protocol, is_tracked, uses_input_chain,
-};
+use super::packets::ClientPath;
+use super::{Interface, MAX_PORTS_IN_USE, client_address, config_protocol};
 use crate::config::setup;
 use crate::control::messages::Status;
 use crate::doctor::listeners::Listening;
@@ -103,20 +102,23 @@ impl<'a> ClientFirewall<'a> {
 
     /// Evaluates the client's requests to a service at these VIPs, and the replies.
     pub fn check(&self, service: &str, vips: &[IpAddr]) -> FirewallVerdict {
-        let configured = self.config.service(service);
-        if configured.is_some_and(|service| !uses_input_chain(service, self.host)) {
+        let path = ClientPath::of(self.config, service, self.host);
+        if path == ClientPath::NoInput {
             return FirewallVerdict::not_checked(FORWARDED);
         }
 
+        let is_local = path == ClientPath::Local;
         let (translated, mut packets): (Vec<Packet>, Vec<Packet>) = self
-            .requests(service, vips)
+            .requests(service, path, vips)
             .into_iter()
-            .partition(|packet| packet.tracked && self.firewall.translates(packet));
-        for request in packets.clone() {
-            packets.push(Packet {
-                is_reply: true,
-                ..request
-            });
+            .partition(|packet| is_local && packet.tracked && self.firewall.translates(packet));
+        if is_local {
+            for request in packets.clone() {
+                packets.push(Packet {
+                    is_reply: true,
+                    ..request
+                });
+            }
         }
 
         if let Some(dropped) = self.find_drop(&packets) {
@@ -124,7 +126,7 @@ impl<'a> ClientFirewall<'a> {
         }
 
         let is_routed = self.config.router && service == setup::DEFAULT_SERVICE;
-        if is_routed || !translated.is_empty() {
+        if is_routed || path == ClientPath::Director(Method::Nat) || !translated.is_empty() {
             FirewallVerdict::not_checked(FORWARDED)
         } else if packets.is_empty() {
             FirewallVerdict::not_checked("no server listens on a port of this service")
@@ -141,7 +143,7 @@ impl<'a> ClientFirewall<'a> {
     }
 
     /// Returns a request to each port of the service that is in use, or else to those that it lists.
-    fn requests(&self, service: &str, vips: &[IpAddr]) -> Vec<Packet> {
+    fn requests(&self, service: &str, path: ClientPath, vips: &[IpAddr]) -> Vec<Packet> {
         let published = self.firewall.translated_ports();
         let probe_port = setup::probe_port(self.config);
         let ranges = self
@@ -163,7 +165,7 @@ impl<'a> ClientFirewall<'a> {
                             == service
                 });
 
-                let tracked = is_tracked(self.config, service, protocol);
+                let tracked = path.is_tracked(self.config, service, protocol);
                 for port in ports.into_iter().take(MAX_PORTS_IN_USE) {
                     let packet = Packet {
                         is_reply: false,

@@ -9,8 +9,9 @@ use onemac_config::{Check, CheckKind, Service};
 use onemac_rules::Protocol;
 use onemac_rules::firewall::Packet;
 
+use super::MAX_PORTS_IN_USE;
+use super::packets::ClientPath;
 use super::search::Search;
-use super::{MAX_PORTS_IN_USE, uses_input_chain};
 use crate::config::setup;
 use crate::doctor::Report;
 
@@ -57,7 +58,8 @@ impl Search<'_> {
     }
 
     fn note_bypassed_redirect(&self, report: &mut Report, service: &Service, vip: IpAddr) {
-        if !service.uses_vip(vip) || !uses_input_chain(service, &self.site.host.name) {
+        let path = ClientPath::of(self.site.config, &service.name, &self.site.host.name);
+        if !service.uses_vip(vip) || path != ClientPath::Local {
             return;
         }
 

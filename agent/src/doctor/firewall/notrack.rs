@@ -7,8 +7,9 @@ use std::net::IpAddr;
 use onemac_rules::firewall::Packet;
 use onemac_rules::{PortRange, Protocol, Service};
 
+use super::packets::listed_ports;
 use super::search::Search;
-use super::{MAX_PORTS_IN_USE, first_of_each_family, listed_ports};
+use super::{MAX_PORTS_IN_USE, first_of_each_family};
 use crate::config::setup;
 use crate::observe::conditions::KernelFault;
 

@@ -39,6 +39,16 @@ pub struct DropDetails {
     pub manager: Option<Manager>,
 }
 
+impl DropDetails {
+    /// Returns the port, or a range such as `80-90`.
+    fn ports(&self, first: u16) -> String {
+        match self.last_port {
+            Some(last) => format!("{first}-{last}"),
+            None => first.to_string(),
+        }
+    }
+}
+
 /// Packets that a firewall must accept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Traffic {
@@ -75,6 +85,24 @@ impl FirewallFault {
         }
     }
 
+    /// Describes the packets that are dropped, if any.
+    pub fn dropped_packets(&self) -> Option<String> {
+        match self {
+            Self::Drops {
+                traffic,
+                protocol,
+                to,
+                details,
+                ..
+            } => Some(traffic.describe(protocol, &details.ports(to.1), (*to).into())),
+            Self::PublishedPortsUntracked { .. } => None,
+        }
+    }
+
+    pub fn describe_drop(packets: &str) -> String {
+        format!("the firewall of this host drops {packets}")
+    }
+
     pub fn text(&self) -> Text {
         match self {
             Self::Drops {
@@ -86,10 +114,7 @@ impl FirewallFault {
                 details,
             } => {
                 let to = SocketAddr::from(*to);
-                let ports = match details.last_port {
-                    Some(last) => format!("{}-{last}", to.port()),
-                    None => to.port().to_string(),
-                };
+                let ports = details.ports(to.port());
                 let packets = traffic.describe(protocol, &ports, to);
 
                 let opening = Opening {
@@ -101,7 +126,7 @@ impl FirewallFault {
                 };
                 let mut fix = match &details.manager {
                     Some(manager) => opening.advice(manager),
-                    None => "run `onemac doctor`, which says how to open the port".into(),
+                    None => opening.without_command(),
                 };
                 if details.is_further_port {
                     fix += &format!(
@@ -110,7 +135,7 @@ impl FirewallFault {
                 }
 
                 Text::new(
-                    format!("the firewall of this host drops {packets}"),
+                    Self::describe_drop(&packets),
                     format!("{fix}; see docs/reference/firewalls.md"),
                 )
             }
@@ -144,6 +169,20 @@ impl Opening<'_> {
             Manager::Firewalld { zone } if !self.is_reply => self.with_firewalld(zone.as_deref()),
             Manager::Firewalld { .. } | Manager::Plain => self.with_plain_rule(),
         }
+    }
+
+    /// Only the host with the firewall knows which program manages it.
+    fn without_command(&self) -> String {
+        let Self {
+            protocol, ports, ..
+        } = self;
+        let direction = if self.is_reply {
+            "out the replies from"
+        } else {
+            "in"
+        };
+
+        format!("let {direction} {protocol} port {ports}, as that host's status describes")
     }
 
     fn with_ufw(&self) -> String {

@@ -142,9 +142,15 @@ fn only_a_drop_that_lasts_is_reported() -> Result<()> {
     };
     ensure!(advice(host)?.contains("add a rule"), "{}", advice(host)?);
     ensure!(
-        advice(peer)?.starts_with("on h1: run `onemac doctor`"),
+        advice(peer)?.starts_with("on h1: let in udp port 9000"),
         "{}",
         advice(peer)?
     );
+
+    // The agent's warning and both IP versions make one failure.
+    let findings = Findings::of_running_agent(host)?;
+    findings.ensure(DROPS, Level::Failure)?;
+    let failures = findings.0.iter().filter(|finding| finding["bad"] == true);
+    ensure!(failures.count() == 1, "{:#?}", findings.0);
     Ok(())
 }

@@ -5,7 +5,11 @@
 //! Run it with `test-env/release-tests/upgrade`, which passes the two binaries in `ONEMAC_BIN` and
 //! `ONEMAC_NEXT_BIN`.
 
-use std::process::ExitCode;
+mod firewall;
+
+use std::process::{Command, ExitCode};
+
+use onemac_test_env::binary;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -119,6 +123,13 @@ pub fn run(options: Options) -> Result<ExitCode> {
         }
     }
 
+    if is_from_release("0.11.")? {
+        let mut plan = Plan::hosts(1).default_timing();
+        plan.config.lease.clone_from(&options.lease);
+        firewall::ensure_closed_ports_block_the_upgrade(&plan)?;
+        say!("\nA port that the firewall would close blocks the upgrade.");
+    }
+
     for target in &missed {
         eprintln!("Target missed: {target}");
     }
@@ -127,6 +138,14 @@ pub fn run(options: Options) -> Result<ExitCode> {
     } else {
         ExitCode::FAILURE
     })
+}
+
+/// Whether the version of the older binary begins with `prefix`.
+fn is_from_release(prefix: &str) -> Result<bool> {
+    let output = Command::new(binary()?).arg("--version").output()?;
+    Ok(output
+        .stdout
+        .starts_with(format!("onemac {prefix}").as_bytes()))
 }
 
 fn missed_targets(plan: &Plan, options: &Options) -> Result<Vec<String>> {
