@@ -99,8 +99,10 @@ fn conntrack_settings() -> [Sysctl; 2] {
     ]
 }
 
-fn service_interface_settings(device: &str) -> [Sysctl; 2] {
-    let arp_ignore = combined(
+/// Returns the setting that keeps the service interface from answering ARP requests for the addresses
+/// of other interfaces.
+pub fn own_addresses_only(device: &str) -> Sysctl {
+    combined(
         V4,
         device,
         "arp_ignore",
@@ -109,8 +111,10 @@ fn service_interface_settings(device: &str) -> [Sysctl; 2] {
         // have host scope.
         &[1, 2, 8],
         "the service interface must not answer ARP requests for a VIP with its own MAC address",
-    );
+    )
+}
 
+fn service_interface_settings(device: &str) -> [Sysctl; 2] {
     let arp_announce = Sysctl {
         combined_with: None,
         // Set this for all interfaces, because replies may leave through any of them, including
@@ -125,7 +129,7 @@ fn service_interface_settings(device: &str) -> [Sysctl; 2] {
              wrong MAC address for it",
         )
     };
-    [arp_ignore, arp_announce]
+    [own_addresses_only(device), arp_announce]
 }
 
 fn macvlan_arp_settings(macvlan: &str) -> [Sysctl; 3] {

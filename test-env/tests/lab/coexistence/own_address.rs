@@ -208,3 +208,36 @@ fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
     }
     Ok(())
 }
+
+/// Linux answers ARP requests for an address on `lo` through any interface, unless `arp_ignore` is
+/// set.
+#[test]
+#[ignore = "needs root"]
+fn lan_address_on_loopback_stays_reachable() -> Result<()> {
+    const OTHER: &str = "192.0.2.99";
+    let lab = Lab::start(&Plan::hosts(1).lease("3s"))?;
+    let host = lab.host(1).netns();
+    let resolve = |address: &str| {
+        lab.neighbour().ip(&format!("neigh flush to {address}"))?;
+        lab.neighbour().run("ping", &["-c1", "-W1", address])?;
+        lab.neighbour().ip(&format!("neigh show {address}"))
+    };
+
+    host.ip(&format!("addr add {OTHER}/32 dev lo"))?;
+    lab.wait_until("the address to reply", PATIENCE, || {
+        Ok(resolve(OTHER)?.contains(&lab.host(1).mac()))
+    })?;
+    lab.wait_until("the VIP to have the cluster MAC", PATIENCE, || {
+        Ok(resolve(&addr::VIP4.to_string())?.contains(addr::CLUSTER_MAC))
+    })?;
+
+    host.ip(&format!("addr del {OTHER}/32 dev lo"))?;
+    lab.wait_until("arp_ignore to be set again", PATIENCE, || {
+        let value = host.run("sysctl", &["-n", "net.ipv4.conf.eth0.arp_ignore"])?;
+        Ok(value.trim() == "1")
+    })?;
+    let events = lab.host(1).events()?;
+    let repair = events.iter().find(|event| event["kind"] == "repaired");
+    ensure!(repair.is_none(), "{repair:?}");
+    Ok(())
+}
