@@ -74,6 +74,19 @@ impl SavedSysctls {
         self.former.iter().map(|f| f.path.clone()).collect()
     }
 
+    /// Returns the paths of the settings that were 0 before this agent changed them, or an instance
+    /// that has stopped since and left them to the others.
+    pub fn switched_on(&self) -> Vec<String> {
+        let shared =
+            common_file("sysctls").and_then(|file| Self::from_file(file, &Warnings::default()));
+        let left_by_others = shared.iter().flat_map(|shared| &shared.former);
+
+        let all = self.former.iter().chain(left_by_others);
+        all.filter(|former| former.was == 0)
+            .map(|former| former.path.clone())
+            .collect()
+    }
+
     /// Saves the original values and sets the desired ones. Returns a description of each change.
     pub fn apply(&mut self, settings: &[Sysctl]) -> Result<Vec<String>> {
         let mut changed = Vec::new();
@@ -128,10 +141,19 @@ impl SavedSysctls {
     /// Restores the sysctls with this name that are no longer needed, meaning those not in
     /// `wanted`.
     pub fn release(&mut self, name: &str, wanted: &[Sysctl]) -> Result<()> {
-        let unneeded = self.former.extract_if(.., |former| {
+        self.release_if(|former| {
             let has_name = former.path.rsplit('/').next() == Some(name);
             has_name && !wanted.iter().any(|setting| setting.path == former.path)
-        });
+        })
+    }
+
+    /// Restores a sysctl if it was changed for this setting.
+    pub fn undo(&mut self, setting: &Sysctl) -> Result<()> {
+        self.release_if(|former| former.path == setting.path && former.now == setting.value)
+    }
+
+    fn release_if(&mut self, is_unneeded: impl Fn(&SavedValue) -> bool) -> Result<()> {
+        let unneeded = self.former.extract_if(.., |former| is_unneeded(former));
         let released: Vec<SavedValue> = unneeded.collect();
         if released.is_empty() {
             return Ok(());

@@ -55,6 +55,14 @@ pub(super) fn conntrack(key: i32) -> Bytecode {
     }
 }
 
+/// Loads a property of the direction in which the packet's connection was opened.
+pub(super) fn conntrack_original(key: i32) -> Bytecode {
+    let mut load = conntrack(key);
+    let direction = (sys::NFTNL_EXPR_CT_DIR, U8(CT_DIRECTION_ORIGINAL));
+    load.attributes.push(direction);
+    load
+}
+
 /// Matches if any of `bits` is set in a property of the packet's connection.
 pub(super) fn ct_has_any(key: i32, bits: &[u8]) -> [Bytecode; 3] {
     [
@@ -85,6 +93,10 @@ pub(super) fn set_meta(key: i32) -> Bytecode {
 }
 
 pub(super) fn compare(op: Op, bytes: Vec<u8>) -> Bytecode {
+    compare_register(REG, op, bytes)
+}
+
+pub(super) fn compare_register(register: u32, op: Op, bytes: Vec<u8>) -> Bytecode {
     let op = match op {
         Op::Eq => libc::NFT_CMP_EQ,
         Op::Ne => libc::NFT_CMP_NEQ,
@@ -93,7 +105,7 @@ pub(super) fn compare(op: Op, bytes: Vec<u8>) -> Bytecode {
     Bytecode {
         name: c"cmp",
         attributes: vec![
-            (sys::NFTNL_EXPR_CMP_SREG, U32(REG)),
+            (sys::NFTNL_EXPR_CMP_SREG, U32(register)),
             (sys::NFTNL_EXPR_CMP_OP, U32(op as u32)),
             (sys::NFTNL_EXPR_CMP_DATA, Bytes(bytes)),
         ],

@@ -1,8 +1,8 @@
 //! Lowers rules to the expressions that nf_tables executes, represented as plain data.
 //!
 //! The expressions and registers are the same as those that nft generates for the same text, which
-//! a test verifies with `nft --debug=netlink`. The one exception is [`Expr::TimeAtEndOf`].
-//! Attribute numbers are those of libnftnl.
+//! a test verifies with `nft --debug=netlink`. The exceptions are [`Expr::TimeAtEndOf`] and
+//! [`Statement::IsSavedCopy`]. Attribute numbers are those of libnftnl.
 
 mod expressions;
 mod fields;
@@ -243,6 +243,12 @@ impl Statement {
             Self::DuplicateToIngress => code.extend([meta(libc::NFT_META_IIF), duplicate()]),
             Self::DuplicateTo(index) => code.extend([constant(*index), duplicate()]),
 
+            // The zeros start a register earlier and cover the length, which nft does not notice.
+            Self::IsSavedCopy => code.extend([
+                meta_into(libc::NFT_META_LEN, REG_SECOND),
+                immediate(Bytes(vec![0; 8])),
+                compare_register(REG_SECOND, Op::Ne, vec![0; 4]),
+            ]),
             Self::Limit(rate) => code.push(limit(*rate)),
             Self::Counter => code.push(without_attributes(c"counter")),
             Self::Verdict(verdict) => code.push(verdict.lower()),
@@ -362,14 +368,16 @@ impl Expr {
                 code.push(hash(len, modulus, seed, offset));
             }
 
-            Self::InputInterface => code.push(meta(libc::NFT_META_IIF)),
             Self::InputName => code.push(meta(libc::NFT_META_IIFNAME)),
-            Self::OutputInterface => code.push(meta(libc::NFT_META_OIF)),
             Self::OutputName => code.push(meta(libc::NFT_META_OIFNAME)),
             Self::Priority => code.push(meta(libc::NFT_META_PRIORITY)),
             Self::ReversePath => code.push(reverse_path_check()),
             Self::DestinationType => code.push(address_type(NFTA_FIB_F_DADDR)),
             Self::SourceType => code.push(address_type(NFTA_FIB_F_SADDR)),
+            Self::OriginalDestination(Field::IpDaddr) => {
+                code.push(conntrack_original(NFT_CT_DST_IP))
+            }
+            Self::OriginalDestination(_) => code.push(conntrack_original(NFT_CT_DST_IP6)),
             Self::L4Proto => code.push(meta(libc::NFT_META_L4PROTO)),
             Self::PacketType => code.push(meta(libc::NFT_META_PKTTYPE)),
             Self::Mark => code.push(meta(libc::NFT_META_MARK)),
@@ -426,6 +434,8 @@ impl HashInput {
 /// From linux/netfilter/nf_tables.h. The libc crate does not define it.
 pub(crate) const NFT_META_TIME_NS: i32 = 30;
 /// This and the following constants are from linux/netfilter/nf_tables.h.
+const NFT_CT_DST_IP: i32 = 20;
+const NFT_CT_DST_IP6: i32 = 22;
 const NFT_HASH_JENKINS: u32 = 0;
 const NFT_NG_RANDOM: u32 = 1;
 const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
@@ -485,7 +495,8 @@ const CT_ESTABLISHED: u32 = 1 << 1;
 const CT_RELATED: u32 = 1 << 2;
 /// From linux/netfilter/nf_conntrack_common.h.
 const IPS_ASSURED: u32 = 1 << 2;
-/// IP_CT_DIR_REPLY from linux/netfilter/nf_conntrack_tuple_common.h.
+/// From linux/netfilter/nf_conntrack_tuple_common.h.
+const CT_DIRECTION_ORIGINAL: u8 = 0;
 const CT_DIRECTION_REPLY: u8 = 1;
 const IPS_DST_NAT: u32 = 1 << 5;
 /// From linux/netfilter/nf_tables.h. The libc crate does not define it.

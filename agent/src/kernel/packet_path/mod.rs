@@ -8,6 +8,9 @@
 //! clients.
 
 mod address_wait;
+mod forwarding;
+pub(super) mod host_state;
+mod loopback_addresses;
 mod monitor;
 
 use std::collections::BTreeSet;
@@ -17,10 +20,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use onemac_core::node::Sources;
-use onemac_rules::sysctl::Sysctl;
-use onemac_rules::{
-    DesiredState, Gateway, Indexes, MacAddr, ServerLocation, joined_group, macvlan_mac,
-};
+use onemac_rules::sysctl::{Sysctl, own_addresses_only};
+use onemac_rules::{DesiredState, Gateway, Indexes, MacAddr, joined_group, macvlan_mac};
 
 use self::address_wait::AddressWait;
 use super::frames::igmp_mld::Membership;
@@ -68,6 +69,8 @@ pub(super) struct PacketPath {
     interference: Interference,
     membership: Membership,
     guests: GuestForwarding,
+    /// Whether the service interface was last left to answer ARP requests for an address on `lo`.
+    answers_for_loopback: bool,
     settings: SysctlCache,
     /// The routes that were last installed.
     routes: Option<BTreeSet<Route>>,
@@ -156,6 +159,7 @@ impl PacketPath {
             known_vips: BTreeSet::new(),
             interference: Interference::default(),
             membership: Membership::default(),
+            answers_for_loopback: false,
             settings: SysctlCache::default(),
             routes: None,
             source_seen_at: None,
@@ -210,6 +214,7 @@ impl Kernel {
 
         // An interface whose MTU is too small for IPv6 has no IPv6 sysctls, so the MTU comes first.
         repairs.extend(self.ensure_mtu_and_arp(&interfaces).await?);
+        self.update_arp_ignore(path, &host_addresses).await?;
         repairs.extend(self.ensure_sysctls(path, &interfaces, has_ipv6).await?);
         if path.wanted.is_relay_mode() {
             repairs.extend(self.ensure_lro_off(&path.service.name));
@@ -381,7 +386,15 @@ impl Kernel {
         let (mut macvlan_settings, mut host_settings) = required_sysctls(&path.wanted, has_ipv6);
         path.guests
             .adjust_sysctls(&mut macvlan_settings, &path.wanted, self.gate.is_fenced())?;
-        host_settings.extend(forwarding_sysctls(&path.wanted).await?);
+        if path.answers_for_loopback {
+            let arp_ignore = own_addresses_only(&path.wanted.interface);
+            host_settings.retain(|setting| setting.path != arp_ignore.path);
+        }
+
+        // The guard must be in place before forwarding is switched on.
+        let forwarding = forwarding::sysctls(&path.wanted).await?;
+        self.ensure_forwarding_guard(path, &forwarding).await?;
+        host_settings.extend(forwarding);
 
         // Reading `addr_gen_mode` can busy-wait for a lock, so its value is taken from the
         // interface's attributes.
@@ -725,30 +738,6 @@ pub(super) fn addresses(wanted: &DesiredState) -> Vec<IpAddr> {
         .copied()
         .chain(joined_group(wanted.cluster_mac).map(IpAddr::V4))
         .collect()
-}
-
-/// Returns the sysctls that the host needs to DNAT traffic to real servers, if it does so.
-async fn forwarding_sysctls(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
-    let mut servers = BTreeSet::new();
-    for server in wanted.forwards.iter().flat_map(|forward| &forward.servers) {
-        if let ServerLocation::Address { address, .. } = server.at {
-            servers.insert(address);
-        }
-    }
-    if servers.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    let has_v4 = servers.iter().any(IpAddr::is_ipv4);
-    let has_v6 = servers.iter().any(IpAddr::is_ipv6);
-    let mut devices = super::routing::lookup::egress_interfaces(servers).await?;
-    devices.insert(wanted.interface.clone());
-
-    Ok(onemac_rules::sysctl::forwarding(
-        devices.iter().map(String::as_str),
-        has_v4,
-        has_v6,
-    ))
 }
 
 /// Returns two lists of sysctls: those of the interfaces that the agent created, and those of their

@@ -75,8 +75,10 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
                 "eth1/arp_ignore=",
                 "onemac1/rp_filter=",
             ];
-            let is_for_removed_vip =
-                seen.edit_adds_ipv4() && seen.remains_after_reload("/net/ipv4/conf/");
+            // The guard stays for as long as forwarding does.
+            let is_for_removed_vip = seen.edit_adds_ipv4()
+                && (seen.remains_after_reload("/net/ipv4/conf/")
+                    || seen.remains_after_reload("chain forwarding_guard"));
             is_for_removed_vip
                 || settings
                     .iter()
