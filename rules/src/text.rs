@@ -147,7 +147,7 @@ impl Key {
             Self::Ipv4(a) => a.to_string(),
             Self::Ipv6(a) => a.to_string(),
             Self::UnixNs(ns) => time(*ns),
-            Self::InterfaceIndex(index) => index.to_string(),
+            Self::InterfaceName(name) => format!("\"{name}\""),
             Self::Mac(mac) => mac.to_string(),
             Self::Slice(n) => n.to_string(),
             Self::Named(_, name) => (*name).to_owned(),
@@ -199,7 +199,7 @@ impl KeyType {
             Self::Ipv4 => "type ipv4_addr".into(),
             Self::Ipv6 => "type ipv6_addr".into(),
             Self::Time => "typeof meta time".into(),
-            Self::InterfaceIndex => "type iface_index".into(),
+            Self::InterfaceName => "type ifname".into(),
             Self::Mac => "type ether_addr".into(),
             Self::Mark => "type mark".into(),
             Self::Priority => "type classid".into(),
@@ -323,6 +323,7 @@ impl Statement {
                 };
                 format!("dnat {family} to {}", field.to_nft())
             }
+            Self::IsSavedCopy => "meta length != 0".into(),
             Self::Translated => "ct status dnat".into(),
             Self::Translate(address, port) => format!("dnat {}", nat_target(*address, *port)),
             Self::TranslatePort(port) => format!("dnat to :{port}"),
@@ -401,14 +402,13 @@ impl Expr {
                 }
             }
 
-            Self::InputInterface => "iif".into(),
             Self::InputName => "iifname".into(),
-            Self::OutputInterface => "oif".into(),
             Self::OutputName => "oifname".into(),
             Self::Priority => "meta priority".into(),
             Self::ReversePath => "fib saddr . iif oif".into(),
             Self::DestinationType => "fib daddr type".into(),
             Self::SourceType => "fib saddr type".into(),
+            Self::OriginalDestination(field) => format!("ct original {}", field.to_nft()),
             Self::L4Proto => "meta l4proto".into(),
             Self::PacketType => "meta pkttype".into(),
             Self::Mark => "meta mark".into(),

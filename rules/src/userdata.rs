@@ -39,7 +39,7 @@ impl KeyType {
     fn is_host_order(self) -> bool {
         matches!(
             self,
-            Self::Time | Self::InterfaceIndex | Self::Mark | Self::Priority | Self::Slice { .. }
+            Self::Time | Self::InterfaceName | Self::Mark | Self::Priority | Self::Slice { .. }
         )
     }
 

@@ -47,7 +47,7 @@ pub async fn check(
 
     let guests: Vec<String> = interfaces
         .into_iter()
-        .filter(|interface| scan.internal.contains(&interface.index))
+        .filter(|interface| scan.internal.contains(&interface.name))
         .map(|interface| interface.name)
         .collect();
 

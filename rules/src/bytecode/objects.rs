@@ -18,7 +18,7 @@ const TYPE_MARK: u32 = 19;
 const TYPE_CLASSID: u32 = 23;
 const TYPE_ICMP6_TYPE: u32 = 29;
 const TYPE_TIME: u32 = 43;
-const TYPE_IFINDEX: u32 = 20;
+const TYPE_IFNAME: u32 = 41;
 /// Number of bits per component in the type ID of a concatenated key.
 const TYPE_BITS: u32 = 6;
 /// From linux/netfilter_arp.h.
@@ -27,12 +27,12 @@ const NF_ARP_OUT: u32 = 1;
 
 impl KeyType {
     /// Returns nft's ID for this type. The kernel stores it without interpreting it.
-    pub(crate) fn number(self) -> u32 {
+    pub fn number(self) -> u32 {
         match self {
             Self::Ipv4 => TYPE_IPADDR,
             Self::Ipv6 => TYPE_IP6ADDR,
             Self::Time => TYPE_TIME,
-            Self::InterfaceIndex => TYPE_IFINDEX,
+            Self::InterfaceName => TYPE_IFNAME,
             Self::Mac => TYPE_ETHERADDR,
             Self::Mark => TYPE_MARK,
             Self::Priority => TYPE_CLASSID,
@@ -40,7 +40,10 @@ impl KeyType {
             Self::Icmpv6Type => TYPE_ICMP6_TYPE,
             Self::Slice { .. } | Self::Raw(_) | Self::RawPorts(_) => TYPE_INTEGER,
             Self::Ports => TYPE_INET_SERVICE,
-            Self::RawPair(..) => TYPE_INTEGER << TYPE_BITS | TYPE_INTEGER,
+            Self::RawPair(first, second) => {
+                let parts = [first, second].into_iter().flat_map(sized_types);
+                parts.fold(0, |number, part| number << TYPE_BITS | part)
+            }
             Self::Protocol => TYPE_INET_PROTOCOL,
             Self::ProtocolPort => TYPE_INET_PROTOCOL << TYPE_BITS | TYPE_INET_SERVICE,
             Self::Ipv4Port => TYPE_IPADDR << TYPE_BITS | TYPE_INET_SERVICE,
@@ -48,15 +51,19 @@ impl KeyType {
         }
     }
 
+    /// Whether a set in the kernel can have this ID and still be of this type. nft gives a pair of raw
+    /// fields another ID than we do, and so did release 0.11.0.
+    pub(crate) fn may_have_number(self, number: u32) -> bool {
+        const INTEGER_PAIR: u32 = TYPE_INTEGER << TYPE_BITS | TYPE_INTEGER;
+        number == self.number() || (matches!(self, Self::RawPair(..)) && number == INTEGER_PAIR)
+    }
+
     /// Length of a key in bytes.
-    pub(crate) fn len(self) -> u32 {
+    #[allow(clippy::len_without_is_empty)]
+    pub fn len(self) -> u32 {
         match self {
-            Self::Ipv4
-            | Self::InterfaceIndex
-            | Self::Mark
-            | Self::Priority
-            | Self::Slice { .. } => 4,
-            Self::Ipv6 => 16,
+            Self::Ipv4 | Self::Mark | Self::Priority | Self::Slice { .. } => 4,
+            Self::Ipv6 | Self::InterfaceName => 16,
             Self::Mac => 6,
             Self::IcmpType | Self::Icmpv6Type | Self::Protocol => 1,
             Self::Ports => 2,
@@ -65,6 +72,18 @@ impl KeyType {
             Self::Time | Self::ProtocolPort | Self::Ipv4Port => 8,
             Self::Ipv6Port => 20,
         }
+    }
+}
+
+/// Returns types of a fixed size that together cover a raw field in a concatenation.
+///
+/// nft 1.0.2 cannot read a `typeof` with raw fields, and splits the elements by the type's ID instead.
+/// It aborts when it sorts parts of the type `integer`, which has no size. Later versions ignore the ID.
+fn sized_types(field: RawField) -> Vec<u32> {
+    match field.len {
+        1 => vec![TYPE_INET_PROTOCOL],
+        2 => vec![TYPE_INET_SERVICE],
+        len => vec![TYPE_MARK; len.div_ceil(4) as usize],
     }
 }
 

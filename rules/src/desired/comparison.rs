@@ -145,7 +145,7 @@ impl Plan<'_> {
         }
 
         let rules = self.versions().map(|version| {
-            let to_guest = [is_internal(Expr::OutputInterface), accept()];
+            let to_guest = [is_internal(Expr::OutputName), accept()];
             rule(
                 "A guest of this host is no evidence that clients reach it.",
                 "",

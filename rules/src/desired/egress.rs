@@ -98,9 +98,10 @@ impl Plan<'_> {
         )
     }
 
-    /// Builds a second masking chain, attached to the macvlan interface. On Linux 6.18 (but not
-    /// 6.12) chains are bound to interface names, so renaming the service interface detaches the
-    /// main masking chain until the agent recreates it.
+    /// Builds a second masking chain, attached to the macvlan interface. From Linux 6.16 on,
+    /// chains are bound to interface names, so renaming the service interface detaches the main
+    /// masking chain until the agent recreates it. Earlier kernels do not need this chain, and
+    /// would refuse a saved ruleset that has it, because its interface does not exist at boot.
     pub(super) fn mask(&self) -> Option<Chain> {
         if !self.wanted.second_mask {
             return None;

@@ -14,7 +14,7 @@ use crate::model::*;
 
 /// Name of the set of internal interfaces, which lead only to this host's own containers, VMs and
 /// similar.
-pub(crate) const INTERNAL_INTERFACES: &str = "inside";
+pub(crate) const INTERNAL_INTERFACES: &str = "guest_interfaces";
 /// Maximum number of internal interfaces. Any further ones remain blocked.
 pub const MAX_INTERNAL_INTERFACES: usize = 1024;
 const OTHER_INTERFACE: &str = "other_device";
@@ -82,6 +82,7 @@ impl Plan<'_> {
         chains.extend(self.nat_chains());
         chains.extend(self.server_originated_chain());
         chains.extend(self.untranslated());
+        chains.extend(self.forwarding_guard_chain());
 
         chains.extend(self.local_client_chains());
         chains.extend(self.single_writer_chains());
@@ -231,15 +232,15 @@ impl Plan<'_> {
     }
 
     fn internal_interface_set(&self) -> Set {
-        let indexes = self.wanted.internal_interfaces.iter();
-        let elements = indexes
+        let names = self.wanted.internal_interfaces.iter();
+        let elements = names
             .take(MAX_INTERNAL_INTERFACES)
-            .map(|index| Element::plain(Key::InterfaceIndex(*index)))
+            .map(|name| Element::plain(Key::InterfaceName(name.clone())))
             .collect();
 
         Set {
             name: INTERNAL_INTERFACES.into(),
-            key: KeyType::InterfaceIndex,
+            key: KeyType::InterfaceName,
             // Use a fixed size. The elements change with the host's interfaces, and resizing a set
             // means recreating it.
             size: Some(MAX_INTERNAL_INTERFACES as u32),
@@ -274,7 +275,7 @@ impl Plan<'_> {
 /// Matches packets from an internal interface through which their source is routed.
 pub(super) fn from_guest() -> [Statement; 2] {
     [
-        is_in(Expr::InputInterface, INTERNAL_INTERFACES),
+        is_in(Expr::InputName, INTERNAL_INTERFACES),
         is(Expr::ReversePath, Value::Exists),
     ]
 }

@@ -3,6 +3,7 @@
 //! The comments of tables, sets and chains are ignored. The kernel cannot change them, so a release
 //! that rewords one would otherwise replace the table in an upgrade.
 
+use std::ffi::CStr;
 use std::fmt;
 
 use super::{
@@ -112,12 +113,10 @@ impl Comparison {
 
     /// Records the differences in everything about a set except its elements and its comment.
     fn compare_set_declaration(&mut self, place: &str, wanted: &Set, found: &FoundSet) {
-        self.compare_value(
-            place,
-            "key type number",
-            wanted.key.number(),
-            found.key_type,
-        );
+        if !wanted.key.may_have_number(found.key_type) {
+            let number = wanted.key.number();
+            self.compare_value(place, "key type number", number, found.key_type);
+        }
         self.compare_value(place, "key length", wanted.key.len(), found.key_len);
 
         let data_type = wanted.data.map_or(0, |kind| kind.number_and_len().0);
@@ -287,7 +286,7 @@ pub(super) fn has_base_chains(wanted: &Table, found: &[FoundChain]) -> bool {
 /// Whether a set found in the kernel has the desired declaration. Its elements are ignored.
 pub(super) fn has_same_declaration(wanted: &Set, found: &FoundSet) -> bool {
     let wanted_data = wanted.data.map_or(0, |kind| kind.number_and_len().0);
-    wanted.key.number() == found.key_type
+    wanted.key.may_have_number(found.key_type)
         && wanted.key.len() == found.key_len
         && wanted_data == found.data_type.unwrap_or(0)
         && wanted.flags() == found.flags
@@ -369,7 +368,9 @@ fn show_key(kind: KeyType, bytes: &[u8]) -> String {
             .map(|b| std::net::Ipv6Addr::from(*b).to_string()),
         KeyType::Slice { .. } => number32.map(|n| n.to_string()),
         KeyType::Time => number(bytes).map(crate::text::time),
-        KeyType::InterfaceIndex => number32.map(|n| format!("device with index {n}")),
+        KeyType::InterfaceName => CStr::from_bytes_until_nul(bytes)
+            .ok()
+            .map(|name| name.to_string_lossy().into_owned()),
         KeyType::Mac => bytes.first_chunk::<6>().map(|b| MacAddr(*b).to_string()),
         KeyType::Mark | KeyType::Priority => number32.map(|n| format!("{n:#x}")),
         KeyType::IcmpType | KeyType::Icmpv6Type | KeyType::Protocol => {

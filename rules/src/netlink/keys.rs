@@ -31,7 +31,11 @@ pub(crate) fn raw_key(key: &Key, kind: KeyType) -> Vec<u8> {
         Key::Ipv4(a) => a.octets().to_vec(),
         Key::Ipv6(a) => a.octets().to_vec(),
         Key::UnixNs(ns) => ns.to_ne_bytes().to_vec(),
-        Key::InterfaceIndex(index) => index.to_ne_bytes().to_vec(),
+        Key::InterfaceName(name) => {
+            let mut bytes = name.as_bytes().to_vec();
+            bytes.resize(KeyType::InterfaceName.len() as usize, 0);
+            bytes
+        }
         Key::Mac(mac) => mac.0.to_vec(),
         Key::Slice(n) => n.to_ne_bytes().to_vec(),
         Key::Named(n, _) => vec![*n],

@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use super::readback::find_map;
 use crate::{
     desired::{
         CONNECTIONS4, CONNECTIONS6, Forward, ForwardedConnection, MORE_CONNECTIONS4,
@@ -63,7 +64,7 @@ impl Netfilter {
         ] {
             let mut used = 0;
             let mut capacity = 0;
-            for map in sets.iter().filter(|set| maps.contains(&set.name.as_str())) {
+            for map in maps.iter().filter_map(|name| find_map(&sets, name)) {
                 let elements = read::expiring_marks(&mut self.socket, table, &map.name)?;
                 used += elements.len() as u64;
                 capacity += u64::from(map.size.unwrap_or(0));

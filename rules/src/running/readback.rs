@@ -8,9 +8,9 @@ use std::{
 use super::renewal;
 use crate::{
     desired::{
-        CHAINS, CONNECTIONS, EGRESS, HOLDERS, HOSTS, LEASE, Lease, MORE_CONNECTIONS4,
-        MORE_CONNECTIONS6, RELAYING_HOSTS, RELAYS, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, Route,
-        Service, SliceState, Token, kind_and_service,
+        CHAINS, CONNECTIONS, EGRESS, HOLDERS, HOSTS, INHERITED4, INHERITED6, LEASE, Lease,
+        MORE_CONNECTIONS4, MORE_CONNECTIONS6, RELAYING_HOSTS, RELAYS, REMOTE_CONNECTIONS4,
+        REMOTE_CONNECTIONS6, Route, Service, SliceState, Token, former_name, kind_and_service,
     },
     model::{Family, MacAddr, Ruleset},
     netlink::{Error, Netfilter, Socket, TableId, keys, read},
@@ -50,6 +50,31 @@ impl Netfilter {
         self.commits.mark_known(Some(moment));
         Ok(found)
     }
+
+    /// Whether the installed connection maps are those of release 0.11.0
+    /// ([`DesiredState::has_former_maps`](crate::DesiredState::has_former_maps)).
+    pub fn has_former_maps(&mut self) -> Result<bool, Error> {
+        // A table that has any connection map has one of these.
+        let names = [INHERITED4, INHERITED6].map(former_name);
+        let tables = [Family::Netdev, Family::Inet].map(|family| self.table_id(family));
+
+        let (has_them, _) = self.read_consistent(|socket| {
+            let mut sets = Vec::new();
+            for table in tables {
+                if read::table_userdata(socket, table)?.is_some() {
+                    sets.extend(read::sets(socket, table)?);
+                }
+            }
+            Ok(sets.iter().any(|set| names.contains(&set.name.as_str())))
+        })?;
+        Ok(has_them)
+    }
+}
+
+/// Finds a map by its name, or by the one that it had in release 0.11.0.
+pub(super) fn find_map<'a>(sets: &'a [read::FoundSet], name: &str) -> Option<&'a read::FoundSet> {
+    sets.iter()
+        .find(|set| set.name == name || set.name == former_name(name))
 }
 
 fn read_back(socket: &mut Socket, table: TableId<'_>) -> Result<Option<ReadBack>, Error> {
@@ -135,9 +160,8 @@ impl ReadBack {
 }
 
 fn connection_capacity(sets: &[read::FoundSet]) -> Option<u32> {
-    let overflow = sets
-        .iter()
-        .find(|set| [MORE_CONNECTIONS4, MORE_CONNECTIONS6].contains(&set.name.as_str()))?;
+    let overflow =
+        find_map(sets, MORE_CONNECTIONS4).or_else(|| find_map(sets, MORE_CONNECTIONS6))?;
     overflow.size?.checked_add(CONNECTIONS)
 }
 

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::persistence::{address, family};
+use super::readback::find_map;
 use crate::{
     desired::{
         CLOSING, CONNECTIONS4, CONNECTIONS6, Forward, INHERITED4, INHERITED6, MORE_CONNECTIONS4,
@@ -118,16 +119,13 @@ impl Netfilter {
     ) -> Result<Option<Vec<(SharedKey, SharedValue)>>, Error> {
         let start = Instant::now();
         let table = self.table_id(map.family());
-        let name = map.name(is_ipv6);
-        if !read::sets(&mut self.socket, table)?
-            .iter()
-            .any(|set| set.name == name)
-        {
+        let sets = read::sets(&mut self.socket, table)?;
+        let Some(installed) = find_map(&sets, &map.name(is_ipv6)) else {
             return Ok(None);
-        }
+        };
 
         let mut elements = Vec::new();
-        for (key, mark) in read::expiring_marks(&mut self.socket, table, &name)? {
+        for (key, mark) in read::expiring_marks(&mut self.socket, table, &installed.name)? {
             let value = SharedValue {
                 server: mark.value,
                 left: mark.left_at(start),
@@ -169,7 +167,14 @@ impl Netfilter {
         map: SharedMap<'_>,
         edits: &[SharedEdit],
     ) -> Result<(), Error> {
+        if edits.is_empty() {
+            return Ok(());
+        }
+
         let start = Instant::now();
+        // Another program's commit can interrupt the listing, which must not fail the edits.
+        let sets = read::sets(&mut self.socket, table).unwrap_or_default();
+        let name = find_map(&sets, name).map_or(name, |installed| &installed.name);
         let batch_edits = (self.batch_elements() / 2).clamp(1, BATCH_EDITS);
 
         let mut result = Ok(());

@@ -37,7 +37,7 @@ fn syn_only_connection_has_short_timeout() {
             for frame in segment(flags) {
                 host.passes(&frame);
             }
-            ["connections4", "connections6"].map(|map| {
+            ["flows4", "flows6"].map(|map| {
                 let listed = run("nft", &["list", "map", "netdev", "onemac", map]);
                 assert!(listed.contains("expires"), "{listed}");
                 // The full time is left until the kernel's next tick.

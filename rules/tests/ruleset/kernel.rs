@@ -124,7 +124,7 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
         (
             prop::option::of(lease),
             prop::collection::btree_set(client, 0..20),
-            prop::collection::btree_set(1u32..50, 0..5),
+            prop::collection::btree_set("veth[0-9a-f]{1,11}", 0..5),
         ),
     )
         .prop_map(
@@ -164,6 +164,8 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 prefixes: Default::default(),
                 macvlan: "onemac0".into(),
                 second_mask: false,
+                has_former_maps: false,
+                forwarding_guard: Default::default(),
                 cluster_mac: cluster_mac.into(),
                 vips,
                 router: false,
@@ -217,15 +219,19 @@ fn assert_text_matches_netlink(name: &str, wanted: &DesiredState) {
     let code_by_netlink = bytecode(&mut netfilter, &rules);
     assert_eq!(by_text, by_netlink, "{name}");
 
-    // nft's syntax cannot express the renewal of the lease.
+    // nft's syntax cannot express the renewal of the lease, or the test for a saved copy.
+    let mut expected = vec!["table netdev onemac, chain egress, rule 1"; 2];
+    if !wanted.forwarding_guard.interfaces.is_empty() {
+        expected.splice(
+            ..0,
+            ["table inet onemac, chain forwarding_guard, rule 2"; 2],
+        );
+    }
     let differences: BTreeSet<_> = code_by_text
         .symmetric_difference(&code_by_netlink)
         .collect();
     let places: Vec<_> = differences.iter().map(|(place, _)| place).collect();
-    assert_eq!(
-        places, ["table netdev onemac, chain egress, rule 1"; 2],
-        "{name}: {differences:#?}"
-    );
+    assert_eq!(places, expected, "{name}: {differences:#?}");
 
     run("nft", &["flush", "ruleset"]);
     nft_load(&by_netlink, &[])

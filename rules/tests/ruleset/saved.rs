@@ -2,11 +2,33 @@
 //! tables, to the file that is loaded at boot. That happens before the agent starts, and possibly
 //! before the interface exists. Requires root.
 
+use std::collections::BTreeSet;
+
 use crate::common::{frame::*, link::*, outcome::CLIENT4, *};
 use onemac_linux::release::{Feature, Release};
-use onemac_rules::{DesiredState, Lease, netlink::Netfilter, ruleset};
+use onemac_rules::netlink::Netfilter;
+use onemac_rules::{DesiredState, ForwardingGuard, GuardedInterface, Lease, SharedMap, ruleset};
+use onemac_testkit::Netns;
 
 const FIREWALL: &str = "table inet host {\n\tchain in {\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n}\n";
+
+/// Returns a guard for a NIC and a bridge, of which only the first exists at boot.
+pub fn forwarding_guard() -> ForwardingGuard {
+    let nic = GuardedInterface {
+        name: INTERFACE.into(),
+        is_v4: false,
+        bridge_mac: None,
+    };
+    let bridge = GuardedInterface {
+        name: "br1".into(),
+        is_v4: true,
+        bridge_mac: Some(INTERFACE_MAC),
+    };
+    ForwardingGuard {
+        interfaces: [nic, bridge].into(),
+        has_other_instances: false,
+    }
+}
 
 /// Returns the ruleset listing of a host that is relaying and has its own firewall.
 fn saved(lease: Option<Lease>) -> String {
@@ -79,18 +101,152 @@ fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
 #[ignore = "needs root"]
 fn saved_ruleset_loads_without_the_interface() {
     let text = saved(None);
-    onemac_testkit::Netns::new()
-        .unwrap()
-        .run(|| match nft_load(&text, &[]) {
-            Ok(_) => assert!(is_loaded("inet host") && is_loaded("netdev onemac")),
-            Err(error) => {
-                let should_load = Release::running().has(Feature::HooksWithoutInterface);
-                assert!(!should_load, "{error}");
-                let at_fault = error.lines().filter(|line| line.contains("Error: "));
-                at_fault
-                    .for_each(|line| assert!(line.contains("Could not process rule"), "{line}"));
-            }
+    Netns::new().unwrap().run(|| match nft_load(&text, &[]) {
+        Ok(_) => assert!(is_loaded("inet host") && is_loaded("netdev onemac")),
+        Err(error) => {
+            let should_load = Release::running().has(Feature::HooksWithoutInterface);
+            assert!(!should_load, "{error}");
+            let at_fault = error.lines().filter(|line| line.contains("Error: "));
+            at_fault.for_each(|line| assert!(line.contains("Could not process rule"), "{line}"));
+        }
+    });
+}
+
+/// The agent adds the chain `mask` by this probe, so a wrong answer costs either that protection or
+/// the saved ruleset.
+#[test]
+#[ignore = "needs root"]
+fn probe_tells_whether_a_chain_needs_its_interface() {
+    in_namespace(|| {
+        let has_hooks_by_name = Netfilter::open().unwrap().has_hooks_by_name();
+        assert_eq!(run("nft", &["list", "tables"]), "");
+
+        let chain =
+            "table netdev t { chain c { type filter hook ingress device absent priority 0; }; }\n";
+        assert_eq!(has_hooks_by_name, nft_load(chain, &[]).is_ok());
+    });
+}
+
+/// At boot, only `lo` and the service interface exist.
+#[test]
+#[ignore = "needs root"]
+fn every_ruleset_loads_with_only_the_service_interface() {
+    for (name, wanted) in example_states() {
+        let (text, has_hooks_by_name) = in_namespace(|| {
+            let mut netfilter = Netfilter::open().unwrap();
+            let wanted = DesiredState {
+                lease: None,
+                second_mask: netfilter.has_hooks_by_name(),
+                forwarding_guard: forwarding_guard(),
+                ..wanted.clone()
+            };
+            create_interfaces(&wanted);
+            netfilter.install(&ruleset(&wanted)).unwrap();
+            (listing(), wanted.second_mask)
         });
+
+        let has_other_hooks =
+            wanted.gateway.is_some() || wanted.addresses.iter().any(|it| it.index.is_some());
+        let outcome = in_namespace(|| nft_load(&text, &[]));
+        assert_eq!(
+            outcome.is_ok(),
+            has_hooks_by_name || !has_other_hooks,
+            "{name}: {outcome:?}"
+        );
+    }
+}
+
+/// An upgrade keeps a director's connections by keeping the maps that hold them.
+#[test]
+#[ignore = "needs root"]
+fn maps_of_the_previous_release_stay_in_use() {
+    let (_, director) = example_states()
+        .into_iter()
+        .find(|(name, _)| *name == "director")
+        .unwrap();
+    let upgraded = DesiredState {
+        lease: None,
+        has_former_maps: true,
+        ..director.clone()
+    };
+
+    in_namespace(move || {
+        let mut netfilter = Netfilter::open().unwrap();
+        assert!(!netfilter.has_former_maps().unwrap());
+
+        // nft gives the maps the same type as release 0.11.0 did.
+        nft_load(&ruleset(&upgraded).to_nft(), &[]).unwrap();
+        for map in ["connections4", "inherited4"] {
+            let element = "{ 0xc6336401c0000235 . 0x13880035 : 1 }";
+            nft_load(&format!("add element netdev onemac {map} {element}\n"), &[]).unwrap();
+        }
+        assert!(netfilter.has_former_maps().unwrap());
+
+        netfilter.install(&ruleset(&upgraded)).unwrap();
+        let connections = netfilter.forwarded_connections().unwrap().connections;
+        let inherited = netfilter.shared_elements(SharedMap::Direct, false).unwrap();
+        assert_eq!(connections.len(), 1);
+        assert_eq!(inherited.unwrap().len(), 1);
+
+        netfilter.install(&ruleset(&director)).unwrap();
+        assert!(!netfilter.has_former_maps().unwrap());
+    });
+}
+
+/// Release 0.11.0 replaces a table in which one of its sets has another type.
+#[test]
+fn sets_whose_type_has_changed_have_new_names() {
+    let former = [
+        "inside",
+        "quoted4",
+        "quoted6",
+        "directed_errors4",
+        "directed_errors6",
+    ];
+    let former_maps = ["connections", "more_connections", "inherited"];
+    let mut taken = BTreeSet::from(former.map(String::from));
+    for version in [4, 6] {
+        taken.extend(former_maps.map(|map| format!("{map}{version}")));
+    }
+
+    for (name, wanted) in example_states() {
+        for set in ruleset(&wanted).tables.iter().flat_map(|table| &table.sets) {
+            let of_service = set.name.starts_with("quoted4_") || set.name.starts_with("quoted6_");
+            assert!(
+                !taken.contains(&set.name) && !of_service,
+                "{name}: {}",
+                set.name
+            );
+        }
+    }
+}
+
+/// nft 1.0.2 splits an element by the type's ID, which has six bits for each part, and aborts unless
+/// every part has a size.
+#[test]
+fn every_concatenated_key_has_parts_of_known_size() {
+    let size_of = |part| match part {
+        // An IPv4 address, a protocol, a port and a mark, each padded to four bytes.
+        7 | 12 | 13 | 19 => Some(4),
+        // An IPv6 address.
+        8 => Some(16),
+        _ => None,
+    };
+
+    let mut concatenations = 0;
+    for (name, wanted) in example_states() {
+        let rules = ruleset(&wanted);
+        let sets = rules.tables.iter().flat_map(|table| &table.sets);
+        for set in sets.filter(|set| set.declaration().contains(" . ")) {
+            let parts = (0..32)
+                .step_by(6)
+                .map(|shift| set.key.number() >> shift & 63);
+            let size: Option<u32> = parts.filter(|part| *part != 0).map(size_of).sum();
+            assert_eq!(size, Some(set.key.len()), "{name}: {}", set.name);
+            concatenations += 1;
+        }
+    }
+    assert!(concatenations > 0);
 }
 
 /// nft lists some expressions differently from how we write them, and their types must still match

@@ -1,5 +1,6 @@
 //! Watches the kernel for conditions that keep clients from being served.
 
+pub mod boot_file;
 pub mod conntrack;
 pub mod frame_watch;
 pub(super) mod interference;

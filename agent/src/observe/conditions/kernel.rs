@@ -214,10 +214,12 @@ impl KernelFault {
                 ),
             ),
             Self::RulesSavedForBoot { file } => Text::new(
-                format!("{file} contains a saved copy of onemac's nftables tables"),
+                format!(
+                    "{file} contains a saved copy of onemac's nftables tables that cannot be \
+                     loaded at boot"
+                ),
                 "remove the tables `netdev onemac`, `inet onemac` and `arp onemac` from the file; \
-                 if their interfaces do not exist yet at boot, Linux 6.1 and 6.12 reject the \
-                 whole file, including this host's own firewall",
+                 otherwise nft rejects the whole file, including this host's own firewall",
             ),
             Self::TcFiltersRefused { interface, error } => Text::new(
                 format!(

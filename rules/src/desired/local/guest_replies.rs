@@ -150,6 +150,6 @@ fn accept_for_guest(why: &str, matching: Vec<Statement>) -> Rule {
     rule(
         why,
         "",
-        join(matching, [is_internal(Expr::OutputInterface), accept()]),
+        join(matching, [is_internal(Expr::OutputName), accept()]),
     )
 }

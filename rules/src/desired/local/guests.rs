@@ -71,7 +71,7 @@ impl Plan<'_> {
             rule(
                 "Masquerading needs conntrack, also for UDP.",
                 "",
-                vec![is_remote(), is_internal(Expr::InputInterface), accept()],
+                vec![is_remote(), is_internal(Expr::InputName), accept()],
             ),
         ]
     }
@@ -148,7 +148,7 @@ impl Plan<'_> {
     }
 
     fn guest_tracking_chains(&self) -> [Chain; 3] {
-        let entry = [is_internal(Expr::InputInterface), to_vip(), goto(TRACKED)];
+        let entry = [is_internal(Expr::InputName), to_vip(), goto(TRACKED)];
         let guests = hooked(
             "guests",
             HookPoint::Prerouting.with_priority(BEFORE_DNAT),
@@ -225,11 +225,7 @@ impl Plan<'_> {
     }
 
     fn hide_vip_rule(&self) -> Rule {
-        let hide = [
-            is_remote(),
-            is_internal(Expr::InputInterface),
-            goto(HIDE_VIP),
-        ];
+        let hide = [is_remote(), is_internal(Expr::InputName), goto(HIDE_VIP)];
         rule(
             "From a guest that another host serves.",
             "",
@@ -313,11 +309,7 @@ impl Plan<'_> {
             let restore = vec![self.match_placeholder(), jump(RESTORE_VIP)];
             rules.push(rule("The routing decision has been made.", "", restore));
 
-            let record = [
-                is_internal(Expr::InputInterface),
-                to_vip(),
-                goto(EXPECT_REPLY),
-            ];
+            let record = [is_internal(Expr::InputName), to_vip(), goto(EXPECT_REPLY)];
             rules.push(rule(
                 "Expect a reply.",
                 "",

@@ -1,6 +1,6 @@
 //! Offsets of the header fields that the rules compare and hash, and protocol numbers.
 
-use crate::desired::{Affinity, QUOTED4, QUOTED6};
+use crate::desired::Affinity;
 use crate::model::*;
 
 pub(crate) const IP: Value = Value::Named2(0x0800, "ip");
@@ -110,7 +110,7 @@ impl QuotedPort {
 }
 
 pub(crate) const QUOTED_PORT4: QuotedPort = QuotedPort {
-    map: QUOTED4,
+    map: "quoted_ports4",
     protocol: RawField {
         base: Base::Transport,
         offset: 17,
@@ -124,7 +124,7 @@ pub(crate) const QUOTED_PORT4: QuotedPort = QuotedPort {
 };
 
 pub(crate) const QUOTED_PORT6: QuotedPort = QuotedPort {
-    map: QUOTED6,
+    map: "quoted_ports6",
     protocol: RawField {
         base: Base::Transport,
         offset: 14,

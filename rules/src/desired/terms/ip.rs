@@ -9,16 +9,16 @@ use crate::desired::{
 };
 use crate::model::*;
 
-pub(crate) const CONNECTIONS4: &str = "connections4";
-pub(crate) const CONNECTIONS6: &str = "connections6";
+pub(crate) const CONNECTIONS4: &str = "flows4";
+pub(crate) const CONNECTIONS6: &str = "flows6";
 /// Maps of other hosts' connections, maintained by the agent.
-pub(crate) const INHERITED4: &str = "inherited4";
-pub(crate) const INHERITED6: &str = "inherited6";
+pub(crate) const INHERITED4: &str = "inherited_flows4";
+pub(crate) const INHERITED6: &str = "inherited_flows6";
 /// Overflow maps for connections that do not fit in the primary maps.
-pub(crate) const MORE_CONNECTIONS4: &str = "more_connections4";
-pub(crate) const MORE_CONNECTIONS6: &str = "more_connections6";
-const DIRECTED_ERRORS4: &str = "directed_errors4";
-const DIRECTED_ERRORS6: &str = "directed_errors6";
+pub(crate) const MORE_CONNECTIONS4: &str = "more_flows4";
+pub(crate) const MORE_CONNECTIONS6: &str = "more_flows6";
+const DIRECTED_ERRORS4: &str = "directed_quotes4";
+const DIRECTED_ERRORS6: &str = "directed_quotes6";
 const MASQUERADED4: &str = "masqueraded4";
 const MASQUERADED6: &str = "masqueraded6";
 
@@ -172,6 +172,27 @@ impl Plan<'_> {
     pub(crate) fn versions(&self) -> impl Iterator<Item = IpTerms> {
         let v4 = (!self.vips4.is_empty()).then_some(V4);
         let v6 = (!self.vips6.is_empty()).then_some(V6);
-        v4.into_iter().chain(v6)
+        let has_former_maps = self.wanted.has_former_maps;
+        v4.into_iter().chain(v6).map(move |mut version| {
+            if has_former_maps {
+                version.connections = version.connections.map(former_name);
+                version.inherited = former_name(version.inherited);
+            }
+            version
+        })
+    }
+}
+
+/// Returns the name that a set had in release 0.11.0, if it is one of the connection maps. Any other
+/// name is returned as it is.
+pub(crate) fn former_name(name: &str) -> &str {
+    match name {
+        CONNECTIONS4 => "connections4",
+        CONNECTIONS6 => "connections6",
+        MORE_CONNECTIONS4 => "more_connections4",
+        MORE_CONNECTIONS6 => "more_connections6",
+        INHERITED4 => "inherited4",
+        INHERITED6 => "inherited6",
+        other => other,
     }
 }

@@ -150,7 +150,7 @@ impl Pair {
             .lab
             .host(2)
             .netns()
-            .run("nft", &["list map netdev onemac inherited4"])?;
+            .run("nft", &["list map netdev onemac inherited_flows4"])?;
         Ok(listing.matches(" : 0x").count())
     }
 }

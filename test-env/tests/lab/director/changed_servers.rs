@@ -202,10 +202,10 @@ fn connections_to_drained_server_survive_low_mtu_and_failover() -> Result<()> {
     drain(&lab, ON_LAN[0], PORT)?;
     drain(&lab, v6[0], PORT)?;
     for (host, map) in [
-        (1, "inherited4"),
-        (1, "inherited6"),
-        (2, "inherited4"),
-        (2, "inherited6"),
+        (1, "inherited_flows4"),
+        (1, "inherited_flows6"),
+        (2, "inherited_flows4"),
+        (2, "inherited_flows6"),
     ] {
         wait_for_map_entry(&lab, host, "netdev", map)?;
     }
@@ -302,9 +302,10 @@ fn nat_resets_connections_to_failed_server() -> Result<()> {
     wait_backends("all servers to be healthy", &|server| {
         server["healthy"] == true
     })?;
-    lab.host(2)
-        .netns()
-        .run("nft", &["flush", "map", "inet", "onemac", "inherited4"])?;
+    lab.host(2).netns().run(
+        "nft",
+        &["flush", "map", "inet", "onemac", "inherited_flows4"],
+    )?;
     let mut readers = connect(&lab, &client_v4(30), PORT, 2)?;
     [PORT, PORT + 1]
         .into_iter()
@@ -312,7 +313,7 @@ fn nat_resets_connections_to_failed_server() -> Result<()> {
     wait_backends("a drained server", &|s| {
         (s["weight"] == 0) == (s["address"] == "10.77.0.152")
     })?;
-    wait_for_map_entry(&lab, 2, "inet", "inherited4")?;
+    wait_for_map_entry(&lab, 2, "inet", "inherited_flows4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
     fetch_all(&mut readers, 10)?;
@@ -401,7 +402,7 @@ fn half_closed_connections_to_drained_server_survive_failover() -> Result<()> {
         stream.shutdown(Shutdown::Write)?;
     }
     drain(&lab, ON_LAN[0], PORT)?;
-    wait_for_map_entry(&lab, 2, "netdev", "inherited4")?;
+    wait_for_map_entry(&lab, 2, "netdev", "inherited_flows4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
     // Read concurrently. If the reads were sequential, the last connections would be idle for
@@ -501,7 +502,7 @@ fn drain_keeps_connections_beyond_the_first_map_and_is_refused_when_both_are_ful
     };
     fill(MAP)?;
     let mut readers = connect(&lab, &client_v4(60), PORT, 3)?;
-    wait_for_map_entry(&lab, 1, "netdev", "more_connections4")?;
+    wait_for_map_entry(&lab, 1, "netdev", "more_flows4")?;
     drain(&lab, servers[0], PORT)?;
     connect(&lab, &client_v4(60), PORT, 2)?;
     fetch_all(&mut readers, 10)?;

@@ -196,8 +196,8 @@ impl Site {
     }
 
     fn wait_connections_shared(&self) -> Result<()> {
-        self.wait_shared(&["connections4", "inherited4"], CLIENTS.into())?;
-        self.wait_shared(&["connections6", "inherited6"], CLIENTS.into())
+        self.wait_shared(&["flows4", "inherited_flows4"], CLIENTS.into())?;
+        self.wait_shared(&["flows6", "inherited_flows6"], CLIENTS.into())
     }
 
     /// Pulls a director's cable, and waits until the survivor has all slices.
@@ -413,7 +413,7 @@ fn connections_are_shared_although_fragments_are_dropped() -> Result<()> {
 
     site.lab.wait_until("all records", PATIENCE, || {
         for host in site.lab.hosts() {
-            let known = elements(host, &["connections4", "inherited4"])?.len();
+            let known = elements(host, &["flows4", "inherited_flows4"])?.len();
             ensure!(known >= readers.len(), "{} has {known}", host.name());
         }
         Ok(true)

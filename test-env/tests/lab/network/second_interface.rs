@@ -265,9 +265,10 @@ fn host_and_its_containers_can_reach_vips() -> Result<()> {
     plug_second_nic(&lab, host)?;
     host.netns().ip("link set eth1 master docker0")?;
     lab.wait_until("the bridge is closed", PATIENCE, || {
-        let set = host
-            .netns()
-            .run("nft", &["list", "set", "inet", "onemac", "inside"])?;
+        let set = host.netns().run(
+            "nft",
+            &["list", "set", "inet", "onemac", "guest_interfaces"],
+        )?;
         Ok(!set.contains("docker0") && set.contains("c2"))
     })?;
     let before = arrivals.passed_prerouting()?;

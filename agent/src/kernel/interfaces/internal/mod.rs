@@ -219,8 +219,8 @@ impl NetworkSnapshot {
 
 /// What a single scan of the interfaces and routes has found.
 pub struct Scan {
-    /// The indices of the internal interfaces.
-    pub internal: BTreeSet<u32>,
+    /// The names of the internal interfaces.
+    pub internal: BTreeSet<String>,
     pub asymmetric_route: Option<AsymmetricRoute>,
     pub routing: Option<Routing>,
 }
@@ -230,7 +230,7 @@ pub async fn scan(external: &ExternalNetwork) -> Result<Scan> {
     let snapshot = read_snapshot(&handle).await?;
 
     Ok(Scan {
-        internal: classify(&snapshot, external),
+        internal: internal_names(&snapshot, external),
         asymmetric_route: snapshot.asymmetric_route(&handle, external).await,
         routing: snapshot.routing(external),
     })
@@ -253,7 +253,7 @@ pub async fn default_routes() -> Result<PerVersion<bool>> {
 
 /// Spawns a task that keeps the ruleset's list of internal interfaces up to date. It also warns
 /// about routes that cause client requests to be dropped.
-pub(crate) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<u32>) -> Result<()> {
+pub(crate) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<String>) -> Result<()> {
     use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Link};
     let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule];
     let (connection, handle, notifications) =
@@ -279,7 +279,7 @@ struct Monitor {
     handle: Handle,
     external: watch::Receiver<ExternalNetwork>,
     /// The internal interfaces that the ruleset lists.
-    known: BTreeSet<u32>,
+    known: BTreeSet<String>,
     guest_networks: watch::Sender<Vec<IpNet>>,
     reverse_path: ReversePath,
     return_path: ReturnPath,
@@ -294,7 +294,7 @@ enum Wakeup {
 }
 
 impl Monitor {
-    /// Rescans the interfaces whenever the network changes. `update_rules` receives the indexes of
+    /// Rescans the interfaces whenever the network changes. `update_rules` receives the names of
     /// the internal ones, and returns `false` if the netfilter thread has exited.
     ///
     /// Each scan also updates the warnings about the routes to clients. After a failed scan, no
@@ -302,7 +302,7 @@ impl Monitor {
     async fn run(
         mut self,
         mut notifications: impl Stream + Unpin,
-        update_rules: impl Fn(BTreeSet<u32>) -> bool,
+        update_rules: impl Fn(BTreeSet<String>) -> bool,
     ) {
         // Start with a scan, to catch changes made before the subscription.
         loop {
@@ -383,9 +383,9 @@ impl Monitor {
         &self,
         snapshot: Result<NetworkSnapshot>,
         external: &ExternalNetwork,
-    ) -> BTreeSet<u32> {
+    ) -> BTreeSet<String> {
         let internal = match snapshot {
-            Ok(snapshot) => classify(&snapshot, external),
+            Ok(snapshot) => internal_names(&snapshot, external),
             Err(error) => {
                 tracing::warn!(
                     "{error}; containers on this host cannot use the VIPs until the next attempt \
@@ -441,6 +441,16 @@ fn classify(snapshot: &NetworkSnapshot, external: &ExternalNetwork) -> BTreeSet<
         .iter()
         .filter(|device| snapshot.is_internal(device, external))
         .map(|device| device.index)
+        .collect()
+}
+
+fn internal_names(snapshot: &NetworkSnapshot, external: &ExternalNetwork) -> BTreeSet<String> {
+    let internal = classify(snapshot, external);
+    snapshot
+        .devices
+        .iter()
+        .filter(|device| internal.contains(&device.index))
+        .map(|device| device.name.clone())
         .collect()
 }
 

@@ -62,9 +62,9 @@ codes! {
     RULES_SAVED_FOR_BOOT "rules-saved-for-boot" ["boot_file"]
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "onemac's rules were saved in nftables.conf"
-        "The boot-time firewall file contains a copy of onemac's tables. They refer to an \
-         interface that does not exist at boot, so some kernels reject the whole file and leave \
-         the host without a firewall."
+        "The boot-time firewall file contains a copy of onemac's tables that cannot be loaded at \
+         boot, usually because it needs an interface that does not exist yet. nft then rejects \
+         the whole file, and leaves the host without a firewall."
         "Remove onemac's tables from the file that the warning names. The agent installs them \
          itself.";
 
