@@ -40,6 +40,7 @@ pub use desired::{
     Service, ServiceAddress, SliceState, TEST_CLIENT4, TEST_CLIENT6, Token, director_source_mac,
     gateway_mac, joined_group, macvlan_mac, placeholder_network, ruleset,
 };
+pub use desired::{ForwardingGuard, GuardedInterface};
 pub use model::{MacAddr, PortRange, Protocol, TABLE};
 pub use running::{
     ForwardedConnections, PacketCounts, PersistentClient, ProbeArrivals, ReadBack, Renewal,

@@ -15,6 +15,7 @@ pub use onemac_decisions::core_config::{
 };
 use onemac_decisions::core_config::{find_host, unknown_host_message, uses_nft_nat};
 pub use onemac_decisions::delivery::probe_port;
+use onemac_linux::release::{Feature, Release};
 use onemac_rules::{
     Affinity, ComparedPort, DesiredState, Gateway, MacAddr, PortRange, Probes, ServiceAddress,
     gateway_mac,
@@ -221,7 +222,9 @@ pub fn state_without_forwarding(
         interface_mac: MacAddr([0; 6]),
         indexes: Default::default(),
         macvlan: names().vip_interface.clone(),
-        second_mask: true,
+        second_mask: Release::running().has(Feature::HooksWithoutInterface),
+        has_former_maps: false,
+        forwarding_guard: Default::default(),
         cluster_mac: config.mac.octets().into(),
         vips: config.vips.clone(),
         prefixes: config.vip_prefixes.clone(),

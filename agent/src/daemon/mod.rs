@@ -56,8 +56,8 @@ use crate::gossip::beacon::Beacon;
 use crate::gossip::socket::{Datagram, GossipSocket, Incoming};
 use crate::kernel::interfaces::bridge_filter::Obstacle;
 pub use crate::kernel::lock::Lock;
-use crate::kernel::monitors::conntrack;
 use crate::kernel::monitors::frame_watch;
+use crate::kernel::monitors::{boot_file, conntrack};
 use crate::kernel::netfilter::Committed;
 use crate::kernel::{Kernel, Leftover, PathState};
 use crate::observe::conditions::LocalFault;
@@ -379,7 +379,7 @@ async fn serve(
 
     let tracked_services = Vec::from_iter(setup::connection_tracking(config).services);
     conntrack::log_tracked_services(&tracked_services);
-    tokio::spawn(conntrack::watch_boot_file(context.warnings.clone()));
+    tokio::spawn(boot_file::watch(context.warnings.clone()));
 
     let start = StartParams {
         mac,

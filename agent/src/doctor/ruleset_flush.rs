@@ -11,7 +11,7 @@ use onemac_config::{ClusterConfig, Link};
 use super::Report;
 use super::unit::{is_under_systemd, systemctl};
 use crate::config::keepalived::input::glob;
-use crate::kernel::monitors::conntrack::{BOOT_FILES, boot_text};
+use crate::kernel::monitors::boot_file::{BOOT_FILES, boot_text};
 
 const UNIT: &str = "nftables.service";
 /// Where nft looks for an included file with a relative name.

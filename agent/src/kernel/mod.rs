@@ -149,6 +149,7 @@ impl Kernel {
         let held_by = ensure_no_conflicts(&links, &wanted, &service, take_over).await?;
         let sysctls = sysctl::SavedSysctls::load(run_dir, &warnings)?;
         let service_routes = ServiceRoutes::load(run_dir)?;
+        packet_path::host_state::read(&links, &sysctls, &mut wanted).await?;
 
         let external = internal::ExternalNetwork {
             service: service.index,
@@ -230,7 +231,7 @@ impl Kernel {
         Ok(())
     }
 
-    fn monitor_internal_interfaces(&self, known: BTreeSet<u32>) {
+    fn monitor_internal_interfaces(&self, known: BTreeSet<String>) {
         let _runtime = self.links.runtime.enter();
         if let Err(error) = internal::spawn_monitor(self, known) {
             tracing::warn!("{error}; containers that start later cannot use the VIPs");
@@ -264,6 +265,7 @@ impl Kernel {
         wanted.interface = path.wanted.interface.clone();
         wanted.interface_mac = path.wanted.interface_mac;
         wanted.indexes = path.wanted.indexes;
+        packet_path::host_state::carry_over(&path.wanted, &mut wanted);
 
         // `path.base` stays unset while the rules change. If a step fails, that makes the next
         // check regenerate them from `path.wanted`.
@@ -393,6 +395,9 @@ impl Kernel {
         let macvlan = self.links.remove(&names().vip_interface).await;
         let interfaces = gateway.and(macvlan).map(drop);
 
+        // Forwarding must end before the rules that guard it do.
+        let sysctls = self.sysctls.lock().restore();
+
         // The rules that mask the cluster MAC must remain for as long as the interface exists, and
         // the fence for as long as the addresses do.
         let rules = if interfaces.is_ok() && addresses.is_ok() {
@@ -401,7 +406,6 @@ impl Kernel {
             Ok(())
         };
 
-        let sysctls = self.sysctls.lock().restore();
         [addresses, routes, interfaces, rules, sysctls]
             .into_iter()
             .filter_map(std::result::Result::err)
@@ -569,14 +573,16 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     links.remove(&names().gateway).await?;
     let device = links.remove(&names().vip_interface).await?;
     let addresses = service_addresses::remove_all(&links, &mut service_routes).await?;
-    let rules = netfilter::remove_stale_rules().await?;
 
     let settings = if other_instances_exist() {
         Vec::new()
     } else {
         sysctls.paths()
     };
-    sysctls.restore()?;
+    // Forwarding must end before the rules that guard it do.
+    let restored = sysctls.restore();
+    let rules = netfilter::remove_stale_rules().await?;
+    restored?;
 
     Ok(Cleaned {
         device,

@@ -17,6 +17,7 @@ mod comparison;
 mod director;
 mod dns_notify;
 mod egress;
+mod forwarding_guard;
 mod host_firewall;
 pub(crate) mod lease;
 pub(crate) mod local;
@@ -56,6 +57,7 @@ pub use self::director::gateway::{Gateway, gateway_mac};
 pub use self::director::peer_directors::director_source_mac;
 pub use self::director::persistent::Persistence;
 pub use self::dns_notify::NOTIFY_RATE;
+pub use self::forwarding_guard::{ForwardingGuard, GuardedInterface};
 pub use self::host_firewall::HostFirewall;
 pub use self::lease::{Lease, Token};
 pub use self::local::clients::{CHECKS_GROUP, LOCAL_PRIORITY};
@@ -84,6 +86,7 @@ pub use self::slices::service::{Affinity, Service, SliceState};
 pub(crate) use self::slices::service::{RELAYS, kind_and_service};
 pub(crate) use self::terms::ip::{
     CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
+    former_name,
 };
 pub use self::terms::sets::RELAYED_RETENTION;
 use crate::model::*;
@@ -115,8 +118,6 @@ const ICMP_ERRORS: &str = "icmp_errors";
 const ND_ANNOUNCING: &str = "nd_announcing";
 const PORTS: &str = "ports";
 const WITH_PORTS: &str = "with_ports";
-const QUOTED4: &str = "quoted4";
-const QUOTED6: &str = "quoted6";
 const ARRIVED_EARLY: &str = "came_early";
 const ARRIVED_FLOODED: &str = "came_flooded";
 const ARRIVED_RELAYED: &str = "came_relayed";
@@ -173,6 +174,11 @@ pub struct DesiredState {
     /// Number of TCP connections per IP version whose real server can be stored, for direct routing
     /// ([`Forwarding::Direct`]).
     pub connections: u32,
+    /// Whether the connection maps have the names of release 0.11.0. They keep those, and with them
+    /// their connections, until the tables are removed.
+    pub has_former_maps: bool,
+    /// The interfaces from which only the cluster's own flows are forwarded.
+    pub forwarding_guard: ForwardingGuard,
     /// Gateway for replies from real servers that see the client's address.
     pub gateway: Option<Gateway>,
     /// Whether other hosts use this host as a real server for the clients in their slices
@@ -190,9 +196,9 @@ pub struct DesiredState {
     /// while slices are moving, and this keeps it in place for packets that are still on their way
     /// to it.
     pub just_moved: bool,
-    /// Indexes of internal interfaces, which lead only to this host's own containers and similar.
+    /// Names of internal interfaces, which lead only to this host's own containers and similar.
     /// Clients on them are served like this host's own programs.
-    pub internal_interfaces: BTreeSet<u32>,
+    pub internal_interfaces: BTreeSet<String>,
     /// Whether other software has DNAT chains, as a container runtime does
     /// for published ports. The rules that deal with it would otherwise activate NAT and
     /// conntrack for every packet.
@@ -512,6 +518,8 @@ pub(crate) mod tests {
             prefixes: Default::default(),
             macvlan: "onemac0".into(),
             second_mask: false,
+            has_former_maps: false,
+            forwarding_guard: Default::default(),
             cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
             vips: vec!["192.0.2.53".parse().unwrap()],
             router: false,

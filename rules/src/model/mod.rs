@@ -166,8 +166,9 @@ pub enum KeyType {
     Ipv6,
     /// `typeof meta time`: wall-clock time, nanoseconds since 1970.
     Time,
-    /// `type iface_index`
-    InterfaceIndex,
+    /// `type ifname`. Keys of the type `iface_index` are listed as names too, but can be loaded
+    /// again only while those interfaces exist.
+    InterfaceName,
     /// `type ether_addr`
     Mac,
     /// `type mark`
@@ -295,8 +296,8 @@ pub enum Key {
     Ipv6(Ipv6Addr),
     /// Wall-clock time, nanoseconds since 1970, a multiple of 512.
     UnixNs(u64),
-    /// An interface index.
-    InterfaceIndex(u32),
+    /// An interface name.
+    InterfaceName(String),
     /// An Ethernet address.
     Mac(MacAddr),
     /// A slice number.

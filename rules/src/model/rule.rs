@@ -86,6 +86,9 @@ pub enum Statement {
     HasLabel(Label),
     /// `ct status dnat`: matches packets of a connection whose destination was translated.
     Translated,
+    /// `meta length != 0`: matches no packet, but every packet once nft has loaded the rule from a
+    /// saved ruleset. The length is overwritten as in [`Expr::TimeAtEndOf`].
+    IsSavedCopy,
     /// `dnat to address` or `address:port`: rewrites the destination of the connection's packets.
     /// Terminates the rule.
     Translate(IpAddr, Option<u16>),
@@ -208,12 +211,8 @@ pub enum Expr {
         /// Added to the result.
         offset: u32,
     },
-    /// `iif`: the index of the interface that the packet arrived on.
-    InputInterface,
     /// `iifname`: the name of the interface that the packet arrived on.
     InputName,
-    /// `oif`: the index of the interface through which the packet is routed.
-    OutputInterface,
     /// `oifname`: the name of the interface through which the packet is routed.
     OutputName,
     /// `meta priority`: the traffic class. Unlike the mark, it does not affect the routing and NAT
@@ -227,6 +226,8 @@ pub enum Expr {
     DestinationType,
     /// `fib saddr type`: the same for its source.
     SourceType,
+    /// `ct original ip daddr` or `ip6 daddr`: where the connection was addressed before any NAT.
+    OriginalDestination(Field),
     /// `meta l4proto`: the protocol after IPv6's extension headers.
     L4Proto,
     /// `meta pkttype`: whether the frame was addressed to this host, to broadcast, to a multicast

@@ -12,6 +12,7 @@ mod conntrack;
 mod difference;
 mod error;
 mod frames;
+mod hook_probe;
 pub(crate) mod intervals;
 pub(crate) mod keys;
 mod object;

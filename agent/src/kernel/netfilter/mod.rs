@@ -146,7 +146,7 @@ enum Request {
         done: oneshot::Sender<bool>,
     },
     /// Replace the list of internal interfaces.
-    InternalInterfaces(BTreeSet<u32>),
+    InternalInterfaces(BTreeSet<String>),
     /// Replace the real servers of forwarded services.
     Forward(Vec<Forward>),
     /// Also accept delivery probes from these MAC addresses.
@@ -310,7 +310,7 @@ impl Netfilter {
     /// Returns a function that replaces the list of internal interfaces (see
     /// [`DesiredState::internal_interfaces`]). The function returns `false` once the thread has
     /// exited.
-    pub fn internal_interface_updater(&self) -> impl Fn(BTreeSet<u32>) -> bool + Send + use<> {
+    pub fn internal_interface_updater(&self) -> impl Fn(BTreeSet<String>) -> bool + Send + use<> {
         let requests = self.requests.clone();
         move |devices| requests.send(Request::InternalInterfaces(devices)).is_ok()
     }

@@ -776,5 +776,5 @@ fn send(why: &str, to: MacAddr, from: MacAddr) -> Rule {
 /// Returns the name of the set that holds a service's ports as quoted in ICMP errors of one IP
 /// version.
 fn quoted_set(service: &Service, version: &IpTerms) -> String {
-    format!("{}_{}", version.pick(["quoted4", "quoted6"]), service.name)
+    format!("{}_{}", version.quoted_port.map, service.name)
 }

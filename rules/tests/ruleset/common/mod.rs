@@ -124,6 +124,8 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
         prefixes: Default::default(),
         macvlan: "onemac0".into(),
         second_mask: false,
+        has_former_maps: false,
+        forwarding_guard: Default::default(),
         cluster_mac: CLUSTER_MAC,
         vips: vips.iter().map(|a| a.parse::<IpAddr>().unwrap()).collect(),
         router: false,
@@ -454,7 +456,7 @@ pub fn states_with_single_ports() -> Vec<(&'static str, DesiredState)> {
             DesiredState {
                 slices: 16,
                 lease: None,
-                internal_interfaces: [1].into(),
+                internal_interfaces: ["docker0".into(), "wg0".into()].into(),
                 has_local_dnat: true,
                 is_network_routed: true,
                 counts_reverse_path_failures: true,
@@ -699,6 +701,7 @@ pub fn states_with_single_ports() -> Vec<(&'static str, DesiredState)> {
                     },
                 ],
                 gateway: Some(gateway()),
+                forwarding_guard: crate::saved::forwarding_guard(),
                 test_clients: ["192.0.0.8", "100::8"]
                     .map(|client| client.parse().unwrap())
                     .into(),

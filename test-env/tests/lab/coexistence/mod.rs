@@ -19,5 +19,6 @@ mod notrack;
 mod own_address;
 mod public_address;
 mod routing;
+mod saved;
 mod software;
 mod support;

@@ -3,6 +3,7 @@
 mod changed_servers;
 pub mod deploys;
 mod forwarding;
+mod forwarding_guard;
 mod gateway;
 mod ipv6_forwarding;
 mod mutual_directors;

@@ -158,6 +158,8 @@ fn wanted() -> DesiredState {
         prefixes: Default::default(),
         macvlan: "onemac0".into(),
         second_mask: false,
+        has_former_maps: false,
+        forwarding_guard: Default::default(),
         cluster_mac: MacAddr([2, 0xbf, 192, 0, 2, 53]),
         vips: vec!["192.0.2.53".parse().unwrap()],
         router: false,

@@ -241,6 +241,8 @@ pub fn desired_state(services: Vec<Service>) -> DesiredState {
         prefixes: Default::default(),
         macvlan: "onemac0".into(),
         second_mask: false,
+        has_former_maps: false,
+        forwarding_guard: Default::default(),
         cluster_mac: CLUSTER_MAC.into(),
         vips: vec![VIP4.into(), VIP6.into()],
         router: false,
