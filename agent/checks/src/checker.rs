@@ -11,9 +11,10 @@ use onemac_core::attempt::Ending;
 use crate::bounded::{BoundedStream, Endpoints};
 use crate::deadline::Deadline;
 use crate::dns::Signatures;
-use crate::exec::{self, CommandInput, Running};
+use crate::exec::{self, CommandInput};
 use crate::failure::{Cause, Failure};
 use crate::feedback::percentage;
+use crate::running::KilledRuns;
 use crate::zone::{ZoneVersion, checked_zone};
 use crate::{dns, http, smtp, tcp, tls, udp};
 
@@ -72,8 +73,7 @@ pub async fn check_once(check: &CheckKind, target: &Target) -> Result<(), Failur
 pub struct Checker {
     kind: CheckKind,
     target: Target,
-    /// A command that was killed but may not have exited yet.
-    lingering: Option<Running>,
+    killed: KilledRuns,
     percentage: Option<u8>,
     zone_version: Option<ZoneVersion>,
     /// Whether the next query asks for DNSSEC signatures. Only a server that has just answered with
@@ -89,7 +89,7 @@ impl Checker {
         Checker {
             kind,
             target,
-            lingering: None,
+            killed: KilledRuns::default(),
             percentage: None,
             zone_version: None,
             signatures: Signatures::NotWanted,
@@ -137,14 +137,8 @@ impl Checker {
                 Some(&address) => CommandInput::Server(SocketAddr::new(address, self.target.port)),
                 None => CommandInput::Nothing,
             };
-            let result = exec::run(
-                command,
-                user.as_deref(),
-                input,
-                deadline,
-                &mut self.lingering,
-            )
-            .await;
+            let result =
+                exec::run(command, user.as_deref(), input, deadline, &mut self.killed).await;
             let output = result.map_err(|failure| match failure.exit_code() {
                 None if deadline.has_reached(1.0) => failure.with_ending(Ending::TimedOut),
                 _ => failure,

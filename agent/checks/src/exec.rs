@@ -4,24 +4,22 @@
 use std::fs;
 use std::io::{self, Seek, Write};
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use onemac_config::{Role, RoleHook};
-use onemac_linux::sys::{Watched, set_cloexec_on_all_files};
-use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process_group, pidfd_open};
-use tokio::io::AsyncReadExt;
+use onemac_linux::sys::set_cloexec_on_all_files;
+use rustix::process::geteuid;
 use tokio::net::unix::pipe::Receiver;
-use tokio::runtime::Handle;
 
 use crate::argument_mask::ArgumentMask;
 use crate::deadline::Deadline;
 use crate::failure::{Cause, CommandError, Failure, MAX_EXCERPT_LEN, Note, Step, excerpt, io_text};
 use crate::hook_log::HookLog;
 use crate::launch::{Launch, USER, command_environment, command_path, unsplit_command};
+use crate::running::{KilledRuns, Running};
 use crate::sandbox::{Sandbox, scripts_are_unrestricted};
 use crate::spare_reader::SpareReader;
 use crate::stop_jobs;
@@ -43,7 +41,7 @@ const NEUTRAL_OOM_SCORE: &str = "0";
 #[derive(Debug)]
 pub struct Hook {
     command: Vec<String>,
-    lingering: Option<Running>,
+    killed: KilledRuns,
 }
 
 impl Hook {
@@ -52,7 +50,7 @@ impl Hook {
     pub fn new(command: Vec<String>) -> Self {
         Hook {
             command,
-            lingering: None,
+            killed: KilledRuns::default(),
         }
     }
 
@@ -70,7 +68,7 @@ impl Hook {
             Some(&user),
             input,
             deadline,
-            &mut self.lingering,
+            &mut self.killed,
         )
         .await;
         result.map(drop).map_err(|failure| failure.to_string())
@@ -83,25 +81,18 @@ impl Hook {
 /// # Errors
 /// Returns a short message that explains why the command could not be run or how it failed.
 pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result<(), String> {
-    let user = hook
-        .user
-        .clone()
-        .unwrap_or_else(|| geteuid().as_raw().to_string());
+    let user = user_of(hook);
     let input = CommandInput::Role(service, role);
     let deadline = Deadline::start(hook.timeout);
+    let mut killed = KilledRuns::default();
 
-    let result = run(&hook.command, Some(&user), input, deadline, &mut None).await;
+    let result = run(&hook.command, Some(&user), input, deadline, &mut killed).await;
     result.map(drop).map_err(|failure| failure.to_string())
 }
 
-/// A command that was started, and its process group.
-#[derive(Debug)]
-pub(crate) struct Running {
-    child: Child,
-    group: Pid,
-    /// Becomes readable when the process exits.
-    pidfd: Watched<OwnedFd>,
-    reaped: bool,
+pub(crate) fn user_of(hook: &RoleHook) -> String {
+    let own = || geteuid().as_raw().to_string();
+    hook.user.clone().unwrap_or_else(own)
 }
 
 /// Input that is passed to a command in addition to its arguments.
@@ -117,6 +108,10 @@ pub(crate) enum CommandInput<'a> {
 }
 
 impl CommandInput<'_> {
+    fn is_check(self) -> bool {
+        matches!(self, Self::Nothing | Self::Server(_))
+    }
+
     /// Returns the log for the output of a hook. Checks run too often for their output to be
     /// logged.
     fn log(self) -> Option<HookLog> {
@@ -153,79 +148,145 @@ impl CommandInput<'_> {
     }
 }
 
-/// Runs a command and returns the start of its output if it succeeds. Kills its process group
-/// afterwards, unless scripts are unrestricted and the command exited by itself. A command that was
-/// killed but has not exited yet is stored in `lingering`, and later runs fail until it has.
+/// Runs a command and returns the start of its output if it succeeds. A run that was killed but has
+/// not exited yet is stored in `killed`, and later runs fail while there are too many.
 pub(crate) async fn run(
     command: &[String],
     user: Option<&str>,
     input: CommandInput<'_>,
     deadline: Deadline,
-    lingering: &mut Option<Running>,
+    killed: &mut KilledRuns,
 ) -> Result<Vec<u8>, Failure> {
-    if let Some(previous) = lingering
-        && previous.try_reap().is_none()
-    {
+    if !killed.has_room() {
         return Err(Cause::Command(CommandError::Lingering).into());
     }
-    *lingering = None;
 
-    let (mut running, mut output) = start(command, user, input).map_err(Cause::Setup)?;
-    let mut captured = CapturedOutput {
-        log: input.log(),
-        mask: ArgumentMask::new(command),
-        ..CapturedOutput::default()
-    };
+    let execution = Execution::start(command, user, input, Lifetime::Until(deadline))?;
+    execution.finish(killed).await
+}
 
-    let is_unrestricted = scripts_are_unrestricted();
-    // A spare reader keeps the pipe open if the agent restarts while a hook is still running.
-    // Checks, which have no log, run too often to prepare for that every time.
-    let spare_reader = if is_unrestricted && captured.log.is_some() {
-        Some(SpareReader::start(&output))
-    } else {
-        None
-    };
+/// How long a command may run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Lifetime {
+    /// It is killed at the deadline, if it prints too much, or when the agent ends.
+    Until(Deadline),
+    Unlimited,
+}
 
-    // A role hook that runs `systemctl stop` could deadlock with systemd while the agent stops.
-    let is_role_hook = matches!(input, CommandInput::Role(..));
-    let exit = read_until_exit(&running, &mut output, &mut captured);
-    let exited = tokio::select! {
-        result = deadline.step(Step::Exit, exit) => result.flatten(),
-        never = stop_jobs::keep_unblocking(running.group), if is_role_hook => match never {},
-    };
+/// One run of a command.
+pub(crate) struct Execution<'a> {
+    command: &'a [String],
+    user: Option<&'a str>,
+    input: CommandInput<'a>,
+    lifetime: Lifetime,
+    running: Running,
+    captured: CapturedOutput,
+    spare_reader: Option<SpareReader>,
+}
 
-    // keepalived lets a script leave a process in the background, such as a server that it has
-    // restarted.
-    let keeps_group = is_unrestricted && exited.is_ok();
-    if !keeps_group {
-        // Kill the rest of the group too. The group ID cannot have been reused, because the leader
-        // has not been reaped.
-        running.kill();
+impl<'a> Execution<'a> {
+    pub(crate) fn start(
+        command: &'a [String],
+        user: Option<&'a str>,
+        input: CommandInput<'a>,
+        lifetime: Lifetime,
+    ) -> Result<Self, Failure> {
+        let mut running = launch(command, user, input).map_err(Cause::Setup)?;
+
+        // Checks run too often to prepare for the agent's end every time.
+        let is_unlimited = matches!(lifetime, Lifetime::Unlimited);
+        if !input.is_check() && !is_unlimited {
+            running.end_with_agent();
+        }
+        let may_outlive_agent = is_unlimited || (!input.is_check() && scripts_are_unrestricted());
+        let output = running.output.as_ref().filter(|_| may_outlive_agent);
+        let spare_reader = output.map(SpareReader::start);
+
+        Ok(Execution {
+            command,
+            user,
+            input,
+            lifetime,
+            running,
+            captured: CapturedOutput {
+                log: input.log(),
+                mask: ArgumentMask::new(command),
+                ..CapturedOutput::default()
+            },
+            spare_reader,
+        })
     }
 
-    let is_closed = captured.drain_pipe(&output);
-    if is_unrestricted && !is_closed {
-        // Background processes still hold the pipe. The spare reader takes over when it is dropped.
-        let spare_reader = spare_reader.unwrap_or_else(|| SpareReader::start(&output));
-        if let Some(log) = captured.log.take() {
-            log.follow(output, spare_reader);
+    pub(crate) fn process_id(&self) -> u32 {
+        self.running.group.as_raw_nonzero().get().unsigned_abs()
+    }
+
+    /// Waits for the command. Kills its process group afterwards, unless scripts are unrestricted
+    /// and the command exited by itself.
+    pub(crate) async fn finish(mut self, killed: &mut KilledRuns) -> Result<Vec<u8>, Failure> {
+        let exited = self.wait().await;
+        match (&exited, self.lifetime) {
+            (Err(_), Lifetime::Until(_)) => self.running.terminate(),
+            (Ok(()), _) if !scripts_are_unrestricted() => self.running.kill_leftovers(),
+            // keepalived lets a script leave a process in the background, such as a server that it
+            // has restarted.
+            _ => self.running.release(),
+        }
+        self.read_remaining_output();
+
+        let status = self.running.try_reap();
+        let exit_code = status.filter(|_| exited.is_ok()).and_then(|it| it.code());
+        let cause = match (exited, status) {
+            (Ok(()), Some(status)) if status.success() => return Ok(self.captured.first),
+            (Ok(()), Some(status)) => Cause::Command(CommandError::Exited(status)),
+            (Ok(()), None) => Cause::Command(CommandError::UnknownStatus),
+            (Err(cause), _) => cause,
+        };
+        if status.is_none() {
+            killed.add(self.running);
+        }
+
+        let cause = explain_failure(cause, &self.captured, self.command, self.user, self.input);
+        Err(Failure::of_command(cause, exit_code))
+    }
+
+    async fn wait(&mut self) -> Result<(), Cause> {
+        let exit = async {
+            match self.lifetime {
+                Lifetime::Until(deadline) => {
+                    let exit = read_until_exit(&self.running, &mut self.captured, OUTPUT_KIB);
+                    deadline.step(Step::Exit, exit).await.flatten()
+                }
+                Lifetime::Unlimited => {
+                    read_until_exit(&self.running, &mut self.captured, usize::MAX).await
+                }
+            }
+        };
+
+        // A role hook that runs `systemctl stop` could deadlock with systemd while the agent stops.
+        let is_role_hook = matches!(self.input, CommandInput::Role(..));
+        tokio::select! {
+            result = exit => result,
+            never = stop_jobs::keep_unblocking(self.running.group), if is_role_hook => match never {},
         }
     }
 
-    let status = running.try_reap();
-    let cause = match (exited, status) {
-        (Ok(()), Some(status)) if status.success() => return Ok(captured.first),
-        (Ok(()), Some(status)) => Cause::Command(CommandError::Exited(status)),
-        (Ok(()), None) => Cause::Command(CommandError::UnknownStatus),
-        (Err(cause), _) => cause,
-    };
-    if !running.reaped {
-        *lingering = Some(running);
-    }
+    fn read_remaining_output(&mut self) {
+        let Some(output) = self.running.output.take() else {
+            return;
+        };
 
-    let cause = explain_failure(cause, &captured, command, user, input);
-    let exit_code = status.and_then(|status| status.code());
-    Err(Failure::of_command(cause, exit_code))
+        let is_closed = self.captured.drain_pipe(&output);
+        if scripts_are_unrestricted() && !is_closed {
+            // Background processes still hold the pipe. The spare reader takes over when it is
+            // dropped.
+            let spare_reader = self.spare_reader.take();
+            let spare_reader = spare_reader.unwrap_or_else(|| SpareReader::start(&output));
+            if let Some(log) = self.captured.log.take() {
+                log.follow(output, spare_reader);
+            }
+        }
+    }
 }
 
 /// Adds the end of a command's output to a cause, and a hint if its restrictions may be the cause.
@@ -266,11 +327,11 @@ fn unprivileged(user: Option<&str>) -> Option<&str> {
     }
 }
 
-fn start(
+fn launch(
     command: &[String],
     user: Option<&str>,
     input: CommandInput<'_>,
-) -> Result<(Running, Receiver), String> {
+) -> Result<Running, String> {
     // The error of setpriv would quote the arguments, which may hold a password.
     if let Some(note) = unsplit_command(command) {
         return Err(note);
@@ -278,7 +339,7 @@ fn start(
 
     let launch = Launch {
         user,
-        is_check: matches!(input, CommandInput::Nothing | CommandInput::Server(_)),
+        is_check: input.is_check(),
         is_unrestricted: scripts_are_unrestricted(),
     };
     let prefix = launch.prefix()?;
@@ -295,7 +356,7 @@ fn start(
         .stdin(Stdio::null())
         .process_group(0);
 
-    let (running, output) = spawn(prepared, input)
+    let running = spawn(prepared, input)
         .map_err(|error| format!("cannot start the command: {}", io_text(&error)))?;
 
     let score = if launch.is_unrestricted {
@@ -304,13 +365,14 @@ fn start(
         OOM_SCORE
     };
     // The command may already have exited.
-    let _ = fs::write(format!("/proc/{}/oom_score_adj", running.child.id()), score);
+    let process = running.group.as_raw_nonzero();
+    let _ = fs::write(format!("/proc/{process}/oom_score_adj"), score);
 
-    Ok((running, output))
+    Ok(running)
 }
 
-/// Starts a prepared command, and returns it with the pipe that carries its stdout and stderr.
-fn spawn(mut command: Command, input: CommandInput<'_>) -> io::Result<(Running, Receiver)> {
+/// Starts a prepared command, with one pipe for its stdout and stderr.
+fn spawn(mut command: Command, input: CommandInput<'_>) -> io::Result<Running> {
     input.pass_to(&mut command)?;
 
     let (reader, writer) = io::pipe()?;
@@ -322,98 +384,25 @@ fn spawn(mut command: Command, input: CommandInput<'_>) -> io::Result<(Running, 
     // Closes our write ends of the pipe.
     drop(command);
 
-    Ok((Running::new(child)?, output))
-}
-
-enum ProcessEvent {
-    /// The number of bytes of output, which is 0 once the pipe is closed.
-    Wrote(usize),
-    Exited,
+    Running::new(child, output)
 }
 
 /// Reads the output until the command exits, even if other processes still hold the pipe open.
 async fn read_until_exit(
     running: &Running,
-    output: &mut Receiver,
     captured: &mut CapturedOutput,
+    limit_kib: usize,
 ) -> Result<(), Cause> {
-    let mut is_open = true;
-    let mut buffer = [0; 4096];
-    loop {
-        let event = tokio::select! {
-            exited = running.pidfd.readable() => exited.map(|_| ProcessEvent::Exited),
-            read = output.read(&mut buffer), if is_open => read.map(ProcessEvent::Wrote),
-        };
-        let length = match event {
-            Ok(ProcessEvent::Wrote(length)) => length,
-            Ok(ProcessEvent::Exited) => return Ok(()),
-            Err(error) => return Err(error.into()),
-        };
-
-        is_open = length > 0;
-        captured.add(&buffer[..length]);
-        if captured.total > OUTPUT_KIB * 1024 {
-            return Err(Cause::Command(CommandError::TooMuchOutput {
-                limit_kib: OUTPUT_KIB,
-            }));
+    let read_output = async {
+        if let Some(output) = &running.output {
+            captured.read_to_end(output, limit_kib).await?;
         }
-    }
-}
+        std::future::pending().await
+    };
 
-impl Running {
-    /// Starts watching the leader of a process group. The group is killed if that fails.
-    fn new(mut child: Child) -> io::Result<Self> {
-        let group = Pid::from_child(&child);
-        let pidfd = pidfd_open(group, PidfdFlags::empty())
-            .map_err(io::Error::from)
-            .and_then(Watched::new);
-
-        match pidfd {
-            Ok(pidfd) => Ok(Running {
-                child,
-                group,
-                pidfd,
-                reaped: false,
-            }),
-            Err(error) => {
-                let _ = kill_process_group(group, Signal::KILL);
-                let _ = child.try_wait();
-                Err(error)
-            }
-        }
-    }
-
-    /// Kills the process group, unless its leader has been reaped and the ID may have been reused.
-    fn kill(&self) {
-        if !self.reaped {
-            let _ = kill_process_group(self.group, Signal::KILL);
-        }
-    }
-
-    /// Reaps the command and returns its status if it has exited.
-    fn try_reap(&mut self) -> Option<ExitStatus> {
-        let status = self.child.try_wait().ok().flatten();
-        self.reaped |= status.is_some();
-        status
-    }
-}
-
-/// Kills the command if it is still running, and reaps it once it has exited.
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.kill();
-        if self.try_reap().is_some() {
-            return;
-        }
-
-        let pidfd = self.pidfd.file().try_clone().and_then(Watched::new);
-        if let (Ok(pidfd), Ok(runtime)) = (pidfd, Handle::try_current()) {
-            let group = self.group;
-            runtime.spawn(async move {
-                let _ = pidfd.readable().await;
-                let _ = rustix::process::waitpid(Some(group), rustix::process::WaitOptions::NOHANG);
-            });
-        }
+    tokio::select! {
+        exited = running.pidfd.readable() => exited.map(drop).map_err(Cause::from),
+        failed = read_output => failed,
     }
 }
 
@@ -429,7 +418,7 @@ struct CapturedOutput {
 
 impl CapturedOutput {
     fn add(&mut self, bytes: &[u8]) {
-        self.total += bytes.len();
+        self.total = self.total.saturating_add(bytes.len());
         let room = MAX_EXCERPT_LEN - self.first.len();
         self.first.extend(bytes.iter().take(room));
 
@@ -443,11 +432,28 @@ impl CapturedOutput {
         self.last.drain(..excess);
     }
 
+    async fn read_to_end(&mut self, output: &Receiver, limit_kib: usize) -> Result<(), Cause> {
+        let mut buffer = [0; 4096];
+        while self.total <= limit_kib.saturating_mul(1024) {
+            // A command that never stops printing must not keep the other tasks from running.
+            tokio::task::coop::consume_budget().await;
+            output.readable().await?;
+
+            match output.try_read(&mut buffer) {
+                Ok(0) => return Ok(()),
+                Ok(length) => self.add(&buffer[..length]),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(Cause::Command(CommandError::TooMuchOutput { limit_kib }))
+    }
+
     /// Drains the data that is already in the pipe, without waiting for processes that are still
     /// running. Returns whether all of them have closed it.
     fn drain_pipe(&mut self, output: &Receiver) -> bool {
         let mut buffer = [0; 4096];
-        while self.total <= OUTPUT_KIB * 1024 {
+        for _ in 0..OUTPUT_KIB * 1024 / buffer.len() {
             // `try_read` would find nothing unless the runtime has already seen that the pipe is
             // readable.
             match nix::unistd::read(output, &mut buffer) {

@@ -101,8 +101,10 @@ impl Launch<'_> {
             ));
         };
 
-        // Kill the command when the agent exits.
-        let mut words = vec![(*setpriv).to_owned(), "--pdeathsig=KILL".into()];
+        // A check is killed when the agent exits. A hook may be meant to outlive it, and otherwise
+        // needs time to clean up.
+        let death_signal = if self.is_check { "KILL" } else { "clear" };
+        let mut words = vec![(*setpriv).to_owned(), format!("--pdeathsig={death_signal}")];
 
         let identity = identity(self.user)?;
         if let Some(Account { uid, .. }) = identity {

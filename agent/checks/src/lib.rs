@@ -31,12 +31,16 @@ mod dns;
 mod exec;
 mod failure;
 mod feedback;
+mod helper_shell;
 mod hook_log;
 mod http;
+mod killer;
+mod lasting;
 mod launch;
 mod own_address;
 mod request_first;
 mod runner;
+mod running;
 mod sandbox;
 mod smtp;
 mod sockets;
@@ -51,6 +55,7 @@ mod zone;
 pub use checker::{Checker, Target, check_once};
 pub use exec::{Hook, run_role_hook};
 pub use failure::Failure;
+pub use lasting::LastingHook;
 pub use launch::{
     Account, Launch, command_environment, command_path, look_up_user, unsplit_command,
 };

@@ -8,16 +8,13 @@ use std::fs::File;
 use std::io::{self, PipeWriter};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
 
-use onemac_linux::sys::set_cloexec_on_all_files;
 use tokio::net::unix::pipe::Receiver;
 
-use crate::launch::command_path;
+use crate::helper_shell;
 
 /// Waits for the end of its standard input, and then discards the data of the pipe that it got as
-/// descriptor 1. It detaches itself, because a restarted agent would not know that it has a child
-/// to reap.
+/// descriptor 1.
 const SCRIPT: &str = "exec 3<&0 4<&1 >/dev/null; { read -r line <&3; exec cat <&4; } &";
 
 /// A process that takes over a pipe when this value is dropped or the agent ends. It exits after
@@ -42,26 +39,8 @@ impl SpareReader {
 fn spawn(output: &Receiver) -> io::Result<PipeWriter> {
     // A duplicate of the descriptor would share its non-blocking mode.
     let pipe = File::open(format!("/proc/self/fd/{}", output.as_raw_fd()))?;
-    let (released, hold) = io::pipe()?;
 
-    let mut shell = Command::new("/bin/sh");
-    shell
-        .args(["-c", SCRIPT])
-        .env_clear()
-        .env("PATH", command_path(None))
-        .current_dir("/")
-        .process_group(0);
-
-    set_cloexec_on_all_files();
-    let status = shell
-        .stdin(released)
-        .stdout(pipe)
-        .stderr(Stdio::null())
-        .status()?;
-
-    if status.success() {
-        Ok(hold)
-    } else {
-        Err(io::Error::other(format!("/bin/sh failed ({status})")))
-    }
+    let mut shell = helper_shell::prepare(SCRIPT);
+    shell.process_group(0);
+    helper_shell::start(shell, pipe.into())
 }

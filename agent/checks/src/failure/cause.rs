@@ -134,7 +134,7 @@ pub(crate) enum DnsError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CommandError {
-    /// The previous run has been killed, but has not exited.
+    /// Earlier runs have been killed, but have not exited.
     Lingering,
     Exited(ExitStatus),
     UnknownStatus,

@@ -7,6 +7,7 @@ mod dns;
 mod exec;
 mod hostile;
 mod http;
+mod killing;
 mod runner;
 mod smtp;
 mod support;

@@ -1,0 +1,41 @@
+//! Starts the small shell scripts that look after a command when the agent no longer can.
+//!
+//! Such a script must move to the background at once, because a restarted agent would not know that
+//! it has a child to reap.
+
+use std::io::{self, PipeWriter};
+use std::os::fd::OwnedFd;
+use std::process::{Command, Stdio};
+
+use onemac_linux::sys::set_cloexec_on_all_files;
+
+use crate::launch::command_path;
+
+pub(crate) fn prepare(script: &str) -> Command {
+    let mut shell = Command::new("/bin/sh");
+    shell
+        .args(["-c", script])
+        .env_clear()
+        .env("PATH", command_path(None))
+        .current_dir("/");
+    shell
+}
+
+/// Starts the shell with the read end of a command's output as descriptor 1. Returns the pipe to
+/// its standard input.
+pub(crate) fn start(mut shell: Command, output: OwnedFd) -> io::Result<PipeWriter> {
+    let (reader, writer) = io::pipe()?;
+
+    set_cloexec_on_all_files();
+    let status = shell
+        .stdin(reader)
+        .stdout(output)
+        .stderr(Stdio::null())
+        .status()?;
+
+    if status.success() {
+        Ok(writer)
+    } else {
+        Err(io::Error::other(format!("/bin/sh failed ({status})")))
+    }
+}

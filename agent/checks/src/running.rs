@@ -1,0 +1,148 @@
+//! The processes of a command that has been started.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::process::{Child, ExitStatus};
+use std::thread;
+
+use onemac_linux::sys::Watched;
+use rustix::process::{
+    Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, waitpid,
+};
+use tokio::net::unix::pipe::Receiver;
+
+use crate::killer::Killer;
+
+/// The agent's memory is locked, so the stack is kept small.
+const REAPER_STACK: usize = 64 << 10;
+
+/// A command and its process group. Dropping it kills the command if that is still running.
+#[derive(Debug)]
+pub(crate) struct Running {
+    child: Child,
+    pub(crate) group: Pid,
+    /// Becomes readable when the process exits.
+    pub(crate) pidfd: Watched<OwnedFd>,
+    /// The command's stdout and stderr, until they are handed over.
+    pub(crate) output: Option<Receiver>,
+    killer: Option<Killer>,
+    /// Whether the group has been signalled, or is to be left alone.
+    is_settled: bool,
+}
+
+impl Running {
+    /// Starts watching the leader of a process group. The group is killed if that fails.
+    pub(crate) fn new(child: Child, output: Receiver) -> io::Result<Self> {
+        let group = Pid::from_child(&child);
+        let pidfd = pidfd_open(group, PidfdFlags::empty())
+            .map_err(io::Error::from)
+            .and_then(Watched::new)
+            .inspect_err(|_| {
+                let _ = kill_process_group(group, Signal::KILL);
+                reap_later(group);
+            })?;
+
+        Ok(Running {
+            child,
+            group,
+            pidfd,
+            output: Some(output),
+            killer: None,
+            is_settled: false,
+        })
+    }
+
+    /// Makes sure that the command is killed if the agent ends. Unlike with a parent-death signal,
+    /// it gets its time to clean up.
+    pub(crate) fn end_with_agent(&mut self) {
+        self.killer = self.start_killer();
+    }
+
+    fn start_killer(&self) -> Option<Killer> {
+        let killer = Killer::start(self.group, self.output.as_ref()?);
+        killer
+            .inspect_err(|error| tracing::debug!("cannot prepare to end a command: {error}"))
+            .ok()
+    }
+
+    /// Sends SIGTERM to the group, and SIGKILL two seconds later. Does not wait for either.
+    pub(crate) fn terminate(&mut self) {
+        if std::mem::replace(&mut self.is_settled, true) {
+            return;
+        }
+
+        let killer = self.killer.take().or_else(|| self.start_killer());
+        if killer.is_some_and(|killer| killer.kill_group().is_ok()) {
+            // The killer may have been stopped together with the group.
+            let _ = kill_process_group(self.group, Signal::CONT);
+        } else {
+            // No process can be started, for example after a fork bomb.
+            let _ = kill_process_group(self.group, Signal::KILL);
+        }
+    }
+
+    /// Kills what a command that has exited has left in its group. The ID cannot have been reused,
+    /// because the leader has not been reaped.
+    pub(crate) fn kill_leftovers(&mut self) {
+        if !self.is_settled {
+            let _ = kill_process_group(self.group, Signal::KILL);
+        }
+        self.release();
+    }
+
+    /// Leaves the group alone from now on.
+    pub(crate) fn release(&mut self) {
+        self.is_settled = true;
+        if let Some(killer) = self.killer.take() {
+            killer.dismiss();
+        }
+    }
+
+    /// Reaps the command and returns its status if it has exited.
+    pub(crate) fn try_reap(&mut self) -> Option<ExitStatus> {
+        let status = self.child.try_wait().ok().flatten()?;
+        self.release();
+        Some(status)
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.terminate();
+        if self.try_reap().is_none() {
+            reap_later(self.group);
+        }
+    }
+}
+
+/// Uses a thread, because the caller's runtime may end first.
+fn reap_later(process: Pid) {
+    let reaper = thread::Builder::new()
+        .name("reaper".into())
+        .stack_size(REAPER_STACK);
+    let spawned = reaper.spawn(move || {
+        let _ = rustix::io::retry_on_intr(|| waitpid(Some(process), WaitOptions::empty()));
+    });
+    if let Err(error) = spawned {
+        tracing::debug!("cannot wait for a killed command: {error}");
+    }
+}
+
+/// The earlier runs of a command that were killed but may not have exited yet.
+#[derive(Debug, Default)]
+pub(crate) struct KilledRuns(Vec<Running>);
+
+impl KilledRuns {
+    /// One run that takes its time to exit must not fail the next ones. More would pile up.
+    const MAX: usize = 2;
+
+    pub(crate) fn add(&mut self, run: Running) {
+        self.0.push(run);
+    }
+
+    /// Reaps those that have exited, and returns whether another run may start.
+    pub(crate) fn has_room(&mut self) -> bool {
+        self.0.retain_mut(|run| run.try_reap().is_none());
+        self.0.len() < Self::MAX
+    }
+}
