@@ -3,7 +3,6 @@
 import contextlib
 import os
 import pathlib
-import re
 import signal
 import subprocess
 import sys
@@ -11,7 +10,7 @@ from collections.abc import Iterator
 
 from booted import BootedMachine, create_cgroup
 from containers import BOTH, SLOW_CLIENT
-from lab import ADDRESSES, CLIENTS, TIMEOUT_S, VIP, Lab, expect, wait_for
+from lab import ADDRESSES, CLIENTS, TIMEOUT_S, VIP, Lab, expect, pasting, token_in, wait_for
 
 CONFIG = "/etc/onemac/cluster.yaml"
 ROUTER6 = "2001:db8::1"
@@ -87,9 +86,9 @@ class Pair:
         self.write("/etc/systemd/system/web.service", WEB_UNIT)
         self.run("systemctl enable --now web")
 
-    def create_cluster(self, init: str, join: str = "onemac join TOKEN") -> None:
-        (token,) = re.findall(r"onemac join (\S+)", self.hosts["web1"].run(init))
-        self.hosts["web2"].run(join.replace("TOKEN", token))
+    def create_cluster(self, init: str, join: str = "onemac join") -> None:
+        token = token_in(self.hosts["web1"].run(init))
+        self.hosts["web2"].run(pasting(token, join))
         # A busy test machine cannot keep the default lease.
         self.run(f"sed -i '1i timing: {{ lease: 3s }}' {CONFIG}")
 

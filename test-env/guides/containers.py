@@ -10,7 +10,7 @@ import sys
 import tempfile
 
 import guides
-from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, expect, wait_for
+from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, expect, pasting, token_in, wait_for
 
 BOTH = {"web1", "web2"}
 # These machines have no systemd, and must not change the real machine's cgroups.
@@ -98,8 +98,8 @@ def read_only_mounts(lab: Lab, host: Machine) -> None:
 
 def run_guide(lab: Lab, release: pathlib.Path) -> None:
     web1, web2 = (boot(lab, name, release) for name in sorted(BOTH))
-    (token,) = re.findall(r"onemac join (\S+)", web1.run(typed(INIT)))
-    web2.run(typed(JOIN.replace("TOKEN", token)))
+    token = token_in(web1.run(typed(INIT)))
+    web2.run(pasting(token, typed(JOIN)))
     for host in web1, web2:
         host.run(typed(START))
     lab.wait_until_served_by(BOTH)

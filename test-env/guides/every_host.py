@@ -2,12 +2,11 @@
 
 import json
 import random
-import re
 
 import booted
 from booted import BootedMachine
 from guides import REAL_SERVERS, fenced, named_file, sections
-from lab import ADDRESSES, CLIENTS, VIP, Lab, expect, wait_for
+from lab import ADDRESSES, CLIENTS, VIP, Lab, expect, pasting, token_in, wait_for
 
 CONFIG = "/etc/onemac/cluster.yaml"
 SITE = "www.example.org"
@@ -21,7 +20,7 @@ def start_pair(lab: Lab) -> list[BootedMachine]:
         host.write("onemac.deb", booted.package(lab))
         host.run("dpkg --install onemac.deb")
     output = web1.run(f"onemac init --cluster web --vip {VIP} --peer web2={ADDRESSES['web2']} --service web")
-    web2.run(*re.findall(r"^ +(onemac join \S+)$", output, re.MULTILINE))
+    web2.run(pasting(token_in(output)))
     for host in hosts:
         host.run(f"sed -i '1i timing: {{ lease: 3s }}' {CONFIG}; systemctl enable --now onemac")
     lab.wait_until_served_by(BOTH)

@@ -21,6 +21,8 @@ from lab import (
     Lab,
     Machine,
     expect,
+    pasting,
+    token_in,
     use_binary,
     wait_for,
 )
@@ -105,8 +107,7 @@ def build_fabric(lab: Lab, root: pathlib.Path, suppression: str) -> None:
 
 def start_cluster(lab: Lab, link: str) -> None:
     output = lab.machines["web1"].run(f"onemac init --vip {VIP} --peer web2={ADDRESSES['web2']} --link {link}")
-    (token,) = re.findall(r"onemac join (\S+)", output)
-    lab.machines["web2"].run(f"onemac join {token}")
+    lab.machines["web2"].run(pasting(token_in(output)))
 
     for name in sorted(HOSTS):
         lab.machines[name].run(f"sed -i '1i timing: {{ lease: {LEASE_S}s }}' /etc/onemac/cluster.yaml")

@@ -33,6 +33,17 @@ TIMEOUT_S = 90
 UNSHARE = ["unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--kill-child"]
 
 
+def token_in(output: str) -> str:
+    """Finds the token in the output of `onemac init`."""
+    (token,) = (word for word in output.split() if word.startswith(("onemac2_", "onemac3_")))
+    return token
+
+
+def pasting(token: str, join: str = "onemac join") -> str:
+    """Returns a command that passes the token to `join` through a pipe, where a user has a terminal."""
+    return f"echo {token} | ({join.replace(' -it ', ' -i ')})"
+
+
 def wait_for(what: str, condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():

@@ -24,7 +24,7 @@ import time
 
 import guides
 from clients import INTERVAL_S
-from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, use_binary
+from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, pasting, token_in, use_binary
 
 README = guides.ROOT / "README.md"
 CLIENTS_SCRIPT = guides.ROOT / "test-env/guides/clients.py"
@@ -45,9 +45,9 @@ def execute(lab: Lab, machine: Machine, line: str) -> None:
         case ["systemctl", "stop", service]:
             machine.stop(service)
         case ["onemac", "init", *_]:
-            (lab.token,) = re.findall(r"^ +onemac join (\S+)$", machine.run(line), re.MULTILINE)
-        case ["onemac", "join", "TOKEN"]:
-            machine.run(line.replace("TOKEN", lab.token))
+            lab.token = token_in(machine.run(line))
+        case ["onemac", "join"]:
+            machine.run(pasting(lab.token, line))
         case _:
             machine.run(line)
 

@@ -6,14 +6,13 @@ import contextlib
 import functools
 import json
 import pathlib
-import re
 import tempfile
 from collections.abc import Callable
 
 import every_host
 import playbook
 from guides import REAL_SERVERS, fenced, named_file, sections
-from lab import ADDRESSES, CLIENTS, VIP, Lab, use_binary, wait_for
+from lab import ADDRESSES, CLIENTS, VIP, Lab, pasting, token_in, use_binary, wait_for
 
 ANSWER = "203.0.113.7"
 UPSTREAM = f"dnsmasq --conf-file=/dev/null --no-resolv --host-record=example.org,{ANSWER}"
@@ -37,8 +36,8 @@ def run_recipe(lab: Lab, name: str, section: str) -> None:
     for upstream in REAL_SERVERS:
         lab.boot_web_server(upstream).run(UPSTREAM)
     web1, web2 = lab.boot("web1"), lab.boot("web2")
-    (token,) = re.findall(r"onemac join (\S+)", web1.run(f"onemac init --vip {VIP} --peer web2={ADDRESSES['web2']}"))
-    web2.run(f"onemac join {token}")
+    token = token_in(web1.run(f"onemac init --vip {VIP} --peer web2={ADDRESSES['web2']}"))
+    web2.run(pasting(token))
     for host in web1, web2:
         (host.etc / "server").write_text(config)
         host.run(f"cp /etc/onemac/server {path}")

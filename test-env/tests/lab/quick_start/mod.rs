@@ -60,12 +60,18 @@ fn create_cluster(
     }
     let output = set_up(first, prelude(first), &command)?;
 
-    let mut words = output.split_whitespace().skip_while(|word| *word != "join");
-    let token = words.nth(1).context("no token")?;
-    let join = format!("join {token}");
+    let join = format!("join {}", token_in(&output)?);
     peers
         .map(|peer| set_up(peer, prelude(peer), &join))
         .collect()
+}
+
+/// Finds the token in the output of `onemac init`. It must not be part of a command, which sudo
+/// would log.
+fn token_in(output: &str) -> Result<&str> {
+    let mut lines = output.lines().map(str::trim);
+    let token = lines.find(|line| line.starts_with("onemac2_") || line.starts_with("onemac3_"));
+    token.with_context(|| format!("no line has only the token:\n{output}"))
 }
 
 fn set_up(host: &Host, prelude: &str, command: &str) -> Result<String> {

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, TcpListener};
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, PrivateDirs, addr};
 
 const FILE: &str = "/etc/sysctl.d/60-onemac-nonlocal-bind.conf";
@@ -76,10 +76,7 @@ fn init_and_join_let_servers_bind_the_vips_before_they_exist() -> Result<()> {
 
     let options = format!("--vip {} --peer h2={}", addr::VIP6, second.host.v4());
     let created = first.init(BOOTED, &options)?;
-    let mut words = created
-        .split_whitespace()
-        .skip_while(|word| *word != "join");
-    let join = format!("join {}", words.nth(1).context("no token")?);
+    let join = format!("join {}", super::token_in(&created)?);
     let joined = second.run(BOOTED, &join)?;
 
     for (machine, output) in [(&first, &created), (&second, &joined)] {

@@ -174,10 +174,12 @@ fn print_join_instructions(settings: &Settings, token: &str) {
     let instance = names().suffix.replacen('-', " --instance ", 1);
     let gossip_port = settings.gossip_port;
 
+    // On a command line, the token would end up in the shell's history and in the log of sudo.
     println!(
-        "\nThen run these commands on {}. The token contains the cluster's secret, so keep it \
-         private.\n\n    onemac join{instance} {token}\n    {}\n\nIf the hosts have a firewall, \
-         allow UDP port {gossip_port} between them.",
+        "\nThen run these commands on {}:\n\n    onemac join{instance}\n    {}\n\nPaste this token \
+         when the first one asks for it. It contains the cluster's secret, so keep it \
+         private.\n\n    {token}\n\nIf the hosts have a firewall, allow UDP port {gossip_port} \
+         between them.",
         others.join(", "),
         start_command()
     );
@@ -199,6 +201,12 @@ fn read_token() -> Result<String> {
     let mut token = String::new();
     let mut input = io::BufReader::new(io::stdin().take(MAX_TOKEN_BYTES));
     io::BufRead::read_line(&mut input, &mut token).map_err(cannot!("read the token"))?;
+    if token.trim().is_empty() {
+        return Err(usage!(
+            "no token was given; paste it when asked, or pass it on standard input (a container \
+             needs `-it` for that)"
+        ));
+    }
     Ok(token)
 }
 

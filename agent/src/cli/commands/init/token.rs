@@ -1,4 +1,4 @@
-//! The join token: a new cluster's settings and secret as one word that can be pasted into a shell.
+//! The join token: a new cluster's settings and secret as one word that can be pasted into a terminal.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -43,7 +43,7 @@ pub fn decode(token: &str) -> Result<(Settings, Secret)> {
         return Err(unsupported());
     } else {
         return Err(usage!(
-            "a join token starts with `{PREFIX}` or `{LEASE_PREFIX}`; copy the command that `onemac init` printed, \
+            "a join token starts with `{PREFIX}` or `{LEASE_PREFIX}`; copy the one that `onemac init` printed, \
              and use the same release on both hosts"
         ));
     };
