@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use onemac_config::{Role, RoleHook};
+use onemac_config::{Role, RoleHook, program_name};
+use onemac_import::scripts::without_env;
 use onemac_linux::sys::set_cloexec_on_all_files;
 use rustix::process::geteuid;
 use tokio::net::unix::pipe::Receiver;
@@ -19,6 +20,8 @@ use crate::deadline::Deadline;
 use crate::failure::{Cause, CommandError, Failure, MAX_EXCERPT_LEN, Note, Step, excerpt, io_text};
 use crate::hook_log::HookLog;
 use crate::launch::{Launch, USER, command_environment, command_path, unsplit_command};
+use crate::local_output::{self, Output, Source};
+use crate::permissions::{Exposure, runs_as_root};
 use crate::running::{KilledRuns, Running};
 use crate::sandbox::{Sandbox, scripts_are_unrestricted};
 use crate::spare_reader::SpareReader;
@@ -124,6 +127,18 @@ impl CommandInput<'_> {
         }
     }
 
+    /// Returns `None` for a check, because only the runner knows its job.
+    fn hook_source(self, command: &[String]) -> Option<Source> {
+        match self {
+            Self::Nothing | Self::Server(_) => None,
+            Self::Input(_) => Some(Source::EventHook),
+            Self::Role(service, _) => Some(Source::RoleHook {
+                service: service.into(),
+                program: program_name(without_env(command).first()?).into(),
+            }),
+        }
+    }
+
     fn pass_to(self, command: &mut Command) -> io::Result<()> {
         match self {
             Self::Nothing => {}
@@ -191,6 +206,13 @@ impl<'a> Execution<'a> {
         input: CommandInput<'a>,
         lifetime: Lifetime,
     ) -> Result<Self, Failure> {
+        if runs_as_root(user)
+            && let Some(exposure) = Exposure::of(command, &command_path(None))
+        {
+            let file = exposure.file().to_owned();
+            return Err(Cause::Command(CommandError::Refused { file }).into());
+        }
+
         let mut running = launch(command, user, input).map_err(Cause::Setup)?;
 
         // Checks run too often to prepare for the agent's end every time.
@@ -246,8 +268,15 @@ impl<'a> Execution<'a> {
             killed.add(self.running);
         }
 
-        let cause = explain_failure(cause, &self.captured, self.command, self.user, self.input);
-        Err(Failure::of_command(cause, exit_code))
+        let output = excerpt(&self.captured.last);
+        let cause = explain_failure(cause, &output, self.command, self.user, self.input);
+        let output = (!output.is_empty()).then(|| Output::new(output));
+        let failure = Failure::of_command(cause, exit_code, output);
+
+        if let Some(source) = self.input.hook_source(self.command) {
+            local_output::keep(source, &failure);
+        }
+        Err(failure)
     }
 
     async fn wait(&mut self) -> Result<(), Cause> {
@@ -289,17 +318,16 @@ impl<'a> Execution<'a> {
     }
 }
 
-/// Adds the end of a command's output to a cause, and a hint if its restrictions may be the cause.
+/// Adds a reference to a command's output to a cause, and a hint if its restrictions may be the cause.
 fn explain_failure(
     mut cause: Cause,
-    captured: &CapturedOutput,
+    output: &str,
     command: &[String],
     user: Option<&str>,
     input: CommandInput<'_>,
 ) -> Cause {
-    let output = excerpt(&captured.last);
     if !output.is_empty() {
-        cause = cause.with_note(Note::Output(output.clone()));
+        cause = cause.with_note(Note::HasOutput);
     }
 
     let user = match input {
@@ -307,7 +335,7 @@ fn explain_failure(
         CommandInput::Input(_) => None,
         _ => unprivileged(user),
     };
-    match Sandbox::detect(user).hint(command, &output) {
+    match Sandbox::detect(user).hint(command, output) {
         Some(hint) => cause.with_note(Note::Restriction(hint)),
         None => cause,
     }

@@ -8,8 +8,10 @@ use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 
 use onemac_linux::sys::set_cloexec_on_all_files;
+use rustix::process::Pid;
 
 use crate::launch::command_path;
+use crate::running::{adopts_orphans, reap_later};
 
 pub(crate) fn prepare(script: &str) -> Command {
     let mut shell = Command::new("/bin/sh");
@@ -27,11 +29,17 @@ pub(crate) fn start(mut shell: Command, output: OwnedFd) -> io::Result<PipeWrite
     let (reader, writer) = io::pipe()?;
 
     set_cloexec_on_all_files();
-    let status = shell
+    let mut child = shell
         .stdin(reader)
         .stdout(output)
         .stderr(Stdio::null())
-        .status()?;
+        .spawn()?;
+    let status = child.wait()?;
+
+    // This finds nothing if the shell has joined a command's group, which is reaped with the command.
+    if adopts_orphans() {
+        reap_later(Pid::from_child(&child));
+    }
 
     if status.success() {
         Ok(writer)

@@ -37,7 +37,9 @@ mod http;
 mod killer;
 mod lasting;
 mod launch;
+mod local_output;
 mod own_address;
+mod permissions;
 mod request_first;
 mod runner;
 mod running;
@@ -59,8 +61,11 @@ pub use lasting::LastingHook;
 pub use launch::{
     Account, Launch, command_environment, command_path, look_up_user, unsplit_command,
 };
+pub use local_output::{LocalOutputs, Source, set_host_name};
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
+pub use permissions::{Exposure, find_program, is_root};
 pub use runner::{Job, Outcome, Runner};
+pub use running::reap_inherited_children;
 pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};
 pub use sockets::{Overflow, OverflowMeter, ServicePorts};
 pub use zone::{ZoneVersion, checked_zone};

@@ -28,6 +28,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::checker::{Checker, Target};
+use crate::failure::Failure;
+use crate::local_output::{self, Source};
 use crate::sockets::ServicePorts;
 use crate::watch::{self, Watch};
 use crate::zone::ZoneVersion;
@@ -98,8 +100,12 @@ pub struct Outcome {
     pub index: usize,
     /// The job as it was when the attempt began. It may have been replaced since.
     pub job: Arc<Job>,
-    /// On failure, a short message that explains why the attempt failed.
+    /// On failure, a short message that explains why the attempt failed. It does not contain a
+    /// command's output.
     pub result: Result<(), String>,
+    /// Whether the command was not run, because another user can change it. The result is then that
+    /// of its last run, or a failure if this job has had none.
+    pub is_refused: bool,
     /// When the attempt finished.
     pub at: Time,
     /// See [`Checker::percentage`].
@@ -224,6 +230,7 @@ impl SharedResources {
 
         // The first attempt runs immediately, because the service is not served until then. The
         // second is delayed randomly to spread out the services' checks.
+        let mut history = History::default();
         let mut due = Instant::now();
         let mut wait = interval.mul_f64(random.f64());
         loop {
@@ -239,16 +246,19 @@ impl SharedResources {
             let (result, attempt) = watch.check(&mut checker).await;
             drop(held);
 
-            let outcome = Outcome {
+            history.report_output(&job, &result);
+            let is_refused = result.as_ref().is_err_and(Failure::is_refusal);
+            let outcome = history.complete(Outcome {
                 service: job.service.clone(),
                 index: job.index,
                 job: Arc::clone(&job),
                 result: result.map_err(|failure| failure.to_string()),
+                is_refused,
                 at: (self.clock)(),
                 percentage: checker.percentage(),
                 zone_version: checker.zone_version(),
                 attempt,
-            };
+            });
             match self.results.try_send(outcome) {
                 Ok(()) => {}
                 Err(TrySendError::Full(_)) => {
@@ -256,6 +266,60 @@ impl SharedResources {
                 }
                 Err(TrySendError::Closed(_)) => return,
             }
+        }
+    }
+}
+
+/// What a job remembers of its earlier attempts.
+#[derive(Default)]
+struct History {
+    last_run: Option<Outcome>,
+    has_passed: bool,
+    failures_in_a_row: u32,
+    has_logged_output: bool,
+}
+
+impl History {
+    /// Gives a refused attempt the result of the last run. One wrong deployment reaches all hosts,
+    /// and must not stop the cluster.
+    fn complete(&mut self, outcome: Outcome) -> Outcome {
+        if !outcome.is_refused {
+            self.last_run = Some(outcome.clone());
+            return outcome;
+        }
+
+        match &self.last_run {
+            Some(last_run) => Outcome {
+                is_refused: true,
+                at: outcome.at,
+                ..last_run.clone()
+            },
+            None => outcome,
+        }
+    }
+
+    /// Keeps the output of a failed command for the status, and logs it once the check counts as
+    /// failed.
+    fn report_output(&mut self, job: &Job, result: &Result<(), Failure>) {
+        let Err(failure) = result else {
+            self.has_passed = true;
+            self.failures_in_a_row = 0;
+            self.has_logged_output = false;
+            return;
+        };
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+
+        let source = Source::Job {
+            service: job.service.clone(),
+            index: job.index,
+        };
+        local_output::keep(source, failure);
+
+        let counts = !self.has_passed || self.failures_in_a_row >= u32::from(job.check.fall);
+        if counts && failure.output.is_some() && !self.has_logged_output {
+            self.has_logged_output = true;
+            let failure = failure.with_local_output();
+            tracing::info!("a command of service {} {failure}", job.service);
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The processes of a command that has been started.
 
-use std::io;
 use std::os::fd::OwnedFd;
 use std::process::{Child, ExitStatus};
-use std::thread;
+use std::{fs, io, thread};
 
 use onemac_linux::sys::Watched;
+use rustix::io::retry_on_intr;
 use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, waitpid,
+    Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, waitpgid, waitpid,
 };
 use tokio::net::unix::pipe::Receiver;
 
@@ -26,6 +26,7 @@ pub(crate) struct Running {
     /// The command's stdout and stderr, until they are handed over.
     pub(crate) output: Option<Receiver>,
     killer: Option<Killer>,
+    has_had_killer: bool,
     /// Whether the group has been signalled, or is to be left alone.
     is_settled: bool,
 }
@@ -48,6 +49,7 @@ impl Running {
             pidfd,
             output: Some(output),
             killer: None,
+            has_had_killer: false,
             is_settled: false,
         })
     }
@@ -58,7 +60,8 @@ impl Running {
         self.killer = self.start_killer();
     }
 
-    fn start_killer(&self) -> Option<Killer> {
+    fn start_killer(&mut self) -> Option<Killer> {
+        self.has_had_killer = true;
         let killer = Killer::start(self.group, self.output.as_ref()?);
         killer
             .inspect_err(|error| tracing::debug!("cannot prepare to end a command: {error}"))
@@ -109,22 +112,47 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.terminate();
-        if self.try_reap().is_none() {
+        if self.try_reap().is_none() || (self.has_had_killer && adopts_orphans()) {
             reap_later(self.group);
         }
     }
 }
 
+/// Whether this is the first process of a container, which becomes the parent of the helper shells.
+pub(crate) fn adopts_orphans() -> bool {
+    std::process::id() == 1
+}
+
+/// Reaps the commands that the previous agent left behind when it executed this one. Call this
+/// before any process is started.
+pub fn reap_inherited_children() {
+    let list = format!("/proc/self/task/{}/children", std::process::id());
+    let children = fs::read_to_string(list).unwrap_or_default();
+
+    let ids = children.split_whitespace().flat_map(str::parse);
+    for child in ids.filter_map(Pid::from_raw) {
+        in_reaper_thread(move || {
+            let _ = retry_on_intr(|| waitpid(Some(child), WaitOptions::empty()));
+        });
+    }
+}
+
+/// Reaps this process's children in a group, until none is left.
+pub(crate) fn reap_later(group: Pid) {
+    in_reaper_thread(
+        move || {
+            while retry_on_intr(|| waitpgid(group, WaitOptions::empty())).is_ok() {}
+        },
+    );
+}
+
 /// Uses a thread, because the caller's runtime may end first.
-fn reap_later(process: Pid) {
+fn in_reaper_thread(reap: impl FnOnce() + Send + 'static) {
     let reaper = thread::Builder::new()
         .name("reaper".into())
         .stack_size(REAPER_STACK);
-    let spawned = reaper.spawn(move || {
-        let _ = rustix::io::retry_on_intr(|| waitpid(Some(process), WaitOptions::empty()));
-    });
-    if let Err(error) = spawned {
-        tracing::debug!("cannot wait for a killed command: {error}");
+    if let Err(error) = reaper.spawn(reap) {
+        tracing::debug!("cannot wait for a command: {error}");
     }
 }
 

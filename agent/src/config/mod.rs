@@ -8,6 +8,7 @@ pub mod instance;
 pub mod keepalived;
 mod mistakes;
 mod nameservers;
+pub mod root_commands;
 pub mod secret;
 mod secret_mode;
 pub mod setup;

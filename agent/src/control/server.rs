@@ -33,7 +33,10 @@ use crate::util::error::{Failure, Result};
 /// A request to the event loop.
 #[derive(Debug)]
 pub enum ControlRequest {
+    /// Returns the status that may be shown to anyone.
     Status(oneshot::Sender<Status>),
+    /// Returns the status together with what failed commands have printed.
+    LocalStatus(oneshot::Sender<Status>),
     Slices(oneshot::Sender<Slices>),
     History(oneshot::Sender<History>),
     /// Returns the active configuration in its printed form.
@@ -104,7 +107,8 @@ pub fn open(run_dir: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequ
 
 fn router(requests: Queue, events: Events) -> Router {
     Router::new()
-        .route("/status", get(status))
+        .route("/status", get(local_status))
+        .route("/status/public", get(status))
         .route("/slices", get(slices))
         .route("/history", get(history))
         .route("/config", get(config))
@@ -168,6 +172,10 @@ pub(super) type Queue = mpsc::Sender<ControlRequest>;
 
 async fn status(State(queue): State<Queue>) -> Response {
     handle_query(queue, ControlRequest::Status).await
+}
+
+async fn local_status(State(queue): State<Queue>) -> Response {
+    handle_query(queue, ControlRequest::LocalStatus).await
 }
 
 async fn slices(State(queue): State<Queue>) -> Response {

@@ -122,6 +122,9 @@ pub async fn run(
     let _run_dir_lock = Lock::acquire_run_dir(run_dir)?;
     let _short_run = short_runs::Guard::begin(run_dir, clock::now());
 
+    onemac_checks::set_host_name(&host.name);
+    onemac_checks::reap_inherited_children();
+
     let events = Events::open(run_dir, &config.cluster, &host.name)?;
     let warnings = Warnings::new(events.clone());
     if let Err(error) = memory_lock {

@@ -70,6 +70,10 @@ pub fn record(selector: &mut Selector, outcome: Outcome) {
     // A job is named after its service and its server.
     if let Some((service, server)) = outcome.service.split_once(' ') {
         let key = (service.to_owned(), server.to_owned());
+        if outcome.is_refused && selector.keep_healthy(&key, outcome.at) {
+            return;
+        }
+
         selector.record_check(&key, outcome.result, outcome.percentage, outcome.at);
         selector.record_ending(&key, outcome.attempt.ending, outcome.at);
     }

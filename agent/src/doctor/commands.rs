@@ -1,11 +1,6 @@
 //! Examines the commands of checks and hooks, and the interfaces that services track, without
 //! running anything. A role hook would otherwise fail for the first time during a failover.
 
-use std::fs;
-use std::io::{ErrorKind, Read};
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-
 use nix::net::if_::if_nametoindex;
 use onemac_checks::{is_unaffected, look_up_user};
 use onemac_config::{Check, CheckKind, ClusterConfig, Service, program_name};
@@ -16,9 +11,6 @@ use onemac_import::scripts::{
 use super::unit::{Unit, search_path};
 use super::{Report, Site, script_security};
 use crate::config::instance::names;
-
-/// How much of a script is examined.
-const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 
 /// A role hook, or the `on_event` command.
 struct Hook<'a> {
@@ -36,6 +28,7 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
     for hook in hooks(site.config) {
         check_hook(report, site, hook, unit);
     }
+    script_security::check(report, site, unit);
 }
 
 fn check_tracked_interfaces(report: &mut Report, service: &Service) {
@@ -87,11 +80,6 @@ fn check_hook(report: &mut Report, site: &Site<'_>, hook: Hook<'_>, unit: Option
         format!("{program} exists, for {name}"),
         "hooks are not run by this command",
     );
-
-    let is_agent_root = unit.is_none_or(|unit| !unit.has_other_user);
-    if hook.user.map_or(is_agent_root, script_security::is_root) {
-        script_security::check(report, site, &name, &analysis);
-    }
 
     let subject = format!("{name}, {program},");
     report_address_search(report, &subject, &analysis, is_rehearsal);
@@ -156,10 +144,6 @@ fn check_health_check(report: &mut Report, site: &Site<'_>, name: &str, check: &
 
     let is_rehearsal = site.agent.is_none();
     let analysis = analyse(command, Some(find_program));
-    if user.as_deref().is_some_and(script_security::is_root) {
-        script_security::check(report, site, name, &analysis);
-    }
-
     if let Some((why, advice)) = start_problem(&analysis, user.as_deref()) {
         report.bad(
             format!("{name} cannot run"),
@@ -259,54 +243,7 @@ fn is_unsplit(file: &str) -> bool {
 
 /// Looks up a file by its path, or a program by its name on the `PATH` that commands get.
 pub fn find_program(name: &str) -> Option<File> {
-    inspect(&locate(name)?)
-}
-
-/// Returns the path of the file that [`find_program`] inspects.
-pub fn locate(name: &str) -> Option<PathBuf> {
-    if name.contains('/') {
-        return Some(Path::new("/").join(name));
-    }
-    search_path()
-        .split(':')
-        .map(|directory| Path::new(directory).join(name))
-        .find(|path| path.exists())
-}
-
-fn inspect(path: &Path) -> Option<File> {
-    let metadata = match fs::metadata(path) {
-        Ok(metadata) => metadata,
-        // An unprivileged user may be unable to look.
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            return Some(File {
-                is_executable: true,
-                text: None,
-            });
-        }
-        Err(_) => return None,
-    };
-
-    let text = if metadata.is_file() {
-        read_script(path)
-    } else {
-        None
-    };
-    Some(File {
-        is_executable: metadata.is_file() && metadata.permissions().mode() & 0o111 != 0,
-        text,
-    })
-}
-
-/// Returns the beginning of a file, unless it is unreadable or binary.
-fn read_script(path: &Path) -> Option<String> {
-    let file = fs::File::open(path).ok()?;
-    let mut bytes = Vec::new();
-    file.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes).ok()?;
-
-    if bytes.contains(&0) {
-        return None;
-    }
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    onemac_checks::find_program(name, search_path())
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ impl AgentCache {
             cached_query(
                 &cache.run_dir,
                 &cache.status,
-                "/status",
+                "/status/public",
                 CACHE_TTL,
                 |status| {
                     status.counters.packets = counters.read();

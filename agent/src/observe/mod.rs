@@ -1,6 +1,7 @@
 //! Observability for operators: the status, conditions and their messages, events, logs and
 //! metrics.
 
+pub mod command_output;
 pub mod conditions;
 pub mod events;
 pub mod history;

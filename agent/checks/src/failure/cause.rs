@@ -71,8 +71,8 @@ pub(crate) enum Note {
     TryHost,
     /// The number of DNS messages that did not match the query.
     UnrelatedMessages(usize),
-    /// The end of a command's output.
-    Output(String),
+    /// The command has printed something, which stays on this host.
+    HasOutput,
     /// How a command's restrictions may have made it fail.
     Restriction(String),
 }
@@ -132,8 +132,12 @@ pub(crate) enum DnsError {
     },
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CommandError {
+    /// The command was not started, because another user can change this file.
+    Refused {
+        file: String,
+    },
     /// Earlier runs have been killed, but have not exited.
     Lingering,
     Exited(ExitStatus),

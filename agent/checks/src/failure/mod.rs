@@ -14,11 +14,14 @@ use onemac_core::attempt::Ending;
 use onemac_core::report::OTHER_FAILURES;
 
 pub(crate) use self::cause::{Cause, CommandError, DnsError, HttpError, Note, Step};
+use crate::local_output::Output;
 
 /// Maximum length of text quoted from a server or command, in bytes. It has to fit on one log line.
 pub(crate) const MAX_EXCERPT_LEN: usize = 200;
 
 /// The reason why an attempt failed, with the address and protocol if the check has them.
+///
+/// Its text never contains a command's output, so it may be sent to other hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     place: Option<(SocketAddr, Protocol)>,
@@ -26,6 +29,7 @@ pub struct Failure {
     /// The other endpoints that also failed.
     others: Vec<(SocketAddr, Protocol)>,
     exit_code: Option<i32>,
+    pub(crate) output: Option<Output>,
     pub(crate) ending: Ending,
 }
 
@@ -34,6 +38,22 @@ impl Failure {
     #[must_use]
     pub fn exit_code(&self) -> Option<i32> {
         self.exit_code
+    }
+
+    /// Returns the text together with what a command has printed, which may be a password. It must
+    /// not leave this host.
+    #[must_use]
+    pub fn with_local_output(&self) -> String {
+        let text = self.to_string();
+        match &self.output {
+            Some(output) => output.insert_into(&text),
+            None => text,
+        }
+    }
+
+    /// Whether a command was not started, because another user can change it.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(*self.cause, Cause::Command(CommandError::Refused { .. }))
     }
 
     /// Returns the endpoints that failed.
@@ -45,9 +65,10 @@ impl Failure {
         Failure { ending, ..self }
     }
 
-    pub(crate) fn of_command(cause: Cause, exit_code: Option<i32>) -> Self {
+    pub(crate) fn of_command(cause: Cause, exit_code: Option<i32>, output: Option<Output>) -> Self {
         Failure {
             exit_code,
+            output,
             ..cause.into()
         }
     }
@@ -78,6 +99,7 @@ impl From<Cause> for Failure {
             cause: Box::new(cause),
             others: Vec::new(),
             exit_code: None,
+            output: None,
             ending: Ending::Failed,
         }
     }

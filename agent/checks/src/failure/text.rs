@@ -11,6 +11,7 @@ use onemac_config::Keyword;
 
 use super::cause::{Cause, CommandError, DnsError, HttpError, Note, Step};
 use crate::dns::known_rcode;
+use crate::local_output;
 
 impl Display for Cause {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -68,7 +69,7 @@ impl Display for Note {
             Self::UnrelatedMessages(count) => {
                 write!(f, ", only {count} messages that do not match the query")
             }
-            Self::Output(output) => write!(f, ": {output}"),
+            Self::HasOutput => f.write_str(&local_output::reference()),
             Self::Restriction(hint) => write!(f, " ({hint})"),
         }
     }
@@ -146,6 +147,7 @@ impl Display for DnsError {
 impl Display for CommandError {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Refused { file } => write!(f, "not run as root: another user can change {file}"),
             Self::Lingering => {
                 f.write_str("the previous run of the command was killed but has not exited yet")
             }

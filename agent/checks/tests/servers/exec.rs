@@ -36,7 +36,7 @@ async fn failure_message(script: &str, timeout: Duration) -> String {
     let result = check_once(&exec(script, None), &target(timeout)).await;
     result
         .err()
-        .map(|failure| failure.to_string())
+        .map(|failure| failure.with_local_output())
         .unwrap_or_default()
 }
 
@@ -123,7 +123,7 @@ async fn reports_missing_command() {
     let said = check_once(&check, &target(LONG))
         .await
         .unwrap_err()
-        .to_string();
+        .with_local_output();
     assert!(
         said.contains("/nonexistent/check") && said.contains("No such file"),
         "{said}"
@@ -136,7 +136,7 @@ async fn reports_unknown_user() {
     let said = check_once(&check, &target(LONG))
         .await
         .unwrap_err()
-        .to_string();
+        .with_local_output();
     assert!(
         said.starts_with("user no-such-user does not exist in /etc/passwd"),
         "{said}"
@@ -158,7 +158,10 @@ async fn runs_unprivileged_with_minimal_environment_and_no_inherited_files() {
             "exited with status 1: CapEff: 0000000000000000 NoNewPrivs: 1"
         );
         let root = check_once(&exec("id -un; exit 1", Some("root")), &target(LONG)).await;
-        assert_eq!(root.unwrap_err().to_string(), "exited with status 1: root");
+        assert_eq!(
+            root.unwrap_err().with_local_output(),
+            "exited with status 1: root"
+        );
     } else {
         assert_ne!(who, "exited with status 1: root");
     }
@@ -357,11 +360,23 @@ async fn command_without_commas_fails_without_showing_its_arguments() {
     };
 
     let failure = check("/bin/true -phunter2".into()).await.unwrap_err();
-    let message = failure.to_string();
+    let message = failure.with_local_output();
     assert!(message.contains("commas") && !message.contains("hunter2"));
 
     let directory = tempfile::tempdir().unwrap();
     let with_space = directory.path().join("my check");
     std::os::unix::fs::symlink("/bin/true", &with_space).unwrap();
     check(with_space.display().to_string()).await.unwrap();
+}
+
+#[tokio::test]
+async fn text_of_a_failure_only_refers_to_the_output() {
+    let check = exec("echo hunter2; exit 3", None);
+    let failure = check_once(&check, &target(LONG)).await.unwrap_err();
+
+    assert_eq!(
+        failure.to_string(),
+        "exited with status 3 (see the output on its host)"
+    );
+    assert!(!format!("{failure:?}").contains("hunter2"));
 }

@@ -232,6 +232,18 @@ impl Selector {
         }
     }
 
+    /// Records that a server's check could not be run. Returns whether the server is healthy, in
+    /// which case it stays so.
+    pub fn keep_healthy(&mut self, key: &Key, at: Time) -> bool {
+        let health = self.known.get_mut(key).and_then(|it| it.health.as_mut());
+        let Some(health) = health.filter(|health| health.is_healthy()) else {
+            return false;
+        };
+
+        let _ = health.record_check(at, true);
+        true
+    }
+
     /// Returns whether a server is probed through the client forwarding path.
     pub fn has_client_probe(&self, server: &Key) -> bool {
         self.known

@@ -8,6 +8,49 @@ const OTHER_INTERPRETERS: [&str; 3] = ["python", "python3", "perl"];
 const WRAPPERS: [&str; 6] = ["env", "timeout", "nice", "nohup", "sudo", "flock"];
 /// Words of the shell that can precede a command.
 const SHELL_PREFIXES: [&str; 8] = ["exec", "!", "if", "elif", "then", "else", "do", "{"];
+/// Programs that never run the files among their arguments.
+const FILE_TOOLS: [&str; 22] = [
+    "test",
+    "cat",
+    "grep",
+    "head",
+    "tail",
+    "wc",
+    "ls",
+    "stat",
+    "df",
+    "cmp",
+    "diff",
+    "touch",
+    "rm",
+    "cp",
+    "mv",
+    "ln",
+    "tee",
+    "chmod",
+    "chown",
+    "mount",
+    "umount",
+    "mountpoint",
+];
+
+/// Whether a path that follows these words of a simple command is only tested, read or written.
+pub(super) fn introduces_data(before: &[&str]) -> bool {
+    if let Some(&(">" | ">>" | "2>" | "2>>" | "open")) = before.last() {
+        return true;
+    }
+    // A substitution starts another command.
+    if before.iter().any(|word| word.ends_with(['$', '<'])) {
+        return false;
+    }
+
+    // Brackets are not words, so the test `[ -f FILE ]` starts with its operator.
+    let mut words = before.iter().filter(|word| !SHELL_PREFIXES.contains(word));
+    words.next().is_some_and(|first| {
+        ["-e", "-f", "-r", "-s", "-w", "-x"].contains(first)
+            || FILE_TOOLS.contains(&base_name(first))
+    })
+}
 
 /// Returns the wrappers, the program and the script of a command, up to any change of user.
 pub(super) fn files(mut words: &[&str]) -> Vec<String> {
@@ -168,6 +211,35 @@ mod tests {
         assert!(!is_called(
             "true; if timeout 5 sudo -u postgres /s; then true; fi"
         ));
+    }
+
+    #[test]
+    fn file_that_is_only_tested_or_written_is_not_called() {
+        let is_called = |code| {
+            let analysis = analyse_code(&format!("true\n{code}"));
+            analysis.called_files.contains(&"/s".to_owned())
+        };
+        for code in [
+            "if [ ! -f /s ]; then true; fi",
+            "grep -q up /s",
+            "date >> /s",
+        ] {
+            assert!(!is_called(code), "{code}");
+        }
+        for code in [
+            "[ -x /s ] && /s",
+            "test \"$(/s)\" = up",
+            "sh -e /s",
+            "ionice /s",
+        ] {
+            assert!(is_called(code), "{code}");
+        }
+    }
+
+    #[test]
+    fn file_that_is_only_named_is_not_certain_to_run() {
+        let analysis = analyse_code("true\n. /library\nif timeout 5 /s; then exportfs /share; fi");
+        assert!(analysis.runs("/library") && analysis.runs("/s") && !analysis.runs("/share"));
     }
 
     #[test]

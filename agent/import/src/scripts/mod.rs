@@ -137,6 +137,19 @@ impl Analysis {
         })
     }
 
+    /// Whether the command or its scripts certainly run or source this file, and do not just name it.
+    #[must_use]
+    pub fn runs(&self, file: &str) -> bool {
+        let is_sourced = |pair: &[&str]| matches!(pair, ["." | "source", path] if *path == file);
+        let mut commands = self.code.lines().flat_map(simple_commands);
+
+        self.own_files.iter().any(|own| own == file)
+            || commands.any(|words| {
+                words.windows(2).any(is_sourced)
+                    || launched::files(&words).iter().any(|it| it == file)
+            })
+    }
+
     /// Searches the analysed `command` and its scripts for hosts.
     #[must_use]
     pub fn named_hosts(&self, command: &[String]) -> NamedHosts {
@@ -391,8 +404,8 @@ fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> Vec<(Stri
     let mut seen = HashSet::new();
     for words in commands {
         let preceding_words = [""].iter().chain(&words);
-        for (before, path) in preceding_words.zip(&words) {
-            if !path.starts_with('/') {
+        for (position, (before, path)) in preceding_words.zip(&words).enumerate() {
+            if !path.starts_with('/') || launched::introduces_data(&words[..position]) {
                 continue;
             }
 

@@ -21,6 +21,7 @@ mod report;
 mod run;
 mod running_agent;
 pub mod scope;
+mod scripts;
 mod slices;
 mod status;
 mod switchover;
@@ -181,7 +182,10 @@ pub fn execute(command: Command) -> Result<()> {
             force,
             wait,
             run_dir,
-        } => admin::reload(&run_dir, force, wait),
+        } => {
+            scripts::ensure_none_refused_in_file(&run_dir)?;
+            admin::reload(&run_dir, force, wait)
+        }
         Command::Apply {
             file,
             force,
@@ -194,7 +198,10 @@ pub fn execute(command: Command) -> Result<()> {
             run_dir,
             ..
         } => apply::apply(&run_dir, &file, force),
-        Command::Restart { run_dir } => admin::restart(&run_dir),
+        Command::Restart { run_dir } => {
+            scripts::ensure_none_refused_in_file(&run_dir)?;
+            admin::restart(&run_dir)
+        }
 
         Command::Replay { file, all } => replay::replay(&file, all),
         Command::Clean {

@@ -7,6 +7,8 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
+use nix::unistd::geteuid;
+use onemac_checks::command_path;
 use onemac_config::ClusterConfig;
 use onemac_decisions::agent::Requester;
 use onemac_decisions::commands::Edit;
@@ -16,14 +18,14 @@ use tokio::task::{JoinError, JoinSet};
 use super::Driver;
 use super::activation::Ordered;
 use crate::config::secret::Secrets;
-use crate::config::setup;
+use crate::config::{root_commands, setup};
 use crate::control::messages::Status;
 use crate::control::server::ReplySender;
 use crate::kernel::frames::added_vips;
 use crate::kernel::service_addresses::{conflicts, look_up_interfaces};
 use crate::storage::applied::{self, Previous};
-use crate::util::durable;
 use crate::util::error::{Failure, Result};
+use crate::util::{clock, durable};
 
 /// Maximum number of jobs that wait for the disk.
 const MAX_QUEUED: usize = 32;
@@ -248,7 +250,12 @@ impl Driver {
             Job::Edit(_, Edit::Replace(text)) => {
                 let text = text.clone();
                 let loaded = self.agent.configs().loaded().clone();
+                let is_serving = self.agent.status(clock::now()).state.is_serving();
                 self.requests.config.spawn(move || {
+                    // A returning host needs the cluster's config, or it could not serve at all.
+                    if is_serving && let Err(why) = check_scripts_of_text(&file, &text) {
+                        return DiskResult::Finished(Err(refused(why)));
+                    }
                     replace(&file, &secret, &text, &loaded)
                         .unwrap_or_else(|why| DiskResult::Finished(Err(why)))
                 });
@@ -398,9 +405,11 @@ fn read(file: &Path, secret: &Path) -> Result<Files> {
     })
 }
 
-/// Reads the files for a reload that no command has checked for address conflicts.
+/// Reads the files for a reload that no command has checked for address conflicts and for scripts
+/// that would be refused.
 fn read_and_probe(file: &Path, secret: &Path, status: &Status) -> Result<Files> {
     let mut files = read(file, secret)?;
+    check_scripts(&files.config)?;
     let note = added_vips::ensure_unused(status, &files.config)?;
     files.warnings.extend(note);
     Ok(files)
@@ -429,6 +438,15 @@ fn replace(
 
 fn refused(why: Failure) -> Refusal {
     Refusal::Failed(why.to_string())
+}
+
+/// Rejects a configuration with a command that this agent would refuse to run.
+fn check_scripts(config: &ClusterConfig) -> Result<()> {
+    root_commands::ensure_none_refused(config, geteuid(), &command_path(None))
+}
+
+fn check_scripts_of_text(file: &Path, text: &str) -> Result<()> {
+    check_scripts(&setup::load_config_text(file, text)?)
 }
 
 /// Rejects a configuration that lists one of this host's own addresses in a service's `addresses`.

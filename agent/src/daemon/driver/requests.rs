@@ -60,6 +60,9 @@ impl Driver {
             ControlRequest::Status(reply_to) => {
                 let _ = reply_to.send(self.snapshot().status());
             }
+            ControlRequest::LocalStatus(reply_to) => {
+                let _ = reply_to.send(self.snapshot().local_status());
+            }
             ControlRequest::Config(reply_to) => {
                 let _ = reply_to.send(self.agent.configs().active().to_yaml());
             }

@@ -1,5 +1,6 @@
 //! Builds the status shown to operators from the core's state, and adds advice.
 
+mod local_output;
 mod problems;
 mod standing;
 
@@ -7,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::SystemTime;
 
+use onemac_checks::LocalOutputs;
 use onemac_config::Mode;
 use onemac_core::node::{HostStatus, ServiceStatus, Status as CoreStatus};
 use onemac_core::report::{Claims, HostState, RemainingConnections};
@@ -92,8 +94,20 @@ impl Snapshot<'_> {
         }
     }
 
-    /// Returns the output of `onemac status`.
+    /// Returns the status without what commands have printed, so that it may leave this host.
     pub fn status(&self) -> Status {
+        self.status_with(&LocalOutputs::default())
+    }
+
+    /// Returns the output of `onemac status`.
+    pub fn local_status(&self) -> Status {
+        let outputs = LocalOutputs::latest();
+        let mut status = self.status_with(&outputs);
+        local_output::add_to_reasons(&outputs, &mut status);
+        status
+    }
+
+    fn status_with(&self, outputs: &LocalOutputs) -> Status {
         let Snapshot {
             now,
             context,
@@ -103,8 +117,12 @@ impl Snapshot<'_> {
         let core = agent.status(now);
         let secrets_in_use = self.transports.socket.peer_secrets();
 
-        let raised = context.warnings.conditions();
-        let detected = self.detect(&core).conditions;
+        let mut raised = context.warnings.conditions();
+        let mut detected = self.detect(&core).conditions;
+        for condition in raised.iter_mut().chain(&mut detected) {
+            local_output::add_to_condition(outputs, &context.host.name, condition);
+        }
+
         let problems: Vec<Problem> = detected
             .into_iter()
             .map(|condition| Problem {

@@ -14,6 +14,7 @@ use super::problems::excluded;
 use crate::config::setup;
 use crate::control::messages::{CheckState, Exclusion, ReducedShare, ServiceEligibility, State};
 use crate::director::pool::health_check_for;
+use crate::observe::command_output::leave_out_of_reason;
 use crate::observe::conditions::Unhealthy;
 use crate::observe::status::Overload;
 
@@ -252,7 +253,9 @@ pub(super) fn health_reason(agent: &Agent, host: &HostStatus, service: &str) -> 
     if host.name == agent.configs().me.name {
         agent.healths().unhealthy_reason(service)
     } else {
-        host.report.health_failures.get(service).cloned()
+        // The previous release sends the output of its commands.
+        let reported = host.report.health_failures.get(service);
+        reported.map(leave_out_of_reason)
     }
 }
 

@@ -61,7 +61,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
                 named_hosts::check(report, site, &name, command);
             }
 
-            match plan(&job, site, &local, &own_command_line, is_migration) {
+            match plan(&job, &local, &own_command_line, is_migration) {
                 Plan::Run => run(report, &name, &job, unit, is_migration).await,
                 Plan::Skip { why, advice } => {
                     report.note(format!("{name} was not run"), why, advice);
@@ -83,20 +83,14 @@ enum Plan {
 }
 
 /// `local` has this host's addresses.
-fn plan(
-    job: &Job,
-    site: &Site<'_>,
-    local: &[IpAddr],
-    own_command_line: &str,
-    is_migration: bool,
-) -> Plan {
+fn plan(job: &Job, local: &[IpAddr], own_command_line: &str, is_migration: bool) -> Plan {
     if let CheckKind::Exec { command, user } = &job.check.kind {
         if !commands::can_be_tried(command, user.as_deref()) {
             // That has been reported, and running the script could make keepalived fail over.
             return Plan::SkipSilently;
         }
-        if script_security::refuses_check(site, command, user.as_deref()) {
-            // That has been reported too, and running the script is what keepalived prevents.
+        if script_security::refuses_check(command, user.as_deref()) {
+            // That has been reported too. Behind the wrappers of a transient unit, it would run.
             return Plan::SkipSilently;
         }
         if !nix::unistd::geteuid().is_root() {
@@ -164,7 +158,7 @@ async fn run(report: &mut Report, name: &str, job: &Job, unit: Option<&Unit>, is
 async fn run_directly(job: &Job) -> Result<(), String> {
     check_once(&job.check.kind, &job.target)
         .await
-        .map_err(|failure| failure.to_string())
+        .map_err(|failure| failure.with_local_output())
 }
 
 fn report_failure(report: &mut Report, name: &str, job: &Job, error: String, is_migration: bool) {
@@ -213,7 +207,7 @@ async fn run_in_unit(
         if failure.exit_code() == Some(TIMED_OUT) && start.elapsed() >= target.timeout {
             format!("did not finish within {} ms", target.timeout.as_millis())
         } else {
-            failure.to_string()
+            failure.with_local_output()
         }
     })
 }

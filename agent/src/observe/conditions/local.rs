@@ -8,6 +8,7 @@ use onemac_config::Role;
 
 use super::codes::{Code, config, host, network, service};
 use super::text::Text;
+use crate::config::root_commands::RefusedCommand;
 use crate::util::container::Environment;
 
 /// A fault that a subsystem of this agent reports through [`crate::observe::warnings`].
@@ -26,6 +27,7 @@ pub enum LocalFault {
         error: String,
     },
     SecretReused,
+    ScriptRefused(RefusedCommand),
     StalledByUpdate,
     RunDirectorySlow {
         took: Duration,
@@ -106,6 +108,7 @@ impl LocalFault {
             }
             Self::ProbeSocketFailed { .. } => &host::PROBE_PORT_IN_USE,
             Self::SecretReused => &config::SECRET_REUSED,
+            Self::ScriptRefused(_) => &config::SCRIPT_REFUSED,
             Self::StalledByUpdate => &config::SLOW_RULESET_UPDATE,
             Self::RunDirectorySlow { .. } => &host::RUN_DIRECTORY_SLOW,
             Self::CheckpointNotSaved { .. }
@@ -238,6 +241,7 @@ impl LocalFault {
                 "check why the log destination (the journal, a pipe or a file) was blocked",
             ),
 
+            Self::ScriptRefused(command) => command.text(),
             Self::EventHookFailed { error, undelivered } => Text::new(
                 format!(
                     "the `on_event` command is failing: {error}; {undelivered} events have not \

@@ -13,6 +13,7 @@ use clap::ValueEnum;
 use serde::Deserialize;
 
 use super::{Event, Kind, MAX_EVENTS, append_bounded};
+use crate::observe::command_output;
 use crate::util::error::Result;
 use crate::util::files;
 use crate::util::panics::restart_on_panic;
@@ -25,7 +26,14 @@ pub fn load(run_dir: &Path) -> Vec<Event> {
         .into_iter()
         .filter_map(|entry| serde_json::from_value(entry).ok())
         .map(SavedEvent::restore)
+        .map(without_output)
         .collect()
+}
+
+/// The previous release quoted the output of failed commands.
+fn without_output(mut event: Event) -> Event {
+    event.text = command_output::leave_out(&event.text);
+    event
 }
 
 /// The handle of the thread that writes the file.

@@ -148,6 +148,7 @@ impl<'a> Scope<'a> {
                 service, server, ..
             } => whole.service(service).subject(server),
 
+            Condition::Local(LocalFault::ScriptRefused(command)) => whole.subject(&command.file),
             Condition::Client(ClientFault::ServiceRoute { route, .. }) => whole.subject(route),
             Condition::Client(ClientFault::ServiceAddress(fault)) => Scope {
                 subject: fault.address().map(|address| address.to_string()),

@@ -11,8 +11,6 @@ use super::{Findings, Level, PATIENCE, start_master};
 
 const EXPOSED: &str = "runs as root, but another user can change or replace";
 const NOBODY: u32 = 65534;
-/// It is in an included file, as in many installations.
-const SCRIPT_SECURITY: &str = "global_defs {\nenable_script_security\nscript_user root\n}\n";
 
 /// A script in a directory of its own, which records that it has run.
 struct Script {
@@ -69,7 +67,7 @@ fn hook(command: &str) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn rehearsal_fails_for_a_script_that_keepalived_refuses() -> Result<()> {
+fn rehearsal_fails_for_a_script_that_another_user_can_change() -> Result<()> {
     type Change = fn(&Script) -> Result<()>;
     let cases: [(Change, Level); 7] = [
         (|_| Ok(()), Level::Absent),
@@ -83,14 +81,12 @@ fn rehearsal_fails_for_a_script_that_keepalived_refuses() -> Result<()> {
                 chown(&script.directory, None, Some(NOBODY))?;
                 set_mode(&script.directory, 0o2775)
             },
-            Level::Note,
+            Level::Failure,
         ),
     ];
 
     let lab = Lab::build(&Plan::hosts(2))?;
     let host = lab.host(1);
-    fs::write(host.dir().join("global.conf"), SCRIPT_SECURITY)?;
-    let _keepalived = start_master(&lab, host, "include HOST_DIR/global.conf")?;
 
     for (change, expected) in cases {
         let script = Script::create(host)?;
@@ -100,7 +96,7 @@ fn rehearsal_fails_for_a_script_that_keepalived_refuses() -> Result<()> {
         Findings::of_rehearsal(host)?.ensure(EXPOSED, expected)?;
         ensure!(
             script.evidence.exists() == (expected != Level::Failure),
-            "the rehearsal must run the script unless keepalived refuses it ({expected:?})"
+            "the rehearsal must run the script unless the agent would refuse it ({expected:?})"
         );
     }
 
@@ -119,7 +115,14 @@ fn rehearsal_fails_for_a_script_that_keepalived_refuses() -> Result<()> {
             Level::Failure,
         ),
         (hook(&format!("/bin/su, nobody, -c, {file}")), Level::Absent),
-        (hook(&format!("/bin/sh, -c, 'true; . {file}'")), Level::Note),
+        (
+            hook(&format!("/bin/sh, -c, 'true; . {file}'")),
+            Level::Failure,
+        ),
+        (
+            hook(&format!("/bin/sh, -c, 'true; test -f {file}'")),
+            Level::Absent,
+        ),
         (
             check(&format!("/usr/bin/test, -n, {file}"), "nobody"),
             Level::Absent,
@@ -129,30 +132,11 @@ fn rehearsal_fails_for_a_script_that_keepalived_refuses() -> Result<()> {
         Findings::of_rehearsal(host)?.ensure(EXPOSED, expected)?;
     }
 
-    // A directory may be a user's home, which must keep its owner.
     configure(&lab, &hook(&file))?;
     let findings = Findings::of_rehearsal(host)?;
-    ensure!(!findings.advice(EXPOSED)?.contains("chown"));
+    let remedy = format!("chown -h root '{}'", script.directory.display());
+    ensure!(findings.advice(EXPOSED)?.contains(&remedy));
     Ok(())
-}
-
-#[test]
-#[ignore = "needs root"]
-fn without_script_security_it_is_a_note_and_the_agent_runs_the_script() -> Result<()> {
-    let lab = Lab::build(&Plan::hosts(1))?;
-    let host = lab.host(1);
-    let script = Script::create(host)?;
-    give_away(&script.file)?;
-    configure(&lab, &hook(&script.file.display().to_string()))?;
-
-    let mut keepalived = start_master(&lab, host, "# enable_script_security")?;
-    Findings::of_rehearsal(host)?.ensure(EXPOSED, Level::Note)?;
-    keepalived.signal(nix::sys::signal::Signal::SIGTERM)?;
-    keepalived.wait_exit(PATIENCE)?;
-
-    host.start_agent()?;
-    lab.wait_until("the hook to run", PATIENCE, || Ok(script.evidence.exists()))?;
-    Findings::of_running_agent(host)?.ensure(EXPOSED, Level::Note)
 }
 
 #[test]

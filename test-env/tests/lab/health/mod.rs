@@ -3,6 +3,7 @@
 pub mod certificates;
 mod check_load;
 mod cluster;
+mod commands;
 mod comparison;
 mod dashboard;
 mod flapping;

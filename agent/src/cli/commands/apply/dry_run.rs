@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{concurrent, ensure_distributable, load, preview, print_changes, recipients};
-use crate::cli::commands::{admin, inspect};
+use crate::cli::commands::{admin, inspect, scripts};
 use crate::util::error::Result;
 use crate::util::names::join_with_and;
 
@@ -23,6 +23,9 @@ pub fn dry_run(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let mut refusals = preview.firm_refusals();
     if let Err(too_large) = ensure_distributable(file, &text) {
         refusals.push(too_large.to_string());
+    }
+    if let Err(refused) = scripts::ensure_none_refused(run_dir, &config) {
+        refusals.push(refused.to_string());
     }
     if !force {
         refusals.extend(preview.safety_refusals());

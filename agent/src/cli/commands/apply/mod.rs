@@ -15,8 +15,8 @@ use onemac_decisions::configs::{Preview, RUN_RELOAD, describe};
 use self::concurrent::Transition;
 pub use self::dry_run::dry_run;
 use self::error::{ApplyError, ApplyResult};
-use super::admin;
 use super::inspect::query;
+use super::{admin, scripts};
 use crate::config::setup;
 use crate::control::messages::{AdminCommand, CommandRequest, State, Status};
 use crate::util::error::{Failure, Result};
@@ -41,6 +41,7 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let (text, config) = load(file)?;
     ensure_distributable(file, &text)?;
     let status: Status = query(run_dir, "/status")?;
+    scripts::ensure_none_refused(run_dir, &config)?;
 
     let active = active?;
     let hosts = recipients(&status);

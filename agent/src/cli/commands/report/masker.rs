@@ -9,7 +9,7 @@ use std::path::Path;
 use onemac_config::ClusterConfig;
 
 use super::config::MaskedConfig;
-use super::output;
+use crate::observe::command_output;
 use crate::observe::redact::{MASK, mask_expected_values};
 
 /// Shorter values, such as `/` or `-c`, would match unrelated text everywhere.
@@ -56,7 +56,7 @@ impl Masker {
     pub fn mask(&self, text: &str) -> String {
         let mut masked = String::new();
         for line in text.lines().filter(|line| !is_config_excerpt(line)) {
-            let line = self.mask_config_error(&output::leave_out(line));
+            let line = self.mask_config_error(&command_output::leave_out(line));
             let line: String = line.split_inclusive(' ').map(mask_word).collect();
             masked += &mask_keys(&mask_expected_values(&line));
             masked.push('\n');

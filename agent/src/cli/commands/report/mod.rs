@@ -5,7 +5,6 @@
 
 mod config;
 mod masker;
-mod output;
 mod programs;
 mod rules;
 

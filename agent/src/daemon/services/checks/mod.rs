@@ -1,12 +1,14 @@
 //! Manages the threads that check this host's services and measure their load.
 
 mod load_meter;
+mod permissions;
 mod zones;
 
 use std::path::Path;
 
 use onemac_checks::{Job, Outcome, Runner, Target};
 use onemac_config::{Check, CheckKind, ClusterConfig, Service};
+use onemac_core::attempt::Attempt;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::health::{HealthTracker, check_applies_to_host};
@@ -14,6 +16,7 @@ use onemac_decisions::overload::{READING_INTERVAL, SignalError};
 use tokio::sync::mpsc::Receiver;
 
 use self::load_meter::Readings;
+use self::permissions::PermissionWatch;
 use self::zones::Zones;
 use crate::daemon::context::Context;
 use crate::daemon::reporting::event_counts::EventCounts;
@@ -22,7 +25,7 @@ use crate::util::error::{Failure, Result};
 use crate::util::random;
 
 /// The [`Job::index`] of a `load_signal` command, which runs like a check.
-const LOAD_COMMAND: usize = usize::MAX;
+pub const LOAD_COMMAND: usize = usize::MAX;
 
 /// A result from one of the threads.
 pub enum Measurement {
@@ -35,13 +38,27 @@ impl Measurement {
     /// Passes the result to the agent.
     pub fn record(self, now: Time, agent: &mut Agent, counts: &mut EventCounts) {
         match self {
-            Self::Check(outcome) => {
-                counts.record_check(&outcome);
+            Self::Check(mut outcome) => {
+                // The agent also knows the results from before a restart or a reload.
+                if !outcome.is_refused {
+                    counts.record_check(&outcome);
+                } else if agent
+                    .healths()
+                    .is_check_passing(&outcome.service, outcome.index)
+                {
+                    outcome.result = Ok(());
+                    outcome.attempt = Attempt::default();
+                }
+
                 let check = (outcome.service.as_str(), outcome.index);
                 agent.record_check(now, outcome.at, check, outcome.result, outcome.attempt);
             }
             Self::LoadCommand(outcome) => {
                 let percent = match outcome.result {
+                    // An old load is worse than none.
+                    _ if outcome.is_refused => Err(SignalError::CommandFailed(
+                        "not run as root, because another user can change it".into(),
+                    )),
                     Ok(()) => outcome.percentage.ok_or(SignalError::InvalidOutput),
                     Err(error) => Err(SignalError::CommandFailed(error)),
                 };
@@ -64,6 +81,7 @@ pub struct Checks {
     /// Every configured check.
     jobs: Vec<ConfiguredJob>,
     readings: Option<Receiver<Readings>>,
+    permissions: PermissionWatch,
     pub zones: Zones,
 }
 
@@ -77,6 +95,7 @@ impl Checks {
     /// Starts or updates the health checks to match the configured services.
     pub fn reconfigure(&mut self, context: &Context) -> Result<()> {
         self.zones.reconfigure(context);
+        self.permissions.reconfigure(context)?;
 
         let Context { config, file, .. } = context;
         let base = file.parent().unwrap_or(Path::new("."));

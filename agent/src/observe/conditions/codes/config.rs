@@ -85,6 +85,16 @@ codes! {
          `slices`, remove large rulesets of other programs, raise `timing.lease`, or install a \
          kernel that validates each chain only once (6.12.66, or 6.19 and later).";
 
+    SCRIPT_REFUSED "script-refused" []
+        { delay: None, effect: MayFail, nature: Cause, detection: Fast }
+        "A script is refused, because another user can change it"
+        "A check, hook or load signal would run as root, but a user other than root can change or \
+         replace one of its files. The agent does not run it. A check keeps its last result \
+         meanwhile, so a server that fails goes unnoticed, and it counts as failed if it has none. \
+         A hook fails when it is due."
+        "Read the script, and run the `chown` or `chmod` that the warning gives, or set the \
+         command's `user`. The warning ends within a few seconds.";
+
     MIXED_VERSIONS "mixed-versions" []
         { delay: Never, effect: Note, nature: Cause, detection: Fast }
         "Some hosts run an older release"

@@ -4,12 +4,12 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::Host;
+use onemac_test_env::{Host, PATIENCE};
 
-use super::{run, wait_for_events};
+use super::wait_for_events;
 use crate::director::deploys::site;
 
-// The test needs the checks' output in the events. On a slow machine, the default timeout would
+// The test needs the checks' output in the status. On a slow machine, the default timeout would
 // kill them before they print it.
 const FAILING_SERVICE: &str = "  - { name: app, ports: [81], check: { type: exec, \
                                interval: 2s, timeout: 2s, \
@@ -50,8 +50,10 @@ fn report_has_no_secrets_with_or_without_an_agent() -> Result<()> {
     wait_for_events(&lab, host, "service app is unhealthy on this host", 1)?;
     wait_for_events(&lab, host, "service api is unhealthy on this host", 1)?;
 
-    ensure!(run(host, "events")?.contains("hidden-argument"));
-    ensure!(run(host, "events")?.contains("status 1: hidden"));
+    lab.wait_until("the output in the status", PATIENCE, || {
+        let status = host.status()?.to_string();
+        Ok(status.contains("hidden-argument") && status.contains("status 1: hidden"))
+    })?;
     let rules = host.netns().run("nft", &["list", "ruleset"])?;
     let client_network = "198.18.";
     ensure!(rules.contains(client_network), "{rules}");

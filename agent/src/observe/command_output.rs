@@ -1,8 +1,10 @@
-//! Leaves the output of checks and hooks out of the report.
+//! Leaves the output of checks and hooks out of text that already contains it: the journal, and
+//! what the previous release has sent or saved.
 //!
 //! A command can print a credential that is in no config file, so no list of values can make its
-//! output safe. The journal and the peers have only text, also from earlier releases, so the output
-//! is recognised by the words that introduce it.
+//! output safe. It is recognised by the words that introduce it.
+
+use onemac_core::unhealthy::Unhealthy;
 
 const LEFT_OUT: &str = "(output left out)";
 
@@ -28,6 +30,11 @@ pub fn leave_out(line: &str) -> String {
     }
 }
 
+/// Removes the output from a reason that a peer has reported.
+pub fn leave_out_of_reason(reason: &Unhealthy) -> Unhealthy {
+    Unhealthy::decode(&leave_out(&reason.clone().encode()))
+}
+
 fn introduces_output(text: &str) -> bool {
     INTRODUCTIONS.iter().any(|&(introduction, max_words)| {
         text.rsplit_once(introduction)
@@ -39,7 +46,8 @@ fn introduces_output(text: &str) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use onemac_checks::Hook;
+    use onemac_checks::{Target, check_once};
+    use onemac_config::CheckKind;
 
     use super::*;
 
@@ -47,10 +55,21 @@ mod tests {
     async fn output_is_left_out_however_a_command_fails() {
         for ending in ["exit 3", "kill -9 $$", "sleep 60", "yes hidden"] {
             let script = format!("echo token: hidden; {ending}");
-            let mut hook = Hook::new(vec!["/bin/sh".into(), "-c".into(), script]);
-            let failure = hook.run(b"", Duration::from_secs(5)).await.unwrap_err();
+            let check = CheckKind::Exec {
+                command: vec!["/bin/sh".into(), "-c".into(), script],
+                user: None,
+            };
+            let target = Target {
+                addresses: Vec::new(),
+                remote: false,
+                port: 0,
+                protocols: Vec::new(),
+                timeout: Duration::from_secs(5),
+                base: "/".into(),
+            };
+            let failure = check_once(&check, &target).await.unwrap_err();
 
-            let line = format!("check failed: {failure}");
+            let line = format!("check failed: {}", failure.with_local_output());
             assert!(line.contains("hidden"), "{line}");
             assert!(!leave_out(&line).contains("hidden"), "{line}");
         }
@@ -64,6 +83,15 @@ mod tests {
                 format!("a onemac[7]: {hook}: {LEFT_OUT}")
             );
         }
+    }
+
+    #[test]
+    fn reason_of_an_older_peer_keeps_its_kind() {
+        let reason = Unhealthy::Standby("exited with status 1: hidden".into());
+        assert_eq!(
+            leave_out_of_reason(&reason),
+            Unhealthy::Standby(format!("exited with status 1: {LEFT_OUT}"))
+        );
     }
 
     #[test]

@@ -4,71 +4,82 @@
 use std::fmt;
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use nix::libc::{S_ISVTX, S_IWGRP, S_IWOTH};
-use nix::unistd::{Gid, Group, Uid, User};
+
+use super::users;
 
 /// The number of symbolic links that the kernel follows in one path.
 const MAX_LINKS: usize = 40;
 
-/// Who can write to a file or a directory. Later variants are worse.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Writer {
+/// Who can write to a file or a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Writer {
+    Owner(u32),
     Group(u32),
     /// A user or group that an access control list names.
     Acl,
-    Owner(u32),
     Everyone,
 }
 
 /// A file or directory that a user other than root can write to.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Exposure {
-    pub path: PathBuf,
-    pub writer: Writer,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Flaw {
+    pub(super) path: PathBuf,
+    pub(super) writer: Writer,
 }
 
-impl Exposure {
-    /// Returns the command that corrects a file. A directory, such as a user's home, may need its
-    /// owner and mode.
-    pub fn remedy(&self) -> Option<String> {
+impl Flaw {
+    /// Returns the command that corrects it. There is none for a user's home, which must keep its
+    /// owner.
+    pub(super) fn remedy(&self) -> Option<String> {
         let command = match self.writer {
+            Writer::Owner(uid)
+                if users::home(uid).is_some_and(|home| self.path == Path::new(&home)) =>
+            {
+                return None;
+            }
+            Writer::Owner(_) => "chown -h root",
             Writer::Group(_) | Writer::Acl => "chmod g-w",
-            Writer::Owner(_) => "chown -h root:",
             Writer::Everyone => "chmod go-w",
         };
-        (!self.path.is_dir()).then(|| format!("{command} '{}'", self.path.display()))
+        let path = self.path.to_string_lossy().replace('\'', r"'\''");
+        Some(format!("{command} '{path}'"))
     }
 }
 
-impl fmt::Display for Exposure {
+impl fmt::Display for Flaw {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = self.path.display();
         match self.writer {
-            Writer::Group(gid) => {
-                let group = Group::from_gid(Gid::from_raw(gid)).ok().flatten();
-                let name = group.map_or(gid.to_string(), |group| group.name);
-                write!(f, "{path} is writable by the group {name}")
-            }
-            Writer::Acl => write!(f, "{path} is writable through its ACL (see `getfacl`)"),
-            Writer::Owner(uid) => {
-                let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
-                let name = user.map_or(uid.to_string(), |user| user.name);
-                write!(f, "{path} belongs to the user {name}")
-            }
+            Writer::Owner(uid) => write!(f, "{path} belongs to the user {}", users::user_name(uid)),
+            Writer::Group(gid) => write!(
+                f,
+                "{path} is writable by the group {}",
+                users::group_name(gid)
+            ),
+            Writer::Acl => write!(f, "{path} is writable through its ACL"),
             Writer::Everyone => write!(f, "{path} is writable by all users"),
         }
     }
 }
 
-/// Returns the worst exposure of an absolute path. Of equal ones, it is the first on the path.
-pub fn find(file: &Path) -> Option<Exposure> {
-    let exposures = visited_paths(file).into_iter().filter_map(|path| {
-        let writer = writer(&path)?;
-        Some(Exposure { path, writer })
-    });
-    exposures.rev().max_by_key(|exposure| exposure.writer)
+/// Returns the flaws of an absolute path, from the root directory downwards.
+pub(super) fn find(file: &Path) -> Vec<Flaw> {
+    let mut flaws = Vec::new();
+    for path in visited_paths(file) {
+        let Ok(metadata) = fs::symlink_metadata(&path) else {
+            continue;
+        };
+
+        let writers = [owner(&path, &metadata), other_writer(&path, &metadata)];
+        for writer in writers.into_iter().flatten() {
+            let path = path.clone();
+            flaws.push(Flaw { path, writer });
+        }
+    }
+    flaws
 }
 
 /// Returns each directory, link and file through which the kernel resolves a path.
@@ -86,7 +97,10 @@ fn visited_paths(file: &Path) -> Vec<PathBuf> {
         let rest = components.as_path().to_owned();
 
         // The root component replaces `current`, as the absolute target of a link must.
-        let next = current.join(component);
+        let next = match component {
+            Component::ParentDir => current.parent().unwrap_or(&current).to_owned(),
+            _ => current.join(component),
+        };
         visited.push(next.clone());
 
         match fs::read_link(&next) {
@@ -102,32 +116,32 @@ fn visited_paths(file: &Path) -> Vec<PathBuf> {
     }
 }
 
-fn writer(path: &Path) -> Option<Writer> {
-    let metadata = fs::symlink_metadata(path).ok()?;
-    let owner = (metadata.uid() != 0).then_some(Writer::Owner(metadata.uid()));
-
-    // In a sticky directory such as /tmp, only the owner of an entry can replace it. Elsewhere,
-    // the owner of a link has no power over it.
-    if metadata.is_symlink() {
-        let directory = fs::metadata(path.parent()?).ok()?;
-        return owner.filter(|_| is_sticky_directory(&directory));
+fn owner(path: &Path, metadata: &Metadata) -> Option<Writer> {
+    // The owner of a link can replace it in a sticky directory such as /tmp. Elsewhere, that is up
+    // to the directory.
+    if metadata.is_symlink() && !is_sticky_directory(&fs::metadata(path.parent()?).ok()?) {
+        return None;
     }
-    if is_sticky_directory(&metadata) {
-        return owner;
-    }
+    (!users::is_root_user(metadata.uid())).then_some(Writer::Owner(metadata.uid()))
+}
 
+fn other_writer(path: &Path, metadata: &Metadata) -> Option<Writer> {
+    // In a sticky directory, only the owner of an entry can replace it.
+    if metadata.is_symlink() || is_sticky_directory(metadata) {
+        return None;
+    }
     if metadata.mode() & S_IWOTH != 0 {
         return Some(Writer::Everyone);
     }
-    if owner.is_some() || metadata.mode() & S_IWGRP == 0 {
-        return owner;
+    if metadata.mode() & S_IWGRP == 0 {
+        return None;
     }
 
     // With an ACL, the group's bits limit what all of its entries allow.
     if has_acl(path) {
         Some(Writer::Acl)
     } else {
-        (metadata.gid() != 0).then_some(Writer::Group(metadata.gid()))
+        (!users::is_root_group(metadata.gid())).then_some(Writer::Group(metadata.gid()))
     }
 }
 

@@ -1,0 +1,279 @@
+//! Tests that root runs no script that another user can change, and that what a command prints
+//! stays on its host.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, has_warning, warning_says};
+
+use super::cluster::service_status;
+
+const NOBODY: u32 = 65534;
+const REFUSED: &str = "script-refused";
+const TIMING: &str = "interval: 500ms, timeout: 5s, fall: 2";
+/// Enough for a check to fail, if its refusals counted as failures.
+const OBSERVATION: Duration = Duration::from_secs(3);
+const METRICS: &str = "127.0.0.1:9946";
+
+fn write_script(host: &Host, name: &str, code: &str) -> Result<PathBuf> {
+    let file = host.dir().join(name);
+    fs::write(&file, format!("#!/bin/sh\n{code}\n"))?;
+    fs::set_permissions(&file, Permissions::from_mode(0o755))?;
+    Ok(file)
+}
+
+fn configure(lab: &Lab, more: &str) -> Result<()> {
+    let mut config = lab.config().clone();
+    config.more = more.into();
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| host.write_config(&config))
+}
+
+fn root_check(script: &Path) -> String {
+    let script = script.display();
+    format!("{{ type: exec, command: [{script}], user: root, {TIMING} }}")
+}
+
+fn wait_for_health(lab: &Lab, is_healthy: bool) -> Result<()> {
+    lab.wait_until("the health of the service", PATIENCE, || {
+        Ok(service_status(lab.host(1), "db")?["healthy"] == is_healthy)
+    })?;
+    Ok(())
+}
+
+fn wait_for_refusal(lab: &Lab, script: &Path) -> Result<()> {
+    let remedy = format!("chown -h root '{}'", script.display());
+    lab.wait_until("the warning", PATIENCE, || {
+        Ok(lab.host(1).status()?["warnings"]
+            .to_string()
+            .contains(&remedy))
+    })?;
+    Ok(())
+}
+
+fn ensure_stays_healthy(host: &Host) -> Result<()> {
+    sleep(OBSERVATION);
+    let service = service_status(host, "db")?;
+    ensure!(service["healthy"] == true, "{service}");
+    let service = service_status(host, "web")?;
+    ensure!(service["backends"][0]["healthy"] == true, "{service}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn refused_check_keeps_its_result_until_a_fresh_start() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1).lease("10s"))?;
+    let host = lab.host(1);
+    let check = write_script(host, "check", "true")?;
+    let keys = root_check(&check);
+    let more = format!(
+        "services:\n\
+         - {{ name: db, ports: [5432], check: {keys} }}\n\
+         - {{ name: web, ports: [80], backends: {{ method: nat, check: {keys}, \
+              servers: [{{ address: local }}] }} }}\n"
+    );
+    configure(&lab, &more)?;
+    host.start_agent()?;
+    wait_for_health(&lab, true)?;
+    lab.wait_settled()?;
+
+    chown(&check, Some(NOBODY), None)?;
+    wait_for_refusal(&lab, &check)?;
+    write_script(host, "check", "touch \"$0.ran\"; false")?;
+    ensure_stays_healthy(host)?;
+
+    let config = host.config_path().display().to_string();
+    for command in [&["reload"][..], &["restart"], &["apply", &config]] {
+        let reply = host.onemac(command)?;
+        ensure!(
+            reply.code == 1 && reply.stderr.contains("`user: nobody`"),
+            "{command:?}: {}",
+            reply.stderr
+        );
+    }
+
+    // The next agent resumes, and has no result of its own.
+    let incarnation = host.incarnation()?;
+    host.kill_agent();
+    host.start_agent()?;
+    wait_for_refusal(&lab, &check)?;
+    ensure!(
+        host.incarnation()? == incarnation,
+        "the agent did not resume"
+    );
+    ensure_stays_healthy(host)?;
+
+    host.kill_agent();
+    lab.wait_until("the lease to expire", PATIENCE, || Ok(!host.has_lease()?))?;
+    host.start_agent()?;
+    lab.wait_until("the check to count as failed", PATIENCE, || {
+        let why = service_status(host, "db")?["why"].to_string();
+        Ok(why.contains("not run as root"))
+    })?;
+    ensure!(!host.dir().join("check.ran").exists(), "root ran it");
+
+    write_script(host, "check", "true")?;
+    chown(&check, Some(0), None)?;
+    wait_for_health(&lab, true)?;
+    lab.wait_until("the warning to end", PATIENCE, || {
+        Ok(!has_warning(&host.status()?, REFUSED))
+    })?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hooks_that_another_user_can_change_are_refused() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    let names = ["active", "stopped", "event"];
+    for name in names {
+        let script = write_script(host, name, "touch \"$0.ran\"")?;
+        chown(script, Some(NOBODY), None)?;
+    }
+
+    let directory = host.dir().display();
+    let hook = |role: &str| format!("{{ when: [{role}], command: [{directory}/{role}] }}");
+    let hooks = ["active", "stopped"].map(hook).join(", ");
+    let more = format!(
+        "on_event: [{directory}/event]\n\
+         services: [{{ name: db, ports: [5432], mode: single, role_hooks: [{hooks}] }}]\n"
+    );
+    configure(&lab, &more)?;
+    host.start_agent()?;
+
+    // This hook is not due yet.
+    wait_for_refusal(&lab, &host.dir().join("stopped"))?;
+    for code in ["role-hook-failed", "event-hook-failed"] {
+        lab.wait_until(code, PATIENCE, || {
+            Ok(warning_says(&host.status()?, code, "not run as root"))
+        })?;
+    }
+
+    host.stop_agent()?;
+    for name in names {
+        let evidence = host.dir().join(format!("{name}.ran"));
+        ensure!(!evidence.exists(), "root ran the `{name}` hook");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn apply_is_refused_for_the_script_of_another_host() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let script = write_script(lab.host(1), "event", "true")?;
+    configure(&lab, &format!("on_event: [{}]\n", script.display()))?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+
+    // The agents share their files, so the command runs where the script is not exposed.
+    chown(&script, Some(NOBODY), None)?;
+    let host = lab.host(1);
+    let output = host
+        .netns()
+        .command("unshare")
+        .args([
+            "--mount",
+            "sh",
+            "-ec",
+            "mount --bind /bin/true \"$0\"; exec \"$@\"",
+        ])
+        .args([&script, &host.binary_path()?])
+        .arg("apply")
+        .arg(host.config_path())
+        .arg("--run-dir")
+        .arg(host.run_dir())
+        .output()?;
+
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        !output.status.success() && message.contains("h2") && message.contains("chown"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
+/// Returns everything that a host shows to others.
+fn published_by(host: &Host) -> Result<String> {
+    let mut text = String::new();
+    for path in ["/", "/status.json", "/events.json", "/metrics"] {
+        let url = format!("http://{METRICS}{path}");
+        text += &host
+            .netns()
+            .run("curl", &["-sSf", "--noproxy", "*", &url])?;
+    }
+    Ok(text)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn output_of_commands_stays_on_its_host() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let (failing, peer) = (lab.host(1), lab.host(2));
+
+    // Only the first host's agent has this address.
+    let condition = format!("grep -qwF {} /proc/net/fib_trie", failing.v4());
+    let kinds = ["check", "server", "hook", "event"];
+    for kind in kinds {
+        let code = format!("if {condition}; then echo secret-{kind}; exit 7; fi");
+        write_script(failing, kind, &code)?;
+    }
+
+    let directory = failing.dir().display();
+    let check = root_check(&failing.dir().join("check"));
+    let passing = root_check(Path::new("/bin/true"));
+    let server_check = root_check(&failing.dir().join("server"));
+    let more = format!(
+        "metrics: {{ listen: '{METRICS}' }}\non_event: [{directory}/event]\nservices:\n\
+         - {{ name: db, ports: [5432], check: [{passing}, {check}] }}\n\
+         - {{ name: web, ports: [80], backends: {{ method: nat, check: {server_check}, \
+              servers: [{{ address: local }}] }} }}\n\
+         - {{ name: jobs, ports: [81], mode: single, \
+              role_hooks: [{{ when: [active, standby], command: [{directory}/hook] }}] }}\n"
+    );
+    configure(&lab, &more)?;
+    for host in lab.hosts() {
+        host.start_agent()?;
+    }
+
+    for kind in kinds {
+        let output = format!("secret-{kind}");
+        lab.wait_until(&format!("{output} on its host"), PATIENCE, || {
+            let warnings = failing.status()?["warnings"].to_string();
+            Ok(
+                warnings.contains(&format!("exited with status 7: {output}"))
+                    && failing.agent_log(1000).contains(&output),
+            )
+        })?;
+    }
+    lab.wait_until("the peer to know of the failure", PATIENCE, || {
+        Ok(warning_says(
+            &peer.status()?,
+            "service-unhealthy",
+            "exited with status 7",
+        ))
+    })?;
+
+    for (place, text) in [
+        ("the host's metrics port", published_by(failing)?),
+        ("the peer's metrics port", published_by(peer)?),
+        ("the peer's status", peer.status()?.to_string()),
+        ("the host's events", format!("{:?}", failing.events()?)),
+    ] {
+        ensure!(
+            kinds
+                .iter()
+                .all(|it| !text.contains(&format!("secret-{it}"))),
+            "{place} has the output: {text}"
+        );
+        ensure!(text.contains("see the output on h1"), "{place}: {text}");
+    }
+    Ok(())
+}
