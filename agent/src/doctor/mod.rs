@@ -38,6 +38,7 @@ pub use self::firewall::client::{ClientFirewall, FirewallVerdict};
 pub use self::firewall::upgrade::{bypasses_firewall, rules_needed_for_upgrade};
 pub use self::listeners::unchecked_ports;
 pub use self::site::Site;
+pub use self::unit::search_path;
 use crate::config::instance::{Names, names};
 use crate::config::keepalived::running as keepalived;
 use crate::config::setup;

@@ -245,6 +245,15 @@ impl HealthTracker {
             .is_some_and(CheckState::is_scheduled)
     }
 
+    /// Whether a service's check with this index counts as passing, even if only because it did in
+    /// the previous agent.
+    pub fn is_check_passing(&self, service: &str, index: usize) -> bool {
+        self.checked
+            .get(service)
+            .and_then(|checks| checks.get(index))
+            .is_some_and(|check| check.health.is_healthy())
+    }
+
     /// Returns the time at which [`Self::tick`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let checks = self
