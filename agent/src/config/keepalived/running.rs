@@ -16,13 +16,6 @@ pub fn manages(vips: &[IpAddr]) -> bool {
     configs().any(|config| config.is_none_or(|config| config.may_list(vips)))
 }
 
-/// Whether a keepalived with `enable_script_security` manages the VIPs.
-pub fn has_script_security(vips: &[IpAddr]) -> bool {
-    configs()
-        .flatten()
-        .any(|config| config.may_list(vips) && config.has_word("enable_script_security"))
-}
-
 /// Whether a running keepalived has created this ipvlan interface for `use_ipvlan`. Unless its
 /// config gives a name, that starts with `vrrp`.
 pub fn owns_ipvlan(name: &str) -> bool {
@@ -97,10 +90,6 @@ impl Config {
         }
     }
 
-    fn has_word(&self, wanted: &str) -> bool {
-        self.words.iter().any(|word| word == wanted)
-    }
-
     /// Whether it lists one of the VIPs, or may do so through a parameter or an included file that
     /// could not be read.
     fn may_list(&self, vips: &[IpAddr]) -> bool {
@@ -131,12 +120,9 @@ mod tests {
 
     #[test]
     fn comments_do_not_count() {
-        let is_enabled = |config| Config::parse(config).has_word("enable_script_security");
-        assert!(is_enabled(
-            "global_defs {\n enable_script_security # CIS\n}"
-        ));
-        assert!(!is_enabled(
-            "# enable_script_security\n! enable_script_security"
-        ));
+        let vips = ["192.0.2.8".parse().unwrap()];
+        let may_list = |config| Config::parse(config).may_list(&vips);
+        assert!(may_list("virtual_ipaddress { 192.0.2.8 } # web"));
+        assert!(!may_list("# include a\n! include b"));
     }
 }
