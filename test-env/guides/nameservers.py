@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Callable
 
 from guides import fenced, named_file, sections
-from lab import ADDRESSES, CLIENTS, Lab, Machine, expect, use_binary, wait_for
+from lab import ADDRESSES, CLIENTS, Lab, Machine, expect, pasting, token_in, use_binary, wait_for
 
 GUIDE = sections("nameservers.md")
 HOSTS = ["ns1", "ns2", "ns3"]
@@ -104,9 +104,11 @@ def run_command(lab: Lab, host: Machine, line: str) -> None:
         host.run(f"sed -i '1i timing: {{ lease: 3s }}' {CONFIG}")
         host.start("onemac")
     elif line.startswith("onemac init"):
-        (lab.token,) = re.findall(r"onemac join (\S+)", host.run(line))
+        lab.token = token_in(host.run(line))
+    elif line == "onemac join":
+        host.run(pasting(lab.token))
     elif not line.startswith("apt install"):
-        host.run(line.replace("TOKEN", lab.token))
+        host.run(line)
 
 
 def run_commands(lab: Lab, block: str) -> None:
