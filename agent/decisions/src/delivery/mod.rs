@@ -4,6 +4,7 @@
 //! [`DeliveryMonitor`] schedules this host's probes, records those of its peers, and tells the core
 //! whose probes are missing and how far they get.
 
+mod bypass;
 mod evidence;
 mod history;
 mod large_probes;
@@ -21,6 +22,7 @@ use onemac_core::delivery::{Arrival, Delivery, IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 
+use self::bypass::Bypass;
 use self::evidence::ClientFrames;
 pub use self::evidence::{CounterReading, Evidence, ProbeAges, WantedEvidence};
 pub use self::history::{Loss, ProbeHistory};
@@ -148,6 +150,7 @@ pub struct DeliveryMonitor {
     config: ProbeConfig,
     history: ProbeHistory,
     client_frames: ClientFrames,
+    bypass: Bypass,
     peer_routers: PeerRouters,
     next_tick: Time,
     next_round: Time,
@@ -164,6 +167,7 @@ impl DeliveryMonitor {
             history: config.new_history(now),
             config,
             client_frames: ClientFrames::default(),
+            bypass: Bypass::default(),
             peer_routers: PeerRouters::new(now),
             next_tick: now,
             next_round: now,
@@ -185,6 +189,12 @@ impl DeliveryMonitor {
     /// Returns the assessment that was last passed to the core.
     pub fn assessment(&self) -> &Delivery {
         &self.reported
+    }
+
+    /// Returns whether VIP traffic bypasses this host's ingress rules, and so is not served.
+    pub fn are_rules_bypassed(&self) -> bool {
+        let mut versions = IpVersion::BOTH.into_iter();
+        versions.any(|version| self.bypass.is_confirmed(version))
     }
 
     /// Returns when the next tick is due.
@@ -358,6 +368,7 @@ impl DeliveryMonitor {
             // With only two hosts, client frames are the only way to determine which one is
             // unreachable.
             client_frames: peers == 1 && (is_silent || is_missing || node.peer_misses_our_probes()),
+            bypassing_frames: peers == 0 || is_silent || is_missing,
             earlier_loss: self.peer_routers.exist(now),
         }
     }
@@ -371,6 +382,7 @@ impl DeliveryMonitor {
     ) -> Option<Input> {
         let versions = versions(&self.config.vips);
         self.client_frames.update(now, evidence.client_frames);
+        self.bypass.update(now, evidence.bypassing_frames);
         let arrival = self.arrival(now, around, &versions, evidence)?;
         let mut delivery = Delivery {
             missing: self.history.missing_hosts(now, &versions),
@@ -409,7 +421,13 @@ impl DeliveryMonitor {
 
         let mut losses = Vec::new();
         for &version in versions {
-            if self.history.all_missing(now, version) {
+            if !self.history.all_missing(now, version) {
+                continue;
+            }
+
+            if self.bypass.is_confirmed(version) {
+                losses.push(Arrival::Dropped);
+            } else {
                 let counters = evidence.counters?;
                 losses.push(counters.locate_loss(&self.history, version, by_frames)?);
             }
@@ -432,8 +450,15 @@ impl DeliveryMonitor {
         // as well as that of its probes.
         let mut peers = self.history.live_hosts();
         let is_explained = around.is_relay_mode() && peers.any(|peer| around.has_worse_link(peer));
+
+        // Frames prove delivery only if the rules see them.
+        let may_bypass_rules = IpVersion::BOTH
+            .into_iter()
+            .any(|version| *versions.get(version) && self.bypass.is_suspected(now, version));
+
         match arrival {
             Arrival::Nothing if is_explained => Arrival::Unknown,
+            Arrival::Clients if may_bypass_rules => Arrival::Unknown,
             _ => arrival,
         }
     }

@@ -270,6 +270,12 @@ mod tests {
                 b"\x11\0\xc0\0\x02\x01\0\xc0\0\x02\x01\x19",
             ),
             (Ipv6NotForwarded { is_router: true }, b"\x12\x01"),
+            (
+                RulesBypassed {
+                    have_clients_moved: true,
+                },
+                b"\x13\x01",
+            ),
         ];
         for (fault, bytes) in cases {
             assert_eq!(fault.encode(), bytes, "{fault:?}");

@@ -19,6 +19,9 @@ impl Condition {
             | Self::Probe(ProbeFault::RelayUnavailable { .. })
             | Self::Client(ClientFault::Misdirected {
                 is_relayed: true, ..
+            })
+            | Self::Client(ClientFault::RulesBypassed {
+                have_clients_moved: true,
             }) => Severity::Warning,
 
             Self::Held { outage: true, .. }

@@ -20,5 +20,6 @@ mod own_address;
 mod public_address;
 mod routing;
 mod saved;
+mod shaping;
 mod software;
 mod support;

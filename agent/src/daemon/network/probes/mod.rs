@@ -7,6 +7,7 @@
 //! show how far they got (`onemac_rules::ProbeArrivals`). This matters because a firewall that
 //! drops the probe port says nothing about client traffic.
 
+mod bypass;
 mod counters;
 mod reachability;
 mod relay;
@@ -29,6 +30,7 @@ use onemac_decisions::delivery::{
 };
 use onemac_rules::MacAddr;
 
+use self::bypass::BypassTap;
 use self::counters::Counters;
 pub use self::reachability::inherit_router_faults;
 use self::relay::RelayTestIo;
@@ -50,6 +52,7 @@ pub struct Probes {
     allowed_senders: BTreeSet<MacAddr>,
     counters: Counters,
     tap: Tap,
+    bypass_tap: BypassTap,
     relay_io: RelayTestIo,
     /// The config file, which the advice for a network that does not flood refers to. `None` in
     /// relay mode.
@@ -71,6 +74,7 @@ impl Probes {
             allowed_senders: BTreeSet::new(),
             counters: Counters::default(),
             tap: Tap::default(),
+            bypass_tap: BypassTap::default(),
             relay_io: RelayTestIo::default(),
             flooding_config: (context.config.link != Link::Relay).then(|| {
                 std::path::absolute(&context.file).unwrap_or_else(|_| context.file.clone())
@@ -106,11 +110,15 @@ impl Probes {
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
         self.cannot_serve = PerVersion { v4, v6 };
 
+        let watches_bypass = wanted.bypassing_frames && path.up;
+        let installs = kernel.netfilter.installs();
+
         Evidence {
             counters: self.counters.poll(now, wanted, &kernel.netfilter),
             client_frames: self
                 .tap
                 .poll(wanted.client_frames, path, config, &self.own_addresses),
+            bypassing_frames: self.bypass_tap.poll(watches_bypass, config, installs),
             cannot_serve: self.cannot_serve,
         }
     }

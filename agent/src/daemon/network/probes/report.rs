@@ -10,7 +10,7 @@ use onemac_decisions::delivery::relay::Outcome;
 use onemac_decisions::delivery::{Loss, versions};
 
 use crate::control::messages::ProbeAges;
-use crate::observe::conditions::codes::network::PACKET_LOSS;
+use crate::observe::conditions::codes::network::{PACKET_LOSS, RULES_BYPASSED};
 use crate::observe::conditions::{ClientFault, ReportedFault};
 use crate::observe::warnings::Warnings;
 
@@ -105,9 +105,18 @@ fn probe_ages(
     ProbeAges { v4_ms, v6_ms }
 }
 
-/// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
+/// Warns about client packets that are lost although gossip works: now and then on the link, or
+/// because they bypass the rules.
 pub fn warn_about_loss(agent: &Agent, warnings: &Warnings) {
     warnings.set(&PACKET_LOSS, loss_fault(agent));
+    warnings.set(&RULES_BYPASSED, bypass_fault(agent));
+}
+
+fn bypass_fault(agent: &Agent) -> Option<ClientFault> {
+    let fault = ClientFault::RulesBypassed {
+        have_clients_moved: agent.has_delivery_failure(),
+    };
+    agent.delivery().are_rules_bypassed().then_some(fault)
 }
 
 fn loss_fault(agent: &Agent) -> Option<ClientFault> {

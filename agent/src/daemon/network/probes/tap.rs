@@ -106,7 +106,7 @@ pub(super) fn source(frame: &[u8]) -> Option<IpAddr> {
     }
 }
 
-fn destination(frame: &[u8]) -> Option<IpAddr> {
+pub(super) fn destination(frame: &[u8]) -> Option<IpAddr> {
     match ethertype(frame)? {
         ETHERTYPE_IPV4 => Some(IpAddr::from(*frame.get(30..)?.first_chunk::<4>()?)),
         ETHERTYPE_IPV6 => Some(IpAddr::from(*frame.get(38..)?.first_chunk::<16>()?)),
@@ -123,7 +123,7 @@ pub(super) fn open_with_requests(index: u32, mac: [u8; 6]) -> std::io::Result<Pa
 }
 
 /// Returns a filter that captures the start of every incoming frame addressed to `mac`.
-fn frames_to(mac: [u8; 6]) -> [Instruction; 8] {
+pub(super) fn frames_to(mac: [u8; 6]) -> [Instruction; 8] {
     let [a, b, c, d, e, f] = mac;
     [
         load_metadata(libc::SKF_AD_PKTTYPE),

@@ -221,4 +221,16 @@ codes! {
          host keeps its clients."
         "Set `rp_filter` to 2 for the VIP interface in a file in `/etc/sysctl.d`, or route the \
          clients through that interface.";
+
+    RULES_BYPASSED "rules-bypassed" ["rules bypassed"]
+        { delay: None, effect: Failing, nature: Cause, detection: Slow }
+        "VIP traffic bypasses onemac's rules"
+        "Frames for the VIPs arrive, but skip the nftables ingress hook, so the host drops them. \
+         That happens if a tc filter passes them through an ifb device, as wondershaper, SQM and \
+         tcconfig do to shape inbound traffic. The clients move to the hosts without that fault, if \
+         there are any. Relay mode does not raise this warning."
+        "Put filters without an action in front of the one that redirects: for ARP, for ICMPv6 \
+         and for each VIP, such as `tc filter add dev eth0 parent ffff: pref 1 protocol ip u32 \
+         match ip dst 192.0.2.80 flowid :1`. Or limit the rate with tc's `police` action, which \
+         needs no ifb device.";
 }

@@ -99,6 +99,7 @@ impl EvidenceCollector {
         Evidence {
             counters,
             client_frames: wanted.client_frames.then_some(tapped),
+            bypassing_frames: wanted.bypassing_frames.then(PerVersion::default),
             cannot_serve: PerVersion::default(),
         }
     }
