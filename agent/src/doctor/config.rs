@@ -10,9 +10,7 @@ use onemac_rules::DesiredState;
 
 use super::site::Site;
 use super::unit::Unit;
-use super::{
-    Report, commands, conntrack, files, firewall, listeners, machine, rehearsal, ruleset_flush,
-};
+use super::{Report, commands, conntrack, files, firewall, listeners, machine, rehearsal};
 use crate::config::instance::names;
 use crate::config::keepalived::running as keepalived;
 use crate::config::secret::Secrets;
@@ -119,7 +117,6 @@ impl Site<'_> {
 
         // This comes after the test of the kernel's features, which loads conntrack.
         conntrack::check(report, self);
-        ruleset_flush::check(report, self.config);
 
         self.check_local_servers(report);
         listeners::notes::check(report, self);

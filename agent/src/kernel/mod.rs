@@ -15,6 +15,7 @@ pub mod lock;
 pub mod monitors;
 pub mod netfilter;
 mod packet_path;
+pub mod reset_guard;
 pub mod routing;
 pub mod rtnl;
 pub mod service_addresses;

@@ -23,7 +23,23 @@ pub const TABLE: &str = "onemac";
 
 /// Whether a table of this name belongs to any agent.
 pub fn is_agent_table(name: &str) -> bool {
+    let name = name.trim_end().strip_suffix(GUARD_SUFFIX).unwrap_or(name);
     name.split('-').next() == Some(TABLE)
+}
+
+const GUARD_SUFFIX: &str = "_guard";
+
+/// Returns the name of the reset guard that belongs to the tables of this name.
+///
+/// It ends in a space, which nft prints unquoted. A saved ruleset thus names another table. With
+/// the same name, the kernel would reject the whole file, because only its owner may change a table.
+pub(crate) fn guard_table_name(table: &str) -> String {
+    format!("{table}{GUARD_SUFFIX} ")
+}
+
+/// Whether the table of this name belongs to the socket that creates it (`flags owner`).
+pub(crate) fn is_owned_table(name: &str) -> bool {
+    name.ends_with(' ')
 }
 
 /// The values of a rule's counter.

@@ -19,6 +19,8 @@ use crate::{
 const FIXED_ATTRIBUTES_BYTES: usize = 256;
 /// Upper bound on the headers, terminator and padding around one value, even a nested one.
 const ATTRIBUTE_OVERHEAD_BYTES: usize = 32;
+/// From linux/netfilter/nf_tables.h.
+const NFT_TABLE_F_OWNER: u32 = 2;
 
 /// A libnftnl object, freed on drop.
 pub(crate) struct Owned<T> {
@@ -184,6 +186,10 @@ pub(crate) fn table(
             table_id.family_number().into(),
         );
         sys::nftnl_table_set_str(object.as_ptr(), sys::NFTNL_TABLE_NAME as u16, name.as_ptr());
+        if is_owned_table(table_id.table) {
+            let flags = sys::NFTNL_TABLE_FLAGS as u16;
+            sys::nftnl_table_set_u32(object.as_ptr(), flags, NFT_TABLE_F_OWNER);
+        }
         if !userdata.is_empty() {
             sys::nftnl_table_set_data(
                 object.as_ptr(),

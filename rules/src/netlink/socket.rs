@@ -88,7 +88,16 @@ impl Socket {
         Ok(this)
     }
 
-    fn fd(&self) -> BorrowedFd<'_> {
+    /// Continues with a duplicate of another netfilter socket, which has the same options.
+    pub(crate) fn replace_with(&self, other: BorrowedFd<'_>) -> Result<(), Error> {
+        // SAFETY: both descriptors are open, and the one that is replaced belongs to `self`.
+        let result =
+            unsafe { libc::dup3(other.as_raw_fd(), self.socket.as_raw_fd(), libc::O_CLOEXEC) };
+        Errno::result(result).map_err(|errno| Error::Open(errno.into()))?;
+        Ok(())
+    }
+
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
         // SAFETY: the descriptor stays open for the lifetime of the socket, which outlives the
         // borrow.
         unsafe { BorrowedFd::borrow_raw(self.socket.as_raw_fd()) }

@@ -12,6 +12,7 @@ mod persistence;
 mod probes;
 mod readback;
 mod renewal;
+mod reset_guard;
 mod server_lookup;
 mod server_traffic;
 mod shared_maps;
@@ -23,6 +24,7 @@ pub use self::persistence::{ForwardedConnections, PersistentClient, StoredConnec
 pub use self::probes::ProbeArrivals;
 pub use self::readback::ReadBack;
 pub use self::renewal::Renewal;
+pub use self::reset_guard::ResetGuard;
 pub use self::shared_maps::{SharedEdit, SharedKey, SharedMap, SharedValue};
 use crate::{
     desired::{self, DesiredState},

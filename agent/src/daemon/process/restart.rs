@@ -4,18 +4,21 @@
 use std::ffi::{OsStr, OsString};
 use std::net::IpAddr;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
 use onemac_core::time::Time;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::control;
 use crate::control::messages::{VERSION, is_compatible_version};
 use crate::control::server::ReplySender;
 use crate::daemon::context::Context;
+use crate::kernel::reset_guard;
 use crate::util::error::{Failure, Result};
 use crate::util::priority::without_realtime;
 
@@ -24,6 +27,31 @@ const SETTLE: Duration = Duration::from_secs(3);
 
 /// Time allowed for validating the binary while systemd waits.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The first cluster protocol whose agents take over the reset guard.
+const FIRST_PROTOCOL_WITH_GUARD: u32 = 16;
+
+/// The binary that was validated last, if it takes over the reset guard.
+static ADOPTING_BINARY: Mutex<Option<FileVersion>> = Mutex::new(None);
+
+/// Tells a file from another that a package manager has put in its place.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    changed_s: i64,
+    changed_ns: i64,
+}
+
+impl FileVersion {
+    fn of(path: &Path) -> Option<Self> {
+        let metadata = path.metadata().ok()?;
+        Some(FileVersion {
+            inode: metadata.ino(),
+            changed_s: metadata.ctime(),
+            changed_ns: metadata.ctime_nsec(),
+        })
+    }
+}
 
 /// Who has requested a restart.
 pub enum Initiator {
@@ -113,11 +141,28 @@ pub fn refuse(reply_to: ReplySender, why: Failure) {
 /// hostname may have changed. Returns only on failure.
 pub fn execute(program: &Path, host: &str) {
     let arguments = with_host_argument(std::env::args_os().skip(1).collect(), host);
-    let error = Command::new(program).args(arguments).exec();
+    let mut command = Command::new(program);
+    command.args(arguments);
+    if adopts_reset_guard(program)
+        && let Some(socket) = reset_guard::socket_for_next_agent()
+    {
+        command.stdin(socket);
+    }
+
+    let error = command.exec();
+    // The standard input has been replaced already.
+    drop(reset_guard::take_socket_from_stdin());
     tracing::error!(
         "cannot execute {}: {error}; the current agent keeps running",
         program.display()
     );
+}
+
+/// Returns whether `program` takes over the reset guard's socket. Release 0.11.0 would keep it open
+/// without tagging any reset, so the guard would drop them for good.
+fn adopts_reset_guard(program: &Path) -> bool {
+    let adopting = *ADOPTING_BINARY.lock();
+    adopting.is_some() && adopting == FileVersion::of(program)
 }
 
 /// Exits without touching the kernel, for the agent that systemd starts next to resume.
@@ -154,6 +199,7 @@ pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
 fn validate_binary(program: &Path, file: &Path) -> Result<()> {
     let name = program.display();
 
+    let file_version = FileVersion::of(program);
     let output = run(program, &["--version".as_ref()])?;
     let version = String::from_utf8_lossy(&output.stdout);
     if version.trim().is_empty() {
@@ -171,6 +217,8 @@ fn validate_binary(program: &Path, file: &Path) -> Result<()> {
         ));
     }
 
+    *ADOPTING_BINARY.lock() = file_version.filter(|_| has_reset_guard(&version));
+
     let output = run(program, &["check".as_ref(), file.as_os_str()])?;
     if !output.status.success() {
         // Use the same exit code as `reload`.
@@ -183,6 +231,13 @@ fn validate_binary(program: &Path, file: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether a binary with this `--version` text has the reset guard.
+fn has_reset_guard(version: &str) -> bool {
+    let mut parts = version.split(", ");
+    let protocol = parts.find_map(|part| part.strip_prefix("cluster protocol ")?.parse().ok());
+    protocol.is_some_and(|protocol: u32| protocol >= FIRST_PROTOCOL_WITH_GUARD)
+}
+
 fn run(program: &Path, arguments: &[&OsStr]) -> Result<Output> {
     let output = without_realtime(|| Command::new(program).args(arguments).output());
     output.map_err(cannot!("run {}", program.display()))
@@ -191,6 +246,14 @@ fn run(program: &Path, arguments: &[&OsStr]) -> Result<Output> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn previous_release_gets_no_reset_guard() {
+        let previous = "onemac 0.11.0, cluster protocol 15, compatible with the older wire format \
+                        (protocol 7)";
+        assert!(!has_reset_guard(previous));
+        assert!(has_reset_guard(&control::messages::version_text()));
+    }
 
     #[test]
     fn restart_passes_host_argument() {

@@ -8,6 +8,7 @@
 use super::hairpin::LOOPBACK;
 use super::single_writer::SERVED_WHILE_ALIVE;
 use crate::desired::relay::chains::back;
+use crate::desired::reset_guard::remove_tag_rule;
 use crate::desired::slices::ports::{verdict_elements, verdicts};
 use crate::desired::terms::sets::fixed;
 use crate::desired::{
@@ -187,7 +188,7 @@ impl Plan<'_> {
     }
 
     fn local_clients_base_chain(&self) -> Chain {
-        let mut rules = Vec::new();
+        let mut rules = vec![remove_tag_rule()];
         for version in self.versions() {
             let is_local_client = [
                 version.match_vip(),

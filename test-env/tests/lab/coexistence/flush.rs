@@ -1,6 +1,8 @@
-//! Tests that `nft flush ruleset` on one host does not affect the clients of the other hosts. In
-//! relay mode, that holds only for a host that is not a receiver, so the doctor advises against it.
+//! Tests that `nft flush ruleset` resets no connection, and does not let a host disturb the others.
 
+use std::fs::Permissions;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,10 +12,9 @@ use nix::sys::signal::Signal;
 use onemac_test_env::clients::numbered::{Clients, Load};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
-    BackgroundSender, Host, Lab, PATIENCE, Plan, Server, Snapshot, addr, ensure_on_time,
-    neighbour_v4, owned_slices,
+    BackgroundSender, Host, Lab, PATIENCE, Plan, Server, Snapshot, addr, binary, client_v4,
+    client_v6, ensure_on_time, neighbour_v4, owned_slices,
 };
-use serde_json::Value;
 
 use super::support::*;
 
@@ -25,13 +26,25 @@ const LOAD: Load = Load {
 /// The beginning of Debian's `/etc/nftables.conf`.
 const RELOAD: &str =
     "flush ruleset; table inet filter { chain input { type filter hook input priority filter; }; }";
+/// The same with connection tracking, which must not see a wrong reset either.
+const STATEFUL_RELOAD: &str = "flush ruleset; table inet filter { chain input { \
+                               type filter hook input priority filter; ct state invalid drop; }; }";
+/// The table that a flush skips.
+const GUARD: &str = "onemac_guard";
+/// Pause between two requests on a connection.
+const TALK_INTERVAL: Duration = Duration::from_millis(20);
+
+fn has_guard(host: &Host) -> Result<bool> {
+    let tables = host.netns().run("nft", &["list", "tables"])?;
+    Ok(tables.contains(GUARD))
+}
 
 fn wait_rules(lab: &Lab, host: &Host) -> Result<()> {
     lab.wait_until("the rules", PATIENCE, || {
         Ok(host
             .netns()
             .run("nft", &["list", "tables"])?
-            .contains("onemac"))
+            .contains("netdev onemac"))
     })
     .map(drop)
 }
@@ -53,7 +66,7 @@ fn ensure_unnoticed(
         let talk = |connection: &mut Connection| {
             while !is_over.load(Ordering::Relaxed) {
                 connection.transfer(10)?;
-                thread::sleep(Duration::from_millis(20));
+                thread::sleep(TALK_INTERVAL);
             }
             connection.transfer(10)
         };
@@ -121,54 +134,194 @@ fn relay_reloads_are_harmless_on_a_host_that_is_no_receiver() -> Result<()> {
     retry_on_disturbance(|| ensure_reloads_are_harmless(&plan, 3, RELOAD))
 }
 
+/// h1 receives the IPv4 traffic, and h2 the IPv6 traffic.
 #[test]
 #[ignore = "needs root"]
-fn relay_reloads_are_harmless_on_a_receiver_after_the_doctors_advice() -> Result<()> {
-    let plan = Plan::hosts(2).link("relay");
-    let firewall = follow_advice(&plan)?;
-    retry_on_disturbance(|| ensure_reloads_are_harmless(&plan, 1, &firewall))
+fn relay_reloads_are_harmless_on_a_receiver_and_for_its_local_clients() -> Result<()> {
+    retry_on_disturbance(|| ensure_slow_reloads_are_harmless(&two_host_plan("").link("relay")))
 }
 
-/// Returns [`RELOAD`] with the change that the doctor advises.
-fn follow_advice(plan: &Plan) -> Result<String> {
+#[test]
+#[ignore = "needs root"]
+fn reloads_are_harmless_for_local_clients_with_flooding() -> Result<()> {
+    retry_on_disturbance(|| ensure_slow_reloads_are_harmless(&two_host_plan("")))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn twenty_reloads_on_a_receiver_reset_no_connection() -> Result<()> {
+    retry_on_disturbance(|| {
+        ensure_reloads_are_harmless(&two_host_plan("").link("relay"), 1, RELOAD)
+    })
+}
+
+/// Reloads each host's firewall while its agent is paused, so that every connection sends
+/// something before the rules are back.
+fn ensure_slow_reloads_are_harmless(plan: &Plan) -> Result<()> {
     let lab = Lab::build(plan)?;
-    let advice = advice_about(lab.host(1), RELOAD)?.context("the doctor has missed the flush")?;
-    let replacement = advice.split('`').nth(1).context("no command")?;
+    lab.start_responders()?;
+    let _servers = serve(&lab)?;
+    let mut connections = connect_local_clients_to_peer(&lab)?;
+    connections.extend(connect_clients(&lab)?);
 
-    let firewall = RELOAD.replace("flush ruleset", replacement);
-    let advice = advice_about(lab.host(1), &firewall)?;
-    ensure!(advice.is_none(), "the doctor still advises: {advice:?}");
-    Ok(firewall)
+    ensure_unnoticed(&lab, &mut connections, || {
+        for host in lab.hosts() {
+            host.with_agent_paused(|| {
+                host.netns().run("nft", &[STATEFUL_RELOAD])?;
+                thread::sleep(TALK_INTERVAL * 10);
+                Ok(())
+            })?;
+            wait_rules(&lab, host)?;
+        }
+        Ok(())
+    })
 }
 
-/// Returns the doctor's advice about a flush, with `firewall` in the host's `/etc/nftables.conf`.
-fn advice_about(host: &Host, firewall: &str) -> Result<Option<String>> {
-    let file = host.dir().join("nftables.conf");
-    std::fs::write(&file, firewall)?;
+/// Opens connections from h1's own programs to h2, at both VIPs.
+fn connect_local_clients_to_peer(lab: &Lab) -> Result<Vec<Connection>> {
+    let host = lab.host(1);
+    command(host, "drain")?;
+    wait_local_clients_served_by(lab, host, "h2")?;
 
-    // Each command on a host has a mount namespace of its own.
-    let script = format!(
-        "mount --bind {} /etc/nftables.conf; {} doctor --json --host {} {} || true",
-        file.display(),
-        host.binary_path()?.display(),
-        host.name(),
-        host.config_path().display()
-    );
-    let report: Value = serde_json::from_str(&shell(host.netns(), &script)?)?;
+    let open = |vip| Connection::open(host.netns(), any_source(vip), (vip, PORT).into());
+    let connections = VIPS.into_iter().map(open).collect();
 
-    let findings = report["findings"].as_array().context("no findings")?;
-    let note = findings
-        .iter()
-        .find(|finding| finding["what"] == "/etc/nftables.conf has `flush ruleset` in line 1");
-    Ok(note.and_then(|note| note["do"].as_str()).map(String::from))
+    command(host, "resume")?;
+    lab.wait_settled()?;
+    connections
+}
+
+/// Starts a pair in relay mode whose h1 runs `script` at its next restart. In it, `$AGENT` is the
+/// real binary.
+fn start_with_next_binary(script: &str) -> Result<(Lab, Vec<Server>)> {
+    let lab = Lab::build(&two_host_plan("").link("relay"))?;
+    let host = lab.host(1);
+    let copy = host.dir().join("copy");
+    std::fs::copy(binary()?, &copy)?;
+    host.install_binary(&copy)?;
+    lab.start_responders()?;
+    let servers = serve(&lab)?;
+
+    let file = host.dir().join("next");
+    let agent = copy.display();
+    let directory = host.dir().display();
+    let text = format!("#!/bin/sh\nAGENT={agent} DIR={directory}\n{script}\nexec $AGENT \"$@\"\n");
+    std::fs::write(&file, text)?;
+    std::fs::set_permissions(&file, Permissions::from_mode(0o755))?;
+    host.install_binary(&file)?;
+    Ok((lab, servers))
 }
 
 #[test]
 #[ignore = "needs root"]
-fn doctor_accepts_a_flush_with_flooding() -> Result<()> {
+fn flush_during_a_restart_resets_no_relayed_connection() -> Result<()> {
+    let script = format!("if [ $1 = run ]; then nft '{RELOAD}'; sleep 0.3; fi");
+    let (lab, _servers) = start_with_next_binary(&script)?;
+    let mut connections = connect_clients(&lab)?;
+    connections.retain(|connection| connection.host == "h2");
+
+    ensure_unnoticed(&lab, &mut connections, || {
+        command(lab.host(1), "restart")?;
+        lab.wait_settled().map(drop)
+    })?;
+
+    ensure!(lab.host(1).stop_agent()?.success());
+    ensure!(!has_guard(lab.host(1))?, "the guard has outlived the agent");
+    Ok(())
+}
+
+/// Release 0.11.0 tags no resets, so the guard would drop them all.
+#[test]
+#[ignore = "needs root"]
+fn previous_release_inherits_no_guard() -> Result<()> {
+    let script = "case $1 in
+        --version) $AGENT --version | sed 's/cluster protocol [0-9]*/cluster protocol 15/'; exit;;
+        run) nft list tables >$DIR/tables;;
+    esac";
+    let (lab, _servers) = start_with_next_binary(script)?;
+    let host = lab.host(1);
+    ensure!(has_guard(host)?, "there is no guard");
+
+    command(host, "restart")?;
+    let tables = std::fs::read_to_string(host.dir().join("tables"))?;
+    ensure!(
+        tables.contains("inet onemac\n") && !tables.contains(GUARD),
+        "{tables}"
+    );
+    Ok(())
+}
+
+/// The guard has an owner, so this depends on nft printing its name without the space at the end.
+#[test]
+#[ignore = "needs root"]
+fn saved_ruleset_loads_beside_the_guard_and_leaves_no_copy() -> Result<()> {
     let lab = Lab::build(&two_host_plan(""))?;
-    let advice = advice_about(lab.host(1), RELOAD)?;
-    ensure!(advice.is_none(), "the doctor advises: {advice:?}");
+    let _servers = serve(&lab)?;
+    let host = lab.host(1);
+    let listing = host.netns().run("nft", &["list", "ruleset"])?;
+    ensure!(listing.contains(GUARD), "there is no guard:\n{listing}");
+
+    let saved = host.dir().join("nftables.conf");
+    std::fs::write(&saved, format!("flush ruleset\n{listing}"))?;
+    let load = || host.netns().run("nft", &["-f", &saved.to_string_lossy()]);
+
+    load()?;
+    let tables = host.netns().run("nft", &["list", "tables"])?;
+    ensure!(tables.matches(GUARD).count() == 1, "{tables}");
+
+    host.kill_agent();
+    lab.wait_until("the guard to end", PATIENCE, || Ok(!has_guard(host)?))?;
+    load()?;
+    ensure!(!has_guard(host)?, "a copy of the guard has stayed");
+    Ok(())
+}
+
+/// Rejects the open connections to [`PORT`], and lets a reset leave only if it still has the
+/// operator's mark and priority, and has lost our tag.
+const REJECTING_FIREWALL: &str = "flush ruleset; table inet site {
+    chain input { type filter hook input priority 0; tcp dport 9000 reject with tcp reset; }
+    chain classify {
+        type filter hook output priority -400;
+        tcp flags rst meta mark set 7 meta priority set 1:2
+    }
+    chain shape {
+        type filter hook postrouting priority 0;
+        meta mark 7 meta priority 1:2 tcp urgptr 0 accept
+        tcp flags rst drop
+    }
+}";
+
+#[test]
+#[ignore = "needs root"]
+fn rightful_resets_leave_unchanged_after_a_flush() -> Result<()> {
+    // The tag is set in another chain if the host tracks no connections.
+    for services in ["", "{ name: default, track: never }"] {
+        let lab = Lab::build(&two_host_plan(services))?;
+        let _servers = serve(&lab)?;
+        let connections = connect_clients(&lab)?;
+        for host in lab.hosts() {
+            host.netns().run("nft", &[REJECTING_FIREWALL])?;
+            wait_rules(&lab, host)?;
+        }
+
+        for mut connection in connections {
+            ensure_fails_with(connection.transfer(10), ErrorKind::ConnectionReset)?;
+        }
+        for (client, vip) in [client_v4(1)[0], client_v6(1)[0]].into_iter().zip(VIPS) {
+            let opened = Connection::open(lab.clients(), client, (vip, PORT + 1).into());
+            ensure_fails_with(opened.map(drop), ErrorKind::ConnectionRefused)?;
+        }
+    }
+    Ok(())
+}
+
+fn ensure_fails_with(outcome: Result<()>, expected: ErrorKind) -> Result<()> {
+    let error = outcome.err().context("the connection works")?;
+    let cause = error.root_cause().downcast_ref::<std::io::Error>();
+    ensure!(
+        cause.is_some_and(|cause| cause.kind() == expected),
+        "expected {expected}, but got {error:#}"
+    );
     Ok(())
 }
 

@@ -26,6 +26,7 @@ use super::misdirected::MisdirectedTraffic;
 use super::watch::{Watch, unwatched};
 use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
 use crate::kernel::connection_reset;
+use crate::kernel::reset_guard::Guard;
 use crate::kernel::service_addresses::{Fenced, look_up_interfaces};
 use crate::kernel::xdp::XdpFilter;
 use crate::observe::conditions::ClientFault;
@@ -40,6 +41,7 @@ const TRACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// State of the netfilter thread.
 pub(super) struct State {
     rules: Rules,
+    guard: Guard,
     wanted: DesiredState,
     /// The subset of [`DesiredState::remote_connections`] to keep after the next lease renewal. The
     /// other entries must remain until then, for packets that the kernel is already processing in
@@ -125,9 +127,13 @@ impl State {
             requests,
         )?;
 
+        let mut guard = Guard::inherit(rules.commits());
+        guard.ensure(&wanted);
+
         let has_remote_connections = !wanted.remote_connections.is_empty();
         let state = State {
             rules,
+            guard,
             wanted,
             connections_after_renewal: has_remote_connections.then(BTreeSet::new),
             trace: None,
@@ -224,6 +230,7 @@ impl State {
                 Request::Remove { done } => {
                     self.lease.set_deadline(None);
                     let _ = self.lease.flush();
+                    self.guard.remove();
                     reply(done, self.rules.remove());
                     return;
                 }
@@ -336,6 +343,7 @@ impl State {
 
         // The rest is not needed after a commit by another process.
         let Some(done) = done else { return };
+        self.restore_guard();
         self.expire_trace();
         self.check_misdirected();
 

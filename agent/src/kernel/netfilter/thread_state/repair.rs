@@ -167,7 +167,19 @@ impl State {
 
     /// Installs the desired rules, or takes the macvlan interface down if that fails.
     pub(super) fn install(&mut self) -> bool {
-        self.install_with(Rules::install_in_batches)
+        // A packet that has arrived while the rules were missing may cause its reset after they
+        // are back.
+        self.guard.hold();
+        let is_installed = self.install_with(Rules::install_in_batches);
+        self.guard.release();
+        is_installed
+    }
+
+    /// Tries again to install the reset guard, if that has failed.
+    pub(super) fn restore_guard(&mut self) {
+        if self.guard.is_missing() && self.refused.is_none() {
+            self.guard.ensure(&self.wanted);
+        }
     }
 
     pub(super) fn install_with(
@@ -189,6 +201,7 @@ impl State {
         if is_installed {
             self.lease.installed(Some(&self.wanted));
             self.xdp_filter.sync(&self.wanted);
+            self.guard.ensure(&self.wanted);
         } else {
             self.fail_closed();
         }
