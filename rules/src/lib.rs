@@ -42,6 +42,7 @@ pub use desired::{
 };
 pub use desired::{ForwardingGuard, GuardedInterface};
 pub use model::{MacAddr, PortRange, Protocol, TABLE};
+pub use running::ResetGuard;
 pub use running::{
     ForwardedConnections, PacketCounts, PersistentClient, ProbeArrivals, ReadBack, Renewal,
     SharedEdit, SharedKey, SharedMap, SharedValue, Sighting, StoredConnection,

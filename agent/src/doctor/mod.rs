@@ -19,7 +19,6 @@ pub mod platform;
 mod process;
 mod rehearsal;
 mod relay;
-mod ruleset_flush;
 mod script_security;
 mod service_addresses;
 mod site;

@@ -28,6 +28,7 @@ mod priority_tags;
 mod probes;
 mod ranges;
 mod relay;
+pub(crate) mod reset_guard;
 mod reverse_path;
 mod routed;
 mod service_addresses;
@@ -266,7 +267,7 @@ pub fn ruleset(wanted: &DesiredState) -> Ruleset {
         sets: plan.sets(),
         chains: plan.chains(),
     }];
-    tables.push(plan.inet_table());
+    tables.push(plan.with_reset_tags(plan.inet_table()));
     tables.extend(plan.arp_table());
 
     for table in &mut tables {

@@ -246,6 +246,11 @@ impl Netfilter {
         })
     }
 
+    /// Creates one table anew, and leaves all others alone.
+    pub(crate) fn recreate_table(&mut self, table: &Table) -> Result<(), Error> {
+        self.commit("install a table", |transaction| transaction.replace(table))
+    }
+
     /// Adds sets without their elements, in a single transaction.
     pub(crate) fn add_empty_sets(
         &mut self,

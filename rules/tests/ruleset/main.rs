@@ -26,6 +26,7 @@ mod priority_tags;
 mod probes;
 mod ranges;
 mod relay;
+mod reset_guard;
 mod saved;
 mod service_addresses;
 mod services;

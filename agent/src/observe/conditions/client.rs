@@ -106,6 +106,10 @@ pub enum ClientFault {
         /// Whether `router: true` needs the forwarding, rather than a service with `nat`.
         is_router: bool,
     },
+    RulesBypassed {
+        /// Whether other hosts have taken over this host's clients.
+        have_clients_moved: bool,
+    },
 }
 
 /// The reason why an interface cannot use IPv6.
@@ -148,6 +152,7 @@ impl ClientFault {
             }
             Self::Misdirected { .. } => &network::MISDIRECTED_TRAFFIC,
             Self::ReversePathFilter { .. } => &network::REVERSE_PATH_FILTER,
+            Self::RulesBypassed { .. } => &network::RULES_BYPASSED,
             Self::ServiceAddress(_) => &service::SERVICE_ADDRESS_FAILED,
             Self::ServiceRoute { .. } => &service::SERVICE_ROUTE_FAILED,
             Self::ConnectsFromVip { .. } => &service::CONNECTIONS_FROM_VIP,
@@ -244,6 +249,12 @@ impl ClientFault {
                      /etc/sysctl.d/zz-rp-filter-{interface}.conf | sysctl -p -`, or route the \
                      replies to clients through {interface}"
                 ),
+            ),
+            Self::RulesBypassed { .. } => Text::new(
+                "VIP traffic bypasses onemac's rules, probably because tc shapes inbound traffic \
+                 through an ifb device, so this host cannot serve it",
+                "look for `mirred` in `tc filter show dev INTERFACE ingress`, and exempt ARP, \
+                 ICMPv6 and the VIPs from that filter; see `onemac explain rules-bypassed`",
             ),
             Self::ServiceAddress(fault) => fault.text(),
             Self::ServiceRoute { route, cause } => Text::new(
