@@ -143,6 +143,10 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 compared: Vec::new(),
                 watched: BTreeSet::new(),
                 has_local_dnat: seed % 5 < 2,
+                host_firewall: onemac_rules::HostFirewall {
+                    uses_conntrack: seed % 3 != 0,
+                    ..Default::default()
+                },
                 is_network_routed: false,
                 counts_reverse_path_failures: seed % 7 < 3,
                 serves_directors: which & 32 == 0,
@@ -185,6 +189,7 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                             .collect(),
                         tracked: tracked && (which & 1 == 0 || service.name != "web"),
                         datagrams_tracked: which & 6 == 6 && service.name != "web",
+                        tracks_for_firewall: (seed as usize / 3 + service.name.len()) % 3 != 0,
                         affinity: [Affinity::Client, Affinity::Network, Affinity::ClientPort]
                             [(which as usize / 8 + service.name.len()) % 3],
                         ..service

@@ -178,6 +178,7 @@ fn wanted() -> DesiredState {
         compared: Vec::new(),
         watched: Default::default(),
         has_local_dnat: false,
+        host_firewall: Default::default(),
         is_network_routed: false,
         counts_reverse_path_failures: false,
         internal_interfaces: Default::default(),
