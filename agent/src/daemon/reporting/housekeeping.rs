@@ -16,6 +16,7 @@ use super::shares::Shares;
 use super::stop_wait::WaitLog;
 use super::traffic_history::TrafficHistory;
 use crate::config::setup;
+use crate::daemon::connections::guest_flows::GuestFlows;
 use crate::daemon::context::Context;
 use crate::daemon::detectors::local_checks::LocalChecks;
 use crate::daemon::network::announcements::Announcements;
@@ -48,6 +49,7 @@ pub struct Housekeeping {
     update_stalls: UpdateStalls,
     local_checks: LocalChecks,
     announcements: Announcements,
+    guest_flows: GuestFlows,
     losses: Losses,
     due: Time,
     /// When this run ceases to be a short one, unless it has.
@@ -90,6 +92,7 @@ impl Housekeeping {
             update_stalls: UpdateStalls::default(),
             local_checks: LocalChecks::new(now, &context.warnings.inherited()),
             announcements: Announcements::default(),
+            guest_flows: GuestFlows::default(),
             losses: Losses::default(),
             due: now,
             short_until: Some(now + SHORT_RUN),
@@ -183,6 +186,9 @@ impl Housekeeping {
         let is_serving = node.state() == HostState::Serving;
         let scope = announcement_scope(context, node);
         self.announcements.tick(now, is_serving, scope, kernel);
+
+        let changes = self.counts.counters.commits.done;
+        self.guest_flows.tick(changes, context, kernel, node);
 
         self.exporters.check(&context.warnings);
         true

@@ -144,7 +144,7 @@ impl Plan<'_> {
 
     /// The connections of guests are only looked up if that does not activate conntrack.
     pub(crate) fn tracks_guest_connections(&self) -> bool {
-        self.tracked || self.wanted.has_local_dnat
+        self.tracked || self.wanted.has_local_dnat || self.wanted.host_firewall.uses_conntrack
     }
 
     fn guest_tracking_chains(&self) -> [Chain; 3] {
