@@ -91,7 +91,10 @@ codes! {
          the host, because its clients would fill the other \
          hosts' tables. With `track: never` on a service and on those linked to it by `follows`, \
          it needs no entries, but its TCP connections break in every drain, and NAT and published \
-         ports do not work for it.";
+         ports do not work for it. If DNS queries fill the table, add `iifname eth0 ip daddr VIP \
+         udp dport 53 notrack` to a prerouting chain and `oifname eth0 ip saddr VIP udp sport 53 \
+         notrack` to an output chain, both with the priority `raw`, as in \
+         docs/how-to/nameservers.md.";
 
     XDP_UNAVAILABLE "xdp-unavailable" ["xdp"]
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }
