@@ -331,6 +331,7 @@ coexistence::firewalls::works_behind   ufw firewalld dbus-daemon
 coexistence::mixed_host::              podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
 coexistence::routing::                 wireguard-tools wireguard-go
 director::unhealthy_servers::imported  keepalived ipvsadm
+firewall_parity::programs::            ufw firewalld dbus-daemon fail2ban
 hardened::advice::                     ufw firewalld dbus-daemon
 hardened::directors::                  keepalived firewalld dbus-daemon
 hardened::keepalived::                 keepalived

@@ -10,6 +10,7 @@ mod coexistence;
 mod combinations;
 mod director;
 mod faults;
+mod firewall_parity;
 mod firewalld;
 mod hardened;
 mod harness;
