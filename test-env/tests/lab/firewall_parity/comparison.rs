@@ -7,8 +7,8 @@ use std::panic::resume_unwind;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use onemac_test_env::LAB_LEASE;
+use anyhow::{Result, bail, ensure};
+use onemac_test_env::{LAB_LEASE, PATIENCE, Rng, poll_until};
 
 use super::differences::{Causes, alternative_address, is_right, reference_address};
 use super::flow::{Family, Flow, Method, Outcome, Protocol};
@@ -31,6 +31,8 @@ pub struct Pair {
     pub vip: Outcome,
     /// The outcome at [`alternative_address`].
     alternative: Option<Outcome>,
+    /// Whether the own address has answered, but needed more than half of the patience.
+    is_slow: bool,
 }
 
 impl Pair {
@@ -70,17 +72,25 @@ pub fn compare_within(
 
     loop {
         let is_late = start.elapsed() >= limit;
-        let (agreed, wrong): (Vec<Pair>, Vec<Pair>) =
-            attempt_all(site, &remaining, causes, patience)?
-                .into_iter()
-                .partition(|pair| pair.is_right(causes));
+        let pairs = attempt_all(site, &remaining, causes, patience)?;
+
+        // On a busy machine, two timeouts would agree although both flows were admitted.
+        let is_busy = pairs.iter().any(|pair| pair.is_slow);
+        let doubts_drops = is_busy && patience < LAB_LEASE;
+        let is_settled =
+            |pair: &Pair| pair.is_right(causes) && !(doubts_drops && pair.vip == Outcome::Dropped);
+
+        let (agreed, mut wrong): (Vec<Pair>, Vec<Pair>) = pairs.into_iter().partition(is_settled);
         right.extend(agreed);
         if wrong.is_empty() {
             return Ok(right);
         }
 
         let is_final = patience == LAB_LEASE || !wrong.iter().all(may_be_slow);
-        ensure!(!(is_late && is_final), "{}", describe(&wrong, flows.len()));
+        if is_late && is_final {
+            wrong.retain(|pair| !pair.is_right(causes));
+            bail!(describe(&wrong, flows.len()));
+        }
 
         if !wrong.iter().any(may_be_slow) {
             thread::sleep(FIRST_PATIENCE);
@@ -90,6 +100,37 @@ pub fn compare_within(
             patience = LAB_LEASE.min(patience * 2);
         }
     }
+}
+
+/// Waits until a cluster without a firewall serves every flow.
+pub fn wait_until_all_are_served(site: &Site) -> Result<()> {
+    ensure_admits_within(site, PATIENCE, |_| true)
+}
+
+/// Ensures that the VIPs behave like the host's own address, and serve exactly the admitted flows.
+pub fn ensure_admits(site: &Site, is_admitted: impl Fn(&Flow) -> bool) -> Result<()> {
+    ensure_admits_within(site, ADAPTATION, is_admitted)
+}
+
+fn ensure_admits_within(
+    site: &Site,
+    limit: Duration,
+    is_admitted: impl Fn(&Flow) -> bool,
+) -> Result<()> {
+    let mut flows = site.flows(&mut Rng::new(1));
+    let total = flows.len();
+
+    poll_until(limit, || {
+        let mut wrong = compare(site, &flows, &Causes::default())?;
+        wrong.retain(|pair| pair.vip.is_served() != is_admitted(&pair.flow));
+        if wrong.is_empty() {
+            return Ok(true);
+        }
+
+        flows = wrong.iter().map(|pair| pair.flow).collect();
+        bail!(describe(&wrong, total))
+    })?;
+    Ok(())
 }
 
 /// Returns whether a late reply could explain the outcomes.
@@ -106,10 +147,15 @@ fn describe(wrong: &[Pair], total: usize) -> String {
     let step = wrong.len().div_ceil(SHOWN) | 1;
     let lines: Vec<String> = wrong.iter().step_by(step).map(Pair::to_string).collect();
     format!(
-        "{} of {total} flows differ, such as:\n{}",
+        "{} of {total} flows are wrong, such as:\n{}",
         wrong.len(),
         lines.join("\n")
     )
+}
+
+struct Attempt {
+    outcome: Outcome,
+    duration: Duration,
 }
 
 /// Opens all flows at once.
@@ -123,7 +169,14 @@ fn attempt_all(
     site.lab.clients().within(|| {
         thread::scope(|scope| {
             let attempt = |flow: Flow, destination: IpAddr| {
-                let thread = scope.spawn(move || flow.attempt(destination, patience));
+                let thread = scope.spawn(move || -> Result<Attempt> {
+                    let start = Instant::now();
+                    let outcome = flow.attempt(destination, patience)?;
+                    Ok(Attempt {
+                        outcome,
+                        duration: start.elapsed(),
+                    })
+                });
                 move || thread.join().unwrap_or_else(|panic| resume_unwind(panic))
             };
 
@@ -134,11 +187,14 @@ fn attempt_all(
                     alternative_address(host, &flow, causes).map(|address| attempt(flow, address));
                 let vip = attempt(flow, flow.family.vip());
                 pending.push(move || {
+                    let own = own()?;
+                    let alternative = alternative.map(|finish| finish()).transpose()?;
                     Ok(Pair {
                         flow,
-                        own: own()?,
-                        vip: vip()?,
-                        alternative: alternative.map(|finish| finish()).transpose()?,
+                        is_slow: own.outcome != Outcome::Dropped && own.duration > patience / 2,
+                        own: own.outcome,
+                        vip: vip()?.outcome,
+                        alternative: alternative.map(|attempt| attempt.outcome),
                     })
                 });
             }

@@ -55,9 +55,9 @@ pub fn alternative_address(host: &Host, flow: &Flow, causes: &Causes) -> Option<
 /// Returns whether the outcome at the VIP is right, given that at the host's own address.
 pub fn is_right(flow: &Flow, causes: &Causes, own: &Outcome, vip: &Outcome) -> bool {
     if flow.method == Method::Nat {
-        // The kernel cannot translate a flow that it does not track.
+        // The kernel cannot translate a flow that it does not track, so that stays on the director.
         if has_port(&causes.untracked, flow) {
-            return vip.is_refused();
+            return vip == own;
         }
 
         // A translated flow is routed, so it must pass the forward rules as well.

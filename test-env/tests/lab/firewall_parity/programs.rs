@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, LAB_LEASE, PATIENCE, Process, Rng, poll_until, run};
+use onemac_test_env::{
+    Host, LAB_LEASE, PATIENCE, Process, Rng, client_v4, client_v6, poll_until, run,
+};
 
-use super::comparison::{ADAPTATION, Pair, compare_within};
-use super::differences::{Causes, reference_address};
+use super::comparison::{ensure_admits, wait_until_all_are_served};
+use super::differences::reference_address;
 use super::flow::{Family, Flow, Group, Method, Protocol, service_ports};
-use super::seeded::wait_until_all_are_served;
 use super::site::{Setup, Site};
 use super::switching_on::OpenFlows;
 use crate::firewalld::Firewalld;
@@ -20,25 +21,6 @@ fn start_director() -> Result<Site> {
     let site = Site::start(Setup::ONE_HOST)?;
     wait_until_all_are_served(&site)?;
     Ok(site)
-}
-
-/// Ensures that the VIPs behave like the host's own address, and serve exactly the admitted flows.
-fn ensure_admits(site: &Site, is_admitted: impl Fn(&Flow) -> bool) -> Result<()> {
-    let mut flows = site.flows(&mut Rng::new(1));
-
-    // Flows that agree because both have timed out are repeated.
-    poll_until(ADAPTATION, || {
-        let pairs = compare_within(site, &flows, &Causes::default(), ADAPTATION)?;
-        let is_wrong = |pair: &&Pair| pair.vip.is_served() != is_admitted(&pair.flow);
-        let wrong: Vec<&Pair> = pairs.iter().filter(is_wrong).collect();
-
-        let Some(first) = wrong.first() else {
-            return Ok(true);
-        };
-        flows = wrong.iter().map(|pair| pair.flow).collect();
-        anyhow::bail!("{first}")
-    })?;
-    Ok(())
 }
 
 /// The first port of each method is open to all but the banned clients.
@@ -110,8 +92,8 @@ fn ensure_same_rate_limit(site: &Site, ports: &[u16]) -> Result<()> {
     flows.retain(|flow| flow.method != Method::Direct || flow.protocol == Protocol::Tcp);
 
     // Each series comes from a client that the firewall has not counted yet.
-    let mut clients4 = onemac_test_env::client_v4(64).into_iter();
-    let mut clients6 = onemac_test_env::client_v6(64).into_iter();
+    let mut clients4 = client_v4(64).into_iter();
+    let mut clients6 = client_v6(64).into_iter();
     let mut count_served = |flow: Flow, destination: IpAddr| {
         let client = flow.family.choose(&mut clients4, &mut clients6).next();
         let client = client.context("too few clients")?;
@@ -171,6 +153,9 @@ fn rich_rule(family: Family, group: Group) -> String {
     format!("--add-rich-rule=rule family={name} source address={subnet}")
 }
 
+/// What both jails look for in the log.
+const FILTER: &str = "failregex = ^denied <ADDR>$\ndatepattern = {NONE}\n";
+
 /// A real fail2ban, which bans TCP with nft and UDP with iptables. It has no rules until its first ban.
 struct Fail2ban {
     watched_log: PathBuf,
@@ -225,8 +210,6 @@ impl Fail2ban {
         Ok(())
     }
 }
-
-const FILTER: &str = "failregex = ^denied <ADDR>$\ndatepattern = {NONE}\n";
 
 #[test]
 #[ignore = "needs root"]

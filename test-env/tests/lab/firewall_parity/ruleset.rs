@@ -158,13 +158,17 @@ impl Ruleset {
         }
     }
 
-    /// A legacy table cannot be removed, so it is emptied.
+    /// A legacy table cannot be removed, so it is emptied, and its policies are reset.
     pub fn removal_scripts(&self) -> Vec<Script> {
         if self.tool == Tool::IptablesLegacy {
-            let empty = |table| format!("*{table}\nCOMMIT\n");
-            let input: String = self.tables().map(empty).collect();
+            let base_chains = self.chains.iter().filter(|chain| chain.policy.is_some());
+            let emptied = |chain: &Chain| Chain::base(chain.table, chain.name, Vec::new());
+            let empty = Self {
+                tool: self.tool,
+                chains: base_chains.map(emptied).collect(),
+            };
             return Family::ALL
-                .map(|family| self.restore(family, input.clone()))
+                .map(|family| self.restore(family, empty.iptables()))
                 .into();
         }
 

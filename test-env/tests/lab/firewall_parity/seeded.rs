@@ -6,10 +6,11 @@
 use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{PATIENCE, Rng};
+use onemac_test_env::Rng;
 
-use super::comparison::{ADAPTATION, Pair, compare, compare_within, ensure_both_outcomes};
-use super::differences::Causes;
+use super::comparison::{
+    ADAPTATION, Pair, compare, compare_within, ensure_both_outcomes, wait_until_all_are_served,
+};
 use super::draw::Firewall;
 use super::ruleset::{Script, Tool};
 use super::site::{Services, Setup, Site};
@@ -71,17 +72,6 @@ fn try_seeds(
     Ok(pairs)
 }
 
-/// Waits until a cluster without a firewall serves every flow.
-pub fn wait_until_all_are_served(site: &Site) -> Result<()> {
-    let flows = site.flows(&mut Rng::new(0));
-    site.lab
-        .wait_until("all flows to be served", PATIENCE, || {
-            let pairs = compare(site, &flows, &Causes::default())?;
-            Ok(pairs.iter().all(|pair| pair.vip.is_served()))
-        })?;
-    Ok(())
-}
-
 fn compare_firewalls(setup: Setup, default_seeds: RangeInclusive<u64>) -> Result<()> {
     let seeds = seeds(default_seeds.clone())?;
     let site = Site::start(setup)?;
@@ -102,6 +92,9 @@ fn compare_firewalls(setup: Setup, default_seeds: RangeInclusive<u64>) -> Result
         })
     })?;
 
+    // A leftover of one firewall would have hidden the later ones.
+    wait_until_all_are_served(&site)?;
+
     // A single firewall may well admit everything.
     if seeds == default_seeds {
         ensure_both_outcomes(&pairs)?;
@@ -118,13 +111,13 @@ fn few_firewalls_on_one_host() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn flooding() -> Result<()> {
-    compare_firewalls(Setup::FLOODING, 101..=140)
+    compare_firewalls(Setup::FLOODING, 101..=132)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn relay_mode() -> Result<()> {
-    compare_firewalls(Setup::RELAY, 201..=240)
+    compare_firewalls(Setup::RELAY, 201..=232)
 }
 
 #[test]
@@ -134,7 +127,7 @@ fn nat_with_a_gateway() -> Result<()> {
         services: Services::WithGateway,
         ..Setup::FLOODING
     };
-    compare_firewalls(setup, 301..=324)
+    compare_firewalls(setup, 301..=316)
 }
 
 #[test]
@@ -144,7 +137,7 @@ fn local_servers_with_track_always() -> Result<()> {
         services: Services::LocalAndTracked,
         ..Setup::RELAY
     };
-    compare_firewalls(setup, 401..=416)
+    compare_firewalls(setup, 401..=408)
 }
 
 /// A restarted agent has forgotten the earlier firewalls, so it must recognise each one by itself.
@@ -155,7 +148,7 @@ fn each_simple_firewall_is_recognised() -> Result<()> {
     wait_until_all_are_served(&site)?;
 
     // A legacy table stays loaded, and would make the agent adapt to all later firewalls.
-    let mut seeds: Vec<u64> = seeds(1..=16)?.collect();
+    let mut seeds: Vec<u64> = seeds(1..=12)?.collect();
     seeds.sort_by_key(|&seed| Firewall::simple(seed).ruleset.tool == Tool::IptablesLegacy);
 
     try_seeds(seeds, |seed| {

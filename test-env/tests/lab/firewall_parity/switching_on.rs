@@ -6,10 +6,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use onemac_test_env::{PATIENCE, Rng};
 
-use super::comparison::{ADAPTATION, compare, compare_within, ensure_both_outcomes};
+use super::comparison::{
+    ADAPTATION, compare, compare_within, ensure_both_outcomes, wait_until_all_are_served,
+};
 use super::draw::Firewall;
 use super::flow::{Client, Flow, Group, Protocol};
-use super::seeded::{run_on_all_hosts, wait_until_all_are_served};
+use super::seeded::run_on_all_hosts;
 use super::site::{Setup, Site};
 
 /// The pause between two requests on an open flow.
