@@ -38,6 +38,7 @@ jobs:
           - test-env/release-tests/native-packages
           - test-env/release-tests/migration
           - test-env/release-tests/recipes
+          - test-env/release-tests/postgresql
           - test-env/release-tests/netplan
           - test-env/release-tests/debian13
           - test-env/fresh
