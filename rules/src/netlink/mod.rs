@@ -46,7 +46,13 @@ use crate::model::*;
 
 /// All families in which onemac may ever have created a table. [`Netfilter::remove`] removes the
 /// tables in each.
-const FAMILIES: [Family; 3] = [Family::Netdev, Family::Inet, Family::Arp];
+const FAMILIES: [Family; 5] = [
+    Family::Netdev,
+    Family::Inet,
+    Family::Arp,
+    Family::Ip,
+    Family::Ip6,
+];
 
 /// Maximum number of attempts at a read that keeps being interrupted by commits from other
 /// processes.
@@ -176,17 +182,26 @@ impl Netfilter {
     ///
     /// Sets that are populated by packets, including the lease, are left unchanged.
     pub fn update(&mut self, from: &Ruleset, to: &Ruleset) -> Result<bool, Error> {
-        let pairs = from.tables.iter().zip(&to.tables);
-        let are_compatible = pairs.clone().all(|(from, to)| {
-            from.family == to.family && from.name == to.name && from.is_compatible_with(to)
+        let are_compatible = to.tables.iter().all(|new| {
+            let old = from.table(new.family, &new.name);
+            old.is_none_or(|old| old.is_compatible_with(new))
         });
-        if from.tables.len() != to.tables.len() || !are_compatible {
+        if !are_compatible {
             return Ok(false);
         }
 
         self.commit("change the rules", |transaction| {
-            for (from, to) in pairs {
-                repair::repair(transaction, to, from)?;
+            for old in &from.tables {
+                if to.table(old.family, &old.name).is_none() {
+                    transaction.delete(TableId::from(old))?;
+                }
+            }
+
+            for new in &to.tables {
+                match from.table(new.family, &new.name) {
+                    Some(old) => repair::repair(transaction, new, old)?,
+                    None => transaction.replace(new)?,
+                }
             }
             Ok(())
         })?;

@@ -58,6 +58,13 @@ const COPIED_ERRORS: u32 = 10_000;
 pub(crate) const LOCAL: &str = "here";
 const DIRECTED: &str = "directed";
 
+/// Whether a packet's server came from the connection maps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flow {
+    New,
+    Known,
+}
+
 /// Decodes an element of the connection maps. Returns the connection and whether it is closing or
 /// closed.
 pub(crate) fn connection(key: &[u8], number: &[u8]) -> Option<(ForwardedConnection, bool)> {
@@ -271,10 +278,15 @@ impl Plan<'_> {
         )
     }
 
-    fn dispatch_rules(&self) -> Vec<Rule> {
-        let mut rules = self.dispatch(&packet_dispatch(), DIRECTED, |version| {
+    /// Returns the rules that send a packet to the chain of its service.
+    pub(super) fn dispatch_by_port(&self) -> Vec<Rule> {
+        self.dispatch(&packet_dispatch(), DIRECTED, |version| {
             self.match_service_packet(version)
-        });
+        })
+    }
+
+    fn dispatch_rules(&self) -> Vec<Rule> {
+        let mut rules = self.dispatch_by_port();
 
         for version in self.versions() {
             for quote in version.quotes() {
@@ -331,6 +343,7 @@ impl Plan<'_> {
                 chains.extend(self.direct_server(forward, server));
             }
         }
+        chains.extend(self.admission_netdev_chains());
         chains
     }
 
@@ -377,6 +390,7 @@ impl Plan<'_> {
             rules.push(existing_connection(forward, &version, version.inherited));
         }
 
+        rules.extend(self.check_before_choice(forward));
         rules.extend(forward.remembered_client());
         rules.extend(self.remembered_in_shared_slice(forward));
         for version in self.versions() {
@@ -537,7 +551,7 @@ impl Plan<'_> {
                 &forward.opening_chain(server),
                 "new connections of a real server",
                 "The same, for TCP connections that are stored when their next packet arrives.",
-                self.store_and_forward(server, server.id, Some(SHORT_TIMEOUT)),
+                self.store_and_forward(server, server.id, Some(SHORT_TIMEOUT), Flow::New),
             ),
             chain(
                 &forward.established_chain(server),
@@ -557,7 +571,7 @@ impl Plan<'_> {
     /// Returns the rules for a packet that its slot or client persistence sends to `server`. They
     /// record that choice for TCP connections and persistent clients, and forward the packet.
     fn new_client_rules(&self, forward: &Forward, server: &RealServer) -> Vec<Rule> {
-        let mut rules = Vec::new();
+        let mut rules = Vec::from_iter(self.check_after_choice(forward, server));
         if server.at == ServerLocation::Local && self.tracked {
             rules.push(rule(
                 "The slice came from another director, so conntrack must confirm that the \
@@ -594,7 +608,7 @@ impl Plan<'_> {
             "",
             vec![is(Expr::L4Proto, TCP), goto(&forward.opening_chain(server))],
         ));
-        rules.push(self.forwarding_rule(server));
+        rules.push(self.forwarding_rule(server, Flow::New));
         rules
     }
 
@@ -605,7 +619,7 @@ impl Plan<'_> {
             vec![has_fin_or_rst(), goto(&forward.closing_chain(server))],
         )];
         rules.extend(forward.remember_client(server, self));
-        rules.extend(self.store_and_forward(server, server.id, None));
+        rules.extend(self.store_and_forward(server, server.id, None, Flow::Known));
         rules
     }
 
@@ -623,7 +637,7 @@ impl Plan<'_> {
             ));
         }
 
-        rules.extend(self.store_and_forward(server, closing_id, Some(SHORT_TIMEOUT)));
+        rules.extend(self.store_and_forward(server, closing_id, Some(SHORT_TIMEOUT), Flow::Known));
         rules
     }
 
@@ -633,6 +647,7 @@ impl Plan<'_> {
         server: &RealServer,
         id: u32,
         timeout: Option<Duration>,
+        flow: Flow,
     ) -> Vec<Rule> {
         let forwarding = match server.at {
             // The local TCP stack does not know these connections, so it replies with a reset.
@@ -641,7 +656,7 @@ impl Plan<'_> {
                 "reset by this host",
                 vec![Statement::Counter, Statement::SetMark(0), goto(LOCAL)],
             ),
-            _ => self.forwarding_rule(server),
+            _ => self.forwarding_rule(server, flow),
         };
 
         // Store the connection and forward the packet in the same rule, so that most packets
@@ -667,7 +682,14 @@ impl Plan<'_> {
     }
 
     /// Returns the rule that counts a packet and sends it to the server.
-    fn forwarding_rule(&self, server: &RealServer) -> Rule {
+    fn forwarding_rule(&self, server: &RealServer, flow: Flow) -> Rule {
+        // After the input rules, the packet arrives on lo.
+        let out = if flow == Flow::New && self.checks_new_flows(Forwarding::Direct) {
+            Statement::ForwardTo(self.wanted.indexes.interface)
+        } else {
+            Statement::ForwardToIngress
+        };
+
         match server.at {
             ServerLocation::Local => rule(
                 "The real server is this host.",
@@ -676,12 +698,17 @@ impl Plan<'_> {
             ),
             ServerLocation::Mac(mac) | ServerLocation::Down(mac) => {
                 let why = "Send it from this host's MAC address to the server's.";
-                send(why, mac, self.wanted.interface_mac)
+                send(why, mac, self.wanted.interface_mac, out)
             }
             ServerLocation::Director(mac) => {
                 let why = "Send it to another director. The source MAC address tells it to serve \
                            the packet itself.";
-                send(why, mac, director_source_mac(self.wanted.interface_mac))
+                send(
+                    why,
+                    mac,
+                    director_source_mac(self.wanted.interface_mac),
+                    out,
+                )
             }
             ServerLocation::Unknown
             | ServerLocation::LocalPort(_)
@@ -760,7 +787,7 @@ fn servers_map(forward: &Forward) -> Set {
     }
 }
 
-fn send(why: &str, to: MacAddr, from: MacAddr) -> Rule {
+fn send(why: &str, to: MacAddr, from: MacAddr, out: Statement) -> Rule {
     rule(
         why,
         "forward",
@@ -768,7 +795,7 @@ fn send(why: &str, to: MacAddr, from: MacAddr) -> Rule {
             Statement::Counter,
             Statement::SetMark(0),
             set_macs(to, from),
-            Statement::ForwardToIngress,
+            out,
         ],
     )
 }

@@ -225,7 +225,7 @@ impl Plan<'_> {
 
     /// Builds the chain that chooses the real server for a connection to one service.
     fn nat_service_chain(&self, forward: &Forward) -> Chain {
-        let mut rules = Vec::new();
+        let mut rules = Vec::from_iter(self.check_before_choice(forward));
         if let Some(inherited) = self.inherited_chain(forward) {
             let no_mark = is(Expr::Mark, Value::Number(0));
             rules.push(rule(
@@ -255,17 +255,26 @@ impl Plan<'_> {
     }
 
     fn nat_server_chain(&self, forward: &Forward, server: &RealServer) -> Chain {
-        let mut rules = forward.remember_client(server, self);
-
         // The lookups of persistent clients and inherited connections put the ID in the mark.
-        let may_be_marked = !rules.is_empty() || self.wanted.gateway.is_some();
-        if may_be_marked {
+        let may_be_marked = forward.persistence.is_some() || self.wanted.gateway.is_some();
+        let remove_mark = may_be_marked.then(|| {
             let has_server_id = is(Expr::Mark, Value::Number(server.id));
-            rules.push(rule(
+            rule(
                 "The connection is known, so remove the mark.",
                 "",
                 vec![has_server_id, Statement::SetMark(0)],
-            ));
+            )
+        });
+
+        let mut rules = Vec::new();
+        if let Some(check) = self.check_after_choice(forward, server) {
+            // The input rules must not see that mark, and a refused client must not be remembered.
+            rules.extend(remove_mark);
+            rules.push(check);
+            rules.extend(forward.remember_client(server, self));
+        } else {
+            rules.extend(forward.remember_client(server, self));
+            rules.extend(remove_mark);
         }
         rules.extend(translation_rules(server));
 

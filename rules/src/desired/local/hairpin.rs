@@ -95,7 +95,10 @@ impl Plan<'_> {
                 vec![is_remote(), version.match_vip(), goto(TO_CLUSTER)],
             )
         });
-        let loopback = self.notify_loopback_rule().into_iter().chain(divert);
+        let mut loopback = self.admitted_loopback_rules();
+        loopback.extend(self.notify_loopback_rule());
+        loopback.extend(divert);
+
         let to_loopback = vec![
             Statement::SetRaw(DESTINATION_MAC, vec![0; 6]),
             Statement::Counter,
@@ -108,7 +111,7 @@ impl Plan<'_> {
                 HookPoint::Egress(LOOPBACK.into()).with_priority(EGRESS_PRIORITY),
                 "diverts packets of local clients that another host serves",
                 "Every packet that this host sends to itself.",
-                loopback.collect(),
+                loopback,
             ),
             chain(
                 TO_CLUSTER,

@@ -18,6 +18,7 @@ pub(crate) const IPPROTO_ICMP: u8 = 1;
 impl Plan<'_> {
     pub(crate) fn ingress(&self) -> Chain {
         let mut rules = self.back_from_reentry();
+        rules.extend(self.tagged_reentry_rules());
         rules.extend(self.relay_ingress_rules());
         rules.extend(self.peer_director_rule());
         rules.extend(self.misdirected_rule());

@@ -5,6 +5,7 @@ pub mod deploys;
 mod forwarding;
 mod forwarding_guard;
 mod gateway;
+mod input_rules;
 mod ipv6_forwarding;
 mod mutual_directors;
 mod persistence;
