@@ -60,6 +60,18 @@ fi
 
 %postun
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || :
+# After a downgrade, the agents run the older binary by now. Releases before 0.12 do not know these nftables tables.
+case $(onemac --version 2>/dev/null) in
+"onemac 0."[0-9].* | "onemac 0.1"[01].*)
+    for dir in /run/onemac /run/onemac@*; do
+        table=$(basename "$dir" | tr @ -)
+        for family in ip ip6; do
+            nft list chain "$family" "$table" after_input_rules >/dev/null 2>&1 || continue
+            nft delete table "$family" "$table" || :
+        done
+    done
+    ;;
+esac
 
 %files -f files.list
 

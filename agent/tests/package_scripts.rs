@@ -8,17 +8,18 @@ use std::process::Command;
 /// Runs a script with `/run` moved to a temporary directory. `onemac` is the body of a shell
 /// function. Returns the calls that the script made.
 fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("debian")
+        .join(script);
+    run_text(&fs::read_to_string(path).unwrap(), arguments, onemac)
+}
+
+fn run_text(text: &str, arguments: &[&str], onemac: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().display();
     for name in ["run/systemd/system", "run/onemac"] {
         fs::create_dir_all(dir.path().join(name)).unwrap();
     }
-    let text = fs::read_to_string(
-        Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("debian")
-            .join(script),
-    )
-    .unwrap();
     let text = text
         .replace("/run/", &format!("{root}/run/"))
         .replace("/usr/share/onemac/", "onemac ")
@@ -31,17 +32,18 @@ fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
         "deb_systemd_helper",
         "deb_systemd_invoke",
         "kill",
+        "nft",
         "sleep",
     ] {
         stand_ins += &format!("{name}() {{ echo \"{name} $*\" >>$calls; }}\n");
     }
     let output = Command::new("sh")
-        .args(["-c", &(stand_ins + &text), script])
+        .args(["-c", &(stand_ins + &text), "script"])
         .args(arguments)
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    fs::read_to_string(dir.path().join("calls")).unwrap()
+    fs::read_to_string(dir.path().join("calls")).unwrap_or_default()
 }
 
 /// Upgrades an agent that refuses `count` restarts with this message. Returns the numbers of
@@ -88,6 +90,35 @@ fn removal_leaves_an_agent_in_a_container_alone() {
         "{calls}"
     );
     assert!(run("prerm", &["remove"], "return 3").contains("onemac clean"));
+}
+
+#[test]
+fn downgrade_removes_the_ip_tables_once_the_agent_has_switched() {
+    let calls = run("postrm", &["upgrade", "0.11.0-1"], "true");
+    let restart = calls.find("onemac restart").unwrap();
+    for family in ["ip", "ip6"] {
+        let removal = calls.find(&format!("nft delete table {family} onemac\n"));
+        assert!(removal.unwrap() > restart, "{calls}");
+    }
+
+    let after_refusal = run("postrm", &["upgrade", "0.11.0-1"], "[ $1 != restart ]");
+    assert!(!after_refusal.contains("nft delete"), "{after_refusal}");
+    let without_agent = run("postrm", &["upgrade", "0.11.0-1"], "return 3");
+    assert!(without_agent.contains("nft delete"), "{without_agent}");
+    assert_eq!(run("postrm", &["upgrade", "0.12.0-1"], "true"), "");
+}
+
+#[test]
+fn rpm_removes_the_ip_tables_only_after_a_downgrade() {
+    let spec = include_str!("../../packaging/onemac.spec");
+    let (_, rest) = spec.split_once("\n%postun\n").unwrap();
+    let (script, _) = rest.split_once("\n%files").unwrap();
+
+    for (version, is_removed) in [("0.9.0", true), ("0.11.0", true), ("0.12.0", false)] {
+        let calls = run_text(script, &["1"], &format!("echo onemac {version}"));
+        let has_removed = calls.contains("nft delete table ip6 onemac\n");
+        assert_eq!(has_removed, is_removed, "{version}: {calls}");
+    }
 }
 
 #[test]
