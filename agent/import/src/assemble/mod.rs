@@ -9,7 +9,6 @@ mod allocate;
 mod backends;
 mod gateways;
 mod header;
-mod input_rules;
 mod merge;
 mod shared_scripts;
 mod startup_delay;
@@ -386,7 +385,6 @@ fn render(
         built,
     };
     let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
-    to_review.extend(input_rules::note(&config));
     to_review.extend(shared_scripts::notes(
         &source.tracked_scripts,
         &config.built,

@@ -83,57 +83,6 @@ fn header_starts_with_the_differences() {
     parse(&yaml);
 }
 
-/// Returns the note about the input rules for one virtual server with these settings.
-fn note_on_input_rules(settings: &str) -> Option<String> {
-    let text = format!(
-        "virtual_server 192.0.2.80 80 {{\nprotocol TCP\n{settings}\nreal_server 192.0.2.21 8080 {{\n}}\n}}"
-    );
-    let notes = keepalived(&text).unwrap().to_review.into_iter();
-    notes
-        .map(|note| note.what)
-        .find(|what| what.contains("input rules"))
-}
-
-#[test]
-fn only_the_nft_engine_gets_a_note_on_input_rules() {
-    for scheduler in ["rr", "wrr", "sh", "mh"] {
-        let note = note_on_input_rules(&format!("lb_kind DR\nlb_algo {scheduler}")).unwrap();
-        assert!(
-            note.contains("ip daddr 192.0.2.80 tcp dport 80 ip saddr !="),
-            "{note}"
-        );
-        assert!(
-            note.contains("`engine: ipvs`") && note.contains("a failover then breaks"),
-            "{note}"
-        );
-    }
-    assert_eq!(note_on_input_rules("lb_kind DR\nlb_algo wlc"), None);
-}
-
-#[test]
-fn ipvs_is_not_offered_where_it_is_invalid() {
-    let offers_ipvs = |real_server: &str| {
-        let director = |own: u8, peer: u8| {
-            let peers =
-                format!("unicast_src_ip 192.0.2.{own}\nunicast_peer {{\n192.0.2.{peer}\n}}");
-            instance("one", &peers, "192.0.2.80")
-                + &format!(
-                    "virtual_server 192.0.2.80 80 {{\nprotocol TCP\nlb_kind DR\nlb_algo rr\n\
-                     real_server 192.0.2.21 80 {{\n}}\nreal_server {real_server} 80 {{\n}}\n}}"
-                )
-        };
-        let (_, imported) =
-            nodes::import(&[director(11, 12), director(12, 11)], Options::default());
-
-        assert!(imported.yaml.contains("input rules"), "{}", imported.yaml);
-        imported.yaml.contains("`engine: ipvs`")
-    };
-
-    assert!(offers_ipvs("192.0.2.22"));
-    // With IPVS, a director cannot be a real server.
-    assert!(!offers_ipvs("192.0.2.12"));
-}
-
 #[test]
 fn rule_for_all_ports_lets_the_delivery_probes_pass() {
     let text = "virtual_server 192.0.2.80 0 {\nprotocol UDP\nlb_kind DR\nlb_algo rr\n\

@@ -4,7 +4,6 @@
 #   review: `vips`: replace 192.0.2.1 with the address whose packets get the firewall mark 7
 #   review: `hosts`: enter each host's name, its own IP address (`gossip`) and the interface on which clients arrive, or import again with `--host NAME=ADDRESS` for each host. `onemac check` fails until every address is filled in
 #   review: service mark-7: replace port 1 with the `ports` and `protocols` that get the firewall mark 7, and remove `mode: off`; onemac sets the mark itself
-#   review: `backends`: the directors' input rules and bans (firewalld, ufw, fail2ban) no longer apply to forwarded clients, because the nft engine bypasses the input chain. To restrict the clients, give each VIP and service a rule such as `nft 'table netdev clients { chain ingress { type filter hook ingress device "eth0" priority -501; ip daddr 198.51.100.53 meta l4proto { tcp, udp } th dport 53 ip saddr != { ALLOWED_NETWORKS } drop; }; }'`, and make it permanent as docs/reference/firewalls.md#directors describes. Alternatively, set `engine: ipvs` for the services dns, dns-2, mark-7. IPVS obeys the input rules, but a failover then breaks the failed director's connections, unless you use `sync`
 # Choose a name for `cluster`, and create the `secret_file` with `onemac keygen secret.key`.
 
 cluster: imported
