@@ -23,13 +23,13 @@ use onemac_testkit::{progress, say};
 use crate::floor;
 use crate::target::Target;
 
-const CLIENTS: u16 = 64;
+pub const CLIENTS: u16 = 64;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Target for the cost of `direct` relative to `nat`.
 const TARGET: f64 = 0.7;
 /// Service port for each forwarding method.
-const DIRECT: u16 = 5300;
-const NAT: u16 = 5301;
+pub const DIRECT: u16 = 5300;
+pub const NAT: u16 = 5301;
 /// Addresses of the directors that use hand-written rules.
 const MANUAL_DIRECTOR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 60);
 const MANUAL_SHARED_DIRECTOR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 61);
@@ -267,7 +267,7 @@ fn print_results(kinds: &[TrafficKind; 5]) {
 
 /// Returns a plan with one director and one service per method. `nat` holds the config keys of the
 /// NAT service, and `behind` is the address of its real server.
-fn plan(nat: &str, behind: &str, check: &str) -> Plan {
+pub fn plan(nat: &str, behind: &str, check: &str) -> Plan {
     let mut plan = Plan {
         gossip_network: true,
         ..Plan::hosts(1).lease("2s")
@@ -288,7 +288,7 @@ fn plan(nat: &str, behind: &str, check: &str) -> Plan {
 }
 
 /// Opens one connection per client, so that the rules track each connection from its first packet.
-fn open_connections(lab: &Lab, port: u16) -> Result<Vec<TcpStream>> {
+pub fn open_connections(lab: &Lab, port: u16) -> Result<Vec<TcpStream>> {
     let vip = SocketAddr::new(addr::VIP4.into(), port);
     let mut all = Vec::new();
     for client in client_v4(CLIENTS) {
@@ -304,11 +304,11 @@ fn open_connections(lab: &Lab, port: u16) -> Result<Vec<TcpStream>> {
 }
 
 /// Adds the Ethernet header that the router would send.
-fn framed(packet: &[u8]) -> Vec<u8> {
+pub fn framed(packet: &[u8]) -> Vec<u8> {
     ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::ROUTER_MAC), packet)
 }
 
-fn segments(connections: &[TcpStream], port: u16) -> Result<Vec<Vec<u8>>> {
+pub fn segments(connections: &[TcpStream], port: u16) -> Result<Vec<Vec<u8>>> {
     let vip = SocketAddr::new(addr::VIP4.into(), port);
     connections
         .iter()
@@ -316,7 +316,7 @@ fn segments(connections: &[TcpStream], port: u16) -> Result<Vec<Vec<u8>>> {
         .collect()
 }
 
-fn datagrams(port: u16) -> Vec<Vec<u8>> {
+pub fn datagrams(port: u16) -> Vec<Vec<u8>> {
     let vip = SocketAddr::new(addr::VIP4.into(), port);
     let datagram =
         |client: IpAddr| framed(&udp_packet(SocketAddr::new(client, 4000), vip, &[0x11; 12]));

@@ -16,6 +16,7 @@ mod handover;
 mod health;
 mod hostile;
 mod idle;
+mod input_rules;
 mod listing;
 mod load;
 mod pair;
@@ -56,6 +57,7 @@ enum Command {
     Health(health::Options),
     Hostile(hostile::Options),
     Idle(idle::Options),
+    InputRules(input_rules::Options),
     Listing(listing::Options),
     Load(load::Options),
     Pair(pair::Options),
@@ -96,6 +98,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Health(options) => health::run(options).map(success),
         Command::Hostile(options) => hostile::run(options),
         Command::Idle(options) => idle::run(options).map(success),
+        Command::InputRules(options) => input_rules::run(&options).map(success),
         Command::Listing(options) => listing::run(options).map(success),
         Command::Load(options) => load::run(&options).map(success),
         Command::Pair(options) => pair::run(options).map(success),
