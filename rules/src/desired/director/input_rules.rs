@@ -137,17 +137,17 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
             let is_fragmentable = self.has_tag(Tag::NatAdmittedFragmentable);
+            let is_whole = is(IP4_FLAGS, Value::Raw(DONT_FRAGMENT.to_vec()));
             rules.push(rule(
-                "The kernel sets \"don't fragment\" in every copy.",
+                "The kernel has set \"don't fragment\" in the copy.",
                 "",
-                vec![
-                    is_fragmentable.clone(),
-                    is(IP4_FLAGS, Value::Raw(DONT_FRAGMENT.to_vec())),
-                    Statement::AllowFragmentation,
-                ],
+                join(
+                    [is_fragmentable.clone(), is_whole],
+                    self.enter_again(Tag::NatAdmittedFragmentable),
+                ),
             ));
             rules.push(rule(
-                "From here on, it is like any other admitted packet.",
+                "Fragments have no such flag.",
                 "",
                 vec![is_fragmentable, self.set_tag(Tag::NatAdmitted)],
             ));
@@ -156,27 +156,39 @@ impl Plan<'_> {
         rules.push(rule(
             "A frame that the macvlan interface sends to itself arrives at the service interface.",
             "admitted by the input rules: enter again",
-            vec![
-                self.has_tag(Tag::NatAdmitted),
-                Statement::SetMark(self.tag_value(Tag::NatAdmitted)),
-                set_macs(self.shared_mac(), self.wanted.interface_mac),
-                Statement::ForwardTo(self.wanted.indexes.macvlan),
-            ],
+            join(
+                [self.has_tag(Tag::NatAdmitted)],
+                self.enter_again(Tag::NatAdmitted),
+            ),
         ));
         rules
     }
 
     /// Returns the ingress rules for tagged frames that return from the macvlan interface.
     pub(crate) fn tagged_reentry_rules(&self) -> Vec<Rule> {
-        let rules = self.reentering_tags().into_iter().map(|tag| {
-            let is_back = is(Expr::Mark, Value::Number(self.tag_value(tag)));
-            rule(
+        let is_back = |tag| is(Expr::Mark, Value::Number(self.tag_value(tag)));
+
+        let mut rules = Vec::new();
+        if self.checks_new_flows(Forwarding::Nat) && !self.vips4.is_empty() {
+            rules.push(rule(
+                "Restore the client's flags. Linux 7.3 ignores that write in all other hooks.",
+                "",
+                vec![
+                    is_back(Tag::NatAdmittedFragmentable),
+                    Statement::AllowFragmentation,
+                    Statement::SetMark(self.tag_value(Tag::NatAdmitted)),
+                ],
+            ));
+        }
+
+        for tag in self.reentering_tags() {
+            rules.push(rule(
                 "A new flow that has passed the slice lookup and the lease already.",
                 "",
-                join([is_back], self.deliver_with_tag(tag)),
-            )
-        });
-        rules.collect()
+                join([is_back(tag)], self.deliver_with_tag(tag)),
+            ));
+        }
+        rules
     }
 
     /// Returns the rules that keep a bridge's early pass from claiming the same frames.
@@ -425,6 +437,14 @@ impl Plan<'_> {
             tags.push(Tag::NatAdmitted);
         }
         tags
+    }
+
+    fn enter_again(&self, tag: Tag) -> [Statement; 3] {
+        [
+            Statement::SetMark(self.tag_value(tag)),
+            set_macs(self.shared_mac(), self.wanted.interface_mac),
+            Statement::ForwardTo(self.wanted.indexes.macvlan),
+        ]
     }
 
     fn deliver_with_tag(&self, tag: Tag) -> Vec<Statement> {

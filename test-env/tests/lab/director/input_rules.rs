@@ -54,13 +54,13 @@ fn only_new_flows_obey_a_firewall_that_starts_later() -> Result<()> {
     lab.wait_until("the agents to notice the firewall", PATIENCE, || {
         Ok(has_ip_tables(lab.host(1))? && has_ip_tables(lab.host(2))?)
     })?;
-    ensure_only_friends_are_served(lab)?;
+    ensure_only_friends_are_served(lab, &PORTS)?;
     ensure_alive(&mut connections).context("after the firewall has started")?;
 
     command(lab.host(1), "drain")?;
     lab.wait_settled()?;
     ensure_alive(&mut connections).context("after the drain")?;
-    ensure_only_friends_are_served(lab)
+    ensure_only_friends_are_served(lab, &PORTS)
 }
 
 #[test]
@@ -70,18 +70,18 @@ fn restart_and_failure_keep_connections_in_relay_mode() -> Result<()> {
     let lab = &site.lab;
     lab.hosts().iter().try_for_each(load_firewall)?;
     site.start()?;
-    ensure_only_friends_are_served(lab)?;
+    ensure_only_friends_are_served(lab, &PORTS)?;
     let mut direct = connect(lab, &[DIRECT])?;
     let mut translated = connect(lab, &[NAT])?;
 
     command(lab.host(2), "restart")?;
-    ensure_only_friends_are_served(lab)?;
+    ensure_only_friends_are_served(lab, &PORTS)?;
     ensure_alive(&mut translated).context("after the restart")?;
 
     lab.host(1).power_off()?;
     lab.wait_settled()?;
     ensure_alive(&mut direct).context("after the failure")?;
-    ensure_only_friends_are_served(lab)
+    ensure_only_friends_are_served(lab, &PORTS)
 }
 
 #[test]
@@ -280,20 +280,21 @@ fn ensure_rules_apply_on_a_bridge(mut plan: Plan, mode: &str) -> Result<()> {
     }
     site.start()?;
 
-    for setting in ["1", "0"] {
+    // With the setting on, a bridge does not route the replies of a `nat` server that is on it.
+    for (setting, ports) in [("1", &[DIRECT, MIXED_DIRECT][..]), ("0", &PORTS)] {
         for host in site.lab.hosts() {
             call_iptables(host, setting)?;
         }
-        ensure_only_friends_are_served(&site.lab)
+        ensure_only_friends_are_served(&site.lab, ports)
             .with_context(|| format!("with bridge-nf-call-iptables={setting}"))?;
     }
     Ok(())
 }
 
-fn ensure_only_friends_are_served(lab: &Lab) -> Result<()> {
+fn ensure_only_friends_are_served(lab: &Lab, ports: &[u16]) -> Result<()> {
     std::thread::scope(|scope| {
         let mut checks = Vec::new();
-        for port in PORTS {
+        for &port in ports {
             for client in friends() {
                 checks.push(scope.spawn(move || ensure_served(lab, client, port)));
             }
