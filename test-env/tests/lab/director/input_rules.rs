@@ -60,7 +60,15 @@ fn only_new_flows_obey_a_firewall_that_starts_later() -> Result<()> {
     command(lab.host(1), "drain")?;
     lab.wait_settled()?;
     ensure_alive(&mut connections).context("after the drain")?;
-    ensure_only_friends_are_served(lab, &PORTS)
+    ensure_only_friends_are_served(lab, &PORTS)?;
+
+    drop(connections);
+    lab.host(1).stop_agent()?;
+    ensure!(
+        !has_ip_tables(lab.host(1))?,
+        "a stop has left the ip tables"
+    );
+    Ok(())
 }
 
 #[test]
@@ -112,10 +120,6 @@ fn see_each_packet_once_and_leave_nothing_behind() -> Result<()> {
     ensure!(has_ip_tables(host)?, "a killed agent has no ip tables");
     command(host, "clean")?;
     ensure!(!has_ip_tables(host)?, "`clean` has left the ip tables");
-
-    site.start()?;
-    host.stop_agent()?;
-    ensure!(!has_ip_tables(host)?, "a stop has left the ip tables");
     Ok(())
 }
 
