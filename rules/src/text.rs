@@ -335,6 +335,8 @@ impl Statement {
             Self::ForwardTo(index) => format!("fwd to numgen random mod 1 offset {index}"),
             Self::DuplicateToIngress => "dup to iif".into(),
             Self::DuplicateTo(index) => format!("dup to numgen random mod 1 offset {index}"),
+            Self::DuplicateByRoute(field) => format!("dup to {}", field.to_nft()),
+            Self::AllowFragmentation => "ip frag-off set 0".into(),
             Self::Limit(rate) => format!("limit rate {rate}/second burst {rate} packets"),
             Self::Counter => "counter".into(),
             Self::Verdict(verdict) => verdict.to_nft(),

@@ -351,6 +351,14 @@ pub(super) fn duplicate() -> Bytecode {
     }
 }
 
+/// Sends a copy of the packet along the route to the loaded address.
+pub(super) fn duplicate_by_route() -> Bytecode {
+    Bytecode {
+        name: c"dup",
+        attributes: vec![(sys::NFTNL_EXPR_DUP_SREG_ADDR, U32(REG))],
+    }
+}
+
 pub(super) fn without_attributes(name: &'static CStr) -> Bytecode {
     Bytecode {
         name,

@@ -242,6 +242,19 @@ impl Statement {
             Self::ForwardTo(index) => code.extend([constant(*index), forward()]),
             Self::DuplicateToIngress => code.extend([meta(libc::NFT_META_IIF), duplicate()]),
             Self::DuplicateTo(index) => code.extend([constant(*index), duplicate()]),
+            Self::DuplicateByRoute(field) => {
+                Expr::Field(*field).lower(known, code);
+                code.push(duplicate_by_route());
+            }
+            Self::AllowFragmentation => {
+                known.require(Dependency::Ethertype(ETH_P_IP), code);
+                code.push(immediate(Bytes(vec![0, 0])));
+                code.push(store_with_checksum(
+                    IP_FRAGMENT,
+                    Some(IP_CHECKSUM_OFFSET),
+                    0,
+                ));
+            }
 
             // The zeros start a register earlier and cover the length, which nft does not notice.
             Self::IsSavedCopy => code.extend([
@@ -514,8 +527,9 @@ impl MatchedProtocols {
             }
             Dependency::Ethernet | Dependency::Nothing => {}
 
-            // ARP tables see only ARP packets.
-            Dependency::Ethertype(_) if self.family == Family::Arp => {}
+            // The tables of these families see only one protocol.
+            Dependency::Ethertype(_)
+                if matches!(self.family, Family::Arp | Family::Ip | Family::Ip6) => {}
             Dependency::Ethertype(ethertype) if self.ethertype != Some(ethertype) => {
                 self.ethertype = Some(ethertype);
                 let (key, value) = match self.family {

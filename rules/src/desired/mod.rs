@@ -269,6 +269,7 @@ pub fn ruleset(wanted: &DesiredState) -> Ruleset {
     }];
     tables.push(plan.with_reset_tags(plan.inet_table()));
     tables.extend(plan.arp_table());
+    tables.extend(plan.admission_tables());
 
     for table in &mut tables {
         ranges::intervals::convert(table);

@@ -57,7 +57,12 @@ impl Plan<'_> {
                 HookPoint::Prerouting.with_priority(RAW),
                 "checks the input interface of VIP traffic, and exempts packets from conntrack",
                 "Before conntrack: check the input interface, and exempt packets from tracking.",
-                [self.input_interface_checks(), self.untracked_in()].concat(),
+                [
+                    self.input_interface_checks(),
+                    Vec::from_iter(self.track_unchecked_rule()),
+                    self.untracked_in(),
+                ]
+                .concat(),
             ),
             chain(
                 OTHER_INTERFACE,
@@ -80,6 +85,7 @@ impl Plan<'_> {
         chains.extend(self.marking());
         chains.extend(self.known_replies_chain());
         chains.extend(self.nat_chains());
+        chains.extend(self.admission_inet_chains());
         chains.extend(self.server_originated_chain());
         chains.extend(self.untranslated());
         chains.extend(self.forwarding_guard_chain());

@@ -93,9 +93,9 @@ pub enum Family {
     Inet,
     /// Chains in the path of ARP packets.
     Arp,
-    /// Chains in the path of IPv4 packets. Only other software uses this family.
+    /// Chains in the path of IPv4 packets.
     Ip,
-    /// Chains in the path of IPv6 packets. Only other software uses this family.
+    /// Chains in the path of IPv6 packets.
     Ip6,
 }
 

@@ -122,6 +122,12 @@ pub enum Statement {
     /// `dup to index`: the same for the interface with this index, which is written as for
     /// [`Self::ForwardTo`].
     DuplicateTo(u32),
+    /// `dup to ip daddr` or `ip6 daddr`: sends an untracked copy of the packet along the route to
+    /// that address, through the output hook. Only the families ip and ip6 have it. Evaluation
+    /// continues.
+    DuplicateByRoute(Field),
+    /// `ip frag-off set 0`: clears the flags of an unfragmented packet, and updates the checksum.
+    AllowFragmentation,
     /// `limit rate number/second burst number packets`: matches up to this many packets per second.
     Limit(u32),
     /// Counts packets and bytes.
@@ -156,6 +162,8 @@ pub enum Label {
     ServedElsewhere = 111,
     /// The connection has been counted for the comparison of hosts.
     Counted = 112,
+    /// A director has translated the connection without having seen its SYN.
+    Resumed = 113,
 }
 
 impl Label {

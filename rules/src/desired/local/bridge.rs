@@ -26,7 +26,7 @@ const PAST_INGRESS: u32 = u32::from_be_bytes(*b"brn1");
 const BEFORE_DEFRAGMENTATION: i32 = -450;
 const REENTERED: &str = "reentered";
 
-fn had_early_pass() -> Statement {
+pub(crate) fn had_early_pass() -> Statement {
     is(Expr::Priority, Value::Number(EARLY_PASS))
 }
 
@@ -114,6 +114,7 @@ impl Plan<'_> {
             "",
             vec![is(Expr::Priority, Value::Number(PAST_INGRESS)), accept()],
         )];
+        rules.extend(self.tagged_past_ingress_rules());
         for version in self.versions() {
             let is_early = [
                 is(Expr::InputName, Value::Name(self.wanted.interface.clone())),

@@ -189,6 +189,7 @@ impl Plan<'_> {
 
     fn local_clients_base_chain(&self) -> Chain {
         let mut rules = vec![remove_tag_rule()];
+        rules.extend(self.skip_admitted_rules());
         for version in self.versions() {
             let is_local_client = [
                 version.match_vip(),

@@ -6,6 +6,7 @@
 pub mod addresses;
 pub mod comparison;
 pub mod frame;
+pub mod input_rules;
 pub mod lab;
 pub mod link;
 pub mod nameservers;
@@ -416,6 +417,7 @@ fn fixed_lease() -> Lease {
 pub fn example_states() -> Vec<(&'static str, DesiredState)> {
     let mut states = states_with_single_ports();
     states.extend(ranges::examples(&states));
+    states.extend(input_rules::examples(&states));
     states.extend(nameservers::examples());
     states.extend(comparison::examples());
     states
