@@ -95,7 +95,6 @@ impl ClusterConfig {
             .chain(self.two_host_majority())
             .chain(self.two_writers())
             .chain(self.writable_replicas())
-            .chain(self.preempting_primaries())
             .chain(self.incomplete_role_hooks())
             .chain(self.unchecked())
             .chain(self.unchecked_active_servers())
@@ -229,21 +228,6 @@ impl ClusterConfig {
                     .into(),
             })
         })
-    }
-
-    /// After a failover, the old primary may come back still believing that it is the primary.
-    fn preempting_primaries(&self) -> impl Iterator<Item = Note> {
-        self.services
-            .iter()
-            .filter(|service| service.preempt && service.has_role_check())
-            .map(|service| Note {
-                what: format!(
-                    "service {}: with `preempt`, clients return to a former primary as soon as it \
-                     passes the role check again",
-                    service.name
-                ),
-                advice: "remove `preempt`, so that clients stay with the promoted server".into(),
-            })
     }
 
     /// A host can go from `active` straight to `fault` or `stopped`, which is easy to overlook.

@@ -104,17 +104,22 @@ impl Service {
         // Now also avoid the hosts whose delivery fails for only one IP version. This comes after
         // the health check, because such a host is better than an unhealthy one.
         hosts.avoid(Ineligible::NoDelivery, |_, member| member.no_delivery);
-        hosts.avoid(Ineligible::Drained, |_, member| {
-            member.drained.contains(&self.name)
+
+        let staying = hosts.staying_host(&leader.name);
+        let is_drained = |host: &str, member: &Member, service: &str| {
+            member.drained.contains(service) && staying != Some(host)
+        };
+        hosts.avoid(Ineligible::Drained, |host, member| {
+            is_drained(host, member, &self.name)
         });
         hosts.avoid(Ineligible::NoWeight, |host, _| {
-            leader.weight(cluster, members, host) == Some(0)
+            leader.weight(cluster, members, host) == Some(0) && staying != Some(host)
         });
 
         // Linked services move off a host together, unless that would leave no host to serve them.
-        hosts.avoid(Ineligible::LinkedService, |_, member| {
+        hosts.avoid(Ineligible::LinkedService, |host, member| {
             cluster.linked_services(self).any(|linked| {
-                member.unhealthy.contains(&linked.name) || member.drained.contains(&linked.name)
+                member.unhealthy.contains(&linked.name) || is_drained(host, member, &linked.name)
             })
         });
         hosts.avoid(Ineligible::LinkedService, |_, member| {
@@ -126,11 +131,14 @@ impl Service {
         // A hold-down is meant to prevent moves, so it causes none where `preempt` is off.
         let is_sticky = leader.mode == Mode::Single { preempt: false };
         hosts.avoid(Ineligible::HeldDown, |_, member| {
-            member.is_held_down() && !(is_sticky && member.keeps_role(&leader.name))
+            let keeps_role = is_sticky && member.keeps_role(&leader.name);
+            member.is_held_down() && !keeps_role && !member.stays_in(&leader.name)
         });
 
         if let Mode::Single { preempt } = leader.mode {
-            hosts.keep_one(|member| !preempt && member.holds.contains(&leader.name));
+            hosts.keep_one(|member| {
+                member.stays_in(&leader.name) || (!preempt && member.holds.contains(&leader.name))
+            });
         }
         hosts.ineligible
     }
@@ -231,7 +239,21 @@ struct Shortlist<'a> {
     ineligible: BTreeMap<String, Ineligible>,
 }
 
-impl Shortlist<'_> {
+impl<'a> Shortlist<'a> {
+    /// Returns the host that stays active although it is out of service. There is none if another
+    /// host is active too, as after a partition, so that the operator's choice decides between them.
+    fn staying_host(&self, service: &str) -> Option<&'a str> {
+        let mut active = self
+            .remaining
+            .iter()
+            .filter(|(_, member)| member.stays_in(service) || member.holds.contains(service));
+
+        match (active.next(), active.next()) {
+            (Some(&(host, member)), None) if member.stays_in(service) => Some(host),
+            _ => None,
+        }
+    }
+
     /// Excludes the matching hosts.
     fn exclude(&mut self, reason: Ineligible, matches: impl Fn(&str, &Member) -> bool) {
         let excluded = self

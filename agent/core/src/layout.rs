@@ -1,7 +1,7 @@
 //! The layout of [`Details`] on the wire. New fields are appended, so that the previous release can
 //! ignore them.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -30,6 +30,10 @@ pub struct Layout {
     default_routers: PerVersion<DefaultRouter>,
     #[serde(default, deserialize_with = "crate::recording::appended")]
     unclaimed_since: BTreeMap<String, Stamp>,
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    staying: BTreeSet<String>,
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    second_primaries: BTreeSet<String>,
 }
 
 /// The first group of fields. Old [recordings](crate::recording) store it as an input of its own.
@@ -63,6 +67,8 @@ impl From<Details> for Layout {
             retry_times,
             default_routers,
             unclaimed_since,
+            staying,
+            second_primaries,
         } = details;
 
         let v9 = V9Fields {
@@ -84,6 +90,8 @@ impl From<Details> for Layout {
             retry_times,
             default_routers,
             unclaimed_since,
+            staying,
+            second_primaries,
         }
     }
 }
@@ -104,6 +112,8 @@ impl From<Layout> for Details {
             retry_times,
             default_routers,
             unclaimed_since,
+            staying,
+            second_primaries,
         } = layout;
 
         Details {
@@ -117,6 +127,8 @@ impl From<Layout> for Details {
             retry_times,
             default_routers,
             unclaimed_since,
+            staying,
+            second_primaries,
         }
     }
 }

@@ -247,6 +247,13 @@ pub struct Details {
     /// it last did, or since its agent started.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub unclaimed_since: BTreeMap<String, Stamp>,
+    /// The services in which the host stays active despite a drain or `preempt`.
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    pub staying: BTreeSet<String>,
+    /// The services in which the host is barred, unless their role check fails. Only operators see
+    /// this.
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    pub second_primaries: BTreeSet<String>,
 }
 
 impl Details {
@@ -269,6 +276,8 @@ impl Details {
             v6: DefaultRouter::Unknown,
         },
         unclaimed_since: BTreeMap::new(),
+        staying: BTreeSet::new(),
+        second_primaries: BTreeSet::new(),
     };
 }
 

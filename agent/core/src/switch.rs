@@ -28,6 +28,11 @@ impl Switch<'_> {
         }
     }
 
+    /// Returns whether the new config takes a host out of service, by changing its weight to 0.
+    pub fn takes_weight(&self, host: &str) -> bool {
+        self.after.hosts.get(host) == Some(&0) && self.before.hosts.get(host) != Some(&0)
+    }
+
     /// Returns the services that will be drained on a host. A new service starts out drained if all
     /// services are drained, or if all services whose traffic it takes over are.
     pub fn drains(&self, drained: &BTreeSet<String>) -> BTreeSet<String> {
@@ -52,6 +57,7 @@ impl Switch<'_> {
         next.weight = self.weight(host, member.weight);
         next.unhealthy.clear();
         next.holds.retain(|name| self.after.service(name).is_some());
+        next.retain_staying(|name| self.after.service(name).is_some() && !self.takes_weight(host));
 
         let drains = self.drains(&member.drained);
         if member.eligible {

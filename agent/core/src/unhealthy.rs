@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 const PENDING: &str = "its check has no result yet";
 const FLAPPING: &str = "it answers again, but fails often: held out for a while";
 const PREEMPT_DELAY: &str = "it is well, and waits for `preempt_delay`";
+const BARRED: &str = "it is barred as a second primary";
 pub(crate) const STANDBY_PREFIX: &str = "standby: ";
 
 /// Why a service or a real server gets no clients.
@@ -24,6 +25,8 @@ pub enum Unhealthy {
     PreemptDelay,
     /// The check passes again, but has failed so often that the service is held down.
     Flapping,
+    /// The checks pass, but the role check has passed on the active host at the same time.
+    Barred,
     /// The role check failed with this error, so the host is a standby.
     Standby(String),
     /// The check failed with this error.
@@ -36,7 +39,7 @@ impl Unhealthy {
         matches!(self, Self::Standby(_))
     }
 
-    /// Returns whether this state indicates a problem. The other states occur in a healthy cluster.
+    /// Returns whether this state indicates that the server does not work.
     pub fn is_fault(&self) -> bool {
         matches!(self, Self::Flapping | Self::Failed(_))
     }
@@ -47,6 +50,7 @@ impl Unhealthy {
             (PENDING, _) => Self::Pending,
             (PREEMPT_DELAY, _) => Self::PreemptDelay,
             (FLAPPING, _) => Self::Flapping,
+            (BARRED, _) => Self::Barred,
             (_, Some(error)) => Self::Standby(error.into()),
             (error, None) => Self::Failed(error.into()),
         }
@@ -58,6 +62,7 @@ impl Unhealthy {
             Self::Pending => PENDING.into(),
             Self::PreemptDelay => PREEMPT_DELAY.into(),
             Self::Flapping => FLAPPING.into(),
+            Self::Barred => BARRED.into(),
             Self::Standby(error) => format!("{STANDBY_PREFIX}{error}"),
             Self::Failed(error) => error,
         }
@@ -88,6 +93,7 @@ impl fmt::Display for Unhealthy {
             Self::Pending => "waiting for the first health check result",
             Self::PreemptDelay => "healthy, waiting for `preempt_delay` to expire",
             Self::Flapping => "the health check passes again but is flapping, so it is held down",
+            Self::Barred => "barred as a second primary",
             Self::Failed(error) => error,
             Self::Standby(error) => return write!(f, "standby (role check: {error})"),
         })

@@ -76,6 +76,8 @@ const HELD_DOWN: &str = "held down";
 const SERVES_SOME_CLIENTS: &str = "some clients";
 /// Marker for a host whose hold-down does not apply to the services that it holds.
 const KEEPS_ROLES: &str = "keeps roles";
+/// Starts the marker `stays SERVICE`, for a host that remains active despite a drain or `preempt`.
+const STAYS: &str = "stays ";
 /// Starts the marker `closed SERVICE`, for an unhealthy service on whose port nothing listens.
 const PORT_CLOSED: &str = "closed ";
 /// Starts the marker `share SERVICE SLOW_START BALANCE`, for a reduced [`Share`].
@@ -146,6 +148,26 @@ impl Member {
     /// Returns whether the host stays active for a service although it is held down.
     pub fn keeps_role(&self, service: &str) -> bool {
         self.drained.contains(KEEPS_ROLES) && self.holds.contains(service)
+    }
+
+    /// Keeps an active/standby service on the host, despite a drain, a weight of 0 or `preempt`.
+    pub fn set_stays_in(&mut self, service: &str) {
+        self.drained.insert(format!("{STAYS}{service}"));
+    }
+
+    /// Returns whether [`Self::set_stays_in`] applies to a service.
+    pub fn stays_in(&self, service: &str) -> bool {
+        self.staying().any(|name| name == service)
+    }
+
+    /// Undoes [`Self::set_stays_in`], except for the matching services.
+    pub fn retain_staying(&mut self, matches: impl Fn(&str) -> bool) {
+        self.drained
+            .retain(|entry| entry.strip_prefix(STAYS).is_none_or(&matches));
+    }
+
+    pub(crate) fn staying(&self) -> impl Iterator<Item = &str> {
+        self.markers(STAYS)
     }
 
     /// Returns whether the host's delivery failure affects all clients.

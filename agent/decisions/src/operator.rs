@@ -139,16 +139,16 @@ impl PersistentDrain {
         }
     }
 
-    /// Converts the drain into inputs for the core.
-    pub(crate) fn inputs(&self, configs: &Configs) -> Vec<Input> {
-        if self.all {
+    /// Converts the drain into inputs for a core that already has the services in `drained` drained.
+    pub(crate) fn inputs(&self, configs: &Configs, drained: &BTreeSet<String>) -> Vec<Input> {
+        if self.all && drained.is_empty() {
             return vec![Input::Drain { service: None }];
         }
 
-        let drained = services(configs.active())
+        let missing = services(configs.active())
             .into_iter()
-            .filter(|service| self.covers(service));
-        drained
+            .filter(|service| self.covers(service) && !drained.contains(service));
+        missing
             .map(|service| Input::Drain {
                 service: Some(service),
             })

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::Service;
 use crate::bytes::BytePattern;
 use crate::keywords::{Rcode, RecordType};
 
@@ -27,9 +28,9 @@ pub struct Check {
     /// Whether the response starts with a percentage (0 to 100) by which to scale the real server's
     /// weight. Only valid for real servers, with [`CheckKind::Http`] or [`CheckKind::Exec`].
     pub feedback: bool,
-    /// Whether the check tests for the primary role, so that a host that fails it is a standby
+    /// The role that the check tests for, if any. A host that fails such a check is a standby
     /// rather than unhealthy.
-    pub role: bool,
+    pub role: Option<CheckRole>,
     /// Whether the check runs only while this host is active, because a role hook starts the
     /// server.
     pub active_only: bool,
@@ -50,10 +51,47 @@ impl Check {
             fall: 3,
             rise: 2,
             feedback: false,
-            role: false,
+            role: None,
             active_only: false,
             start_period: Duration::from_secs(30),
         }
+    }
+}
+
+/// What a role check tests for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum CheckRole {
+    /// `role: true`. The check must pass on only one host.
+    Primary,
+    /// `role: replica`. The check may pass on several hosts, and any of them can serve.
+    Replica,
+}
+
+impl CheckRole {
+    /// The value of `role` that stands for [`Self::Replica`].
+    pub(crate) const REPLICA: &str = "replica";
+
+    /// Returns the value of `role` in the config file.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Primary => "true",
+            Self::Replica => Self::REPLICA,
+        }
+    }
+}
+
+impl Service {
+    /// Whether one of the service's checks is a role check.
+    #[must_use]
+    pub fn has_role_check(&self) -> bool {
+        self.check.iter().any(|check| check.role.is_some())
+    }
+
+    /// Whether one of the service's checks tests for the primary.
+    #[must_use]
+    pub fn has_primary_check(&self) -> bool {
+        let mut checks = self.check.iter();
+        checks.any(|check| check.role == Some(CheckRole::Primary))
     }
 }
 

@@ -67,7 +67,7 @@ impl ClusterConfig {
             target: SocketAddr::new(*vip, port),
             timeout: check.timeout,
             protocols,
-            is_role: check.role,
+            is_role: check.role.is_some(),
             active_for: check.active_only.then_some(&service.name),
         })
     }

@@ -308,7 +308,7 @@ fn reject_portless_conflicts(
 
 fn all_failed(fields: &Fields<'_>, checks: &[Check], sink: &mut Sink) -> Option<AllFailed> {
     // A host that fails a role check must not serve, even if it is the last one.
-    let default = if checks.iter().any(|check| check.role) {
+    let default = if checks.iter().any(|check| check.role.is_some()) {
         AllFailed::Silent
     } else {
         AllFailed::Serve

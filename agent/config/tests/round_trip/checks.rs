@@ -149,7 +149,7 @@ pub fn check(of_servers: bool) -> BoxedStrategy<Check> {
     )
         .prop_map(
             move |(kind, port, interval, timeout, fall, rise, feedback)| Check {
-                role: false,
+                role: None,
                 active_only: false,
                 start_period: Duration::from_secs(30),
                 feedback: feedback

@@ -41,6 +41,8 @@ pub fn inherits_drain(sources: &Sources, service: &str, drained: &BTreeSet<Strin
 impl Node {
     /// Drains one service on this host, or all services if `service` is `None`.
     pub(super) fn drain(&mut self, service: Option<String>) {
+        self.give_way(service.as_deref());
+
         let before = self.drained.clone();
         match service {
             Some(service) => {
@@ -97,6 +99,10 @@ impl Node {
     }
 
     pub(super) fn change_weight(&mut self, weight: u8) {
+        if weight == 0 {
+            self.give_way(None);
+        }
+
         let changed = self.weight != weight.min(100);
         self.weight = weight.min(100);
         self.admin_changed(changed);
@@ -211,6 +217,9 @@ impl Node {
             sources: &staged.sources,
         };
         let drained = switch.drains(&self.drained);
+        if switch.takes_weight(&self.me) {
+            self.staying.clear();
+        }
         self.weight = switch.weight(&self.me, self.weight);
 
         // Peers do not follow a joining host, because it may have switched before hearing from any

@@ -173,6 +173,7 @@ impl Node {
                 .map(|service| (service.clone(), Unhealthy::Failed(BEFORE_RESTART.into())))
                 .collect();
             self.holds = me.holds.clone();
+            self.staying = me.staying().map(String::from).collect();
             self.delivery.has_failed = me.no_delivery;
             self.restore_loads(me);
         }

@@ -18,6 +18,7 @@ impl Node {
             probe_results: self.probe_results.clone(),
             grade: self.own_grade(),
             loads: self.loads.clone(),
+            staying: self.staying.clone(),
             ..Details::UNKNOWN
         }
     }
@@ -63,6 +64,7 @@ impl Node {
         let before = self.details_of(&peer);
         self.agreement.stale |= before.protocol != details.protocol
             || before.grade != details.grade
+            || before.staying != details.staying
             || marks_differ(&before.loads, &details.loads);
         self.membership.details.insert(peer, details);
     }

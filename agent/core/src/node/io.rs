@@ -1,6 +1,7 @@
 //! Inputs and actions of the node state machine.
 
 use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -204,6 +205,9 @@ pub enum Input {
     /// A switch of configs has left this host with [holds](super::Node::has_obsolete_holds) that
     /// no longer apply.
     DropObsoleteHolds,
+    /// The active/standby services whose active host is chosen by a check for the primary. Such a
+    /// host keeps its service despite `preempt`.
+    PrimaryServices(BTreeSet<String>),
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

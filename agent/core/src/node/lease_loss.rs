@@ -44,8 +44,10 @@ impl Node {
     /// Rejoins, and becomes active again for the same services unless a peer has by then.
     fn rejoin_with_roles(&mut self, now: Time) {
         let holds = take(&mut self.holds);
+        let staying = take(&mut self.staying);
         self.rejoin(now);
         self.holds = holds;
+        self.staying = staying;
     }
 
     /// Returns the length of a pause of this agent that has left too little time to renew the

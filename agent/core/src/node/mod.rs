@@ -54,6 +54,7 @@ mod reloads;
 mod renumber;
 mod secrets;
 mod status;
+mod staying;
 #[cfg(test)]
 mod testing;
 mod versions;
@@ -178,6 +179,10 @@ pub struct Node {
     health_failures: BTreeMap<String, Unhealthy>,
     /// The `mode: single` services without `preempt` that this host holds.
     holds: BTreeSet<String>,
+    /// The `mode: single` services in which this host stays active despite a drain or `preempt`.
+    staying: BTreeSet<String>,
+    /// The `mode: single` services whose active host is chosen by a check for the primary.
+    primary_services: BTreeSet<String>,
     /// The load on this host's services, and the shares that it asks for.
     loads: Loads,
     /// This host's probe results for the service network.
@@ -332,6 +337,7 @@ impl Node {
             Input::Details { host, details } => self.set_details(host, *details),
             Input::Generation(generation) => self.generation = generation,
             Input::ExpectChecks(expected) => self.reloads.expected_checks = expected,
+            Input::PrimaryServices(services) => self.primary_services = services,
             input => self.handle_with_step(now, gap, input),
         }
     }
@@ -350,7 +356,8 @@ impl Node {
             | Input::IncompleteReport { .. }
             | Input::Details { .. }
             | Input::Generation(_)
-            | Input::ExpectChecks(_) => {}
+            | Input::ExpectChecks(_)
+            | Input::PrimaryServices(_) => {}
             Input::RetiredV8Fields(..)
             | Input::RetiredV9Fields(..)
             | Input::RetiredGrade(..)
@@ -522,6 +529,7 @@ impl Node {
         self.agreement.reset();
         self.handover.deadline = None;
         self.holds.clear();
+        self.staying.clear();
         self.reloads.reclaiming.clear();
         self.quorum = Quorum {
             majority_heard: now,
@@ -581,6 +589,7 @@ impl Node {
         }
         self.update_promise(now);
         self.update_holds();
+        self.end_staying();
 
         match self.phase {
             Phase::Starting => {
@@ -620,6 +629,7 @@ impl Node {
             self.agreement.before_beat = self.stamp.seq;
         }
         self.hand_over(now, is_view_stable, backed);
+        self.begin_staying();
 
         if self.orphans.deadline().is_some_and(|at| now >= at) {
             self.request_lists(now);

@@ -1,6 +1,6 @@
 //! What one agent passes on to the next on the same host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_config::Role;
 use onemac_core::node::Checkpoint;
@@ -9,7 +9,7 @@ use onemac_core::time::Time;
 
 use super::Agent;
 use crate::operator::{OperatorOverrides, PersistentDrain};
-use crate::roles::{Roles, is_sole_owner};
+use crate::roles::{Roles, holds, is_sole_owner};
 use crate::shares::OwnShares;
 
 /// What earlier agents have left in the kernel and on disk, apart from the core's checkpoint.
@@ -23,6 +23,8 @@ pub struct Inheritance {
     pub shares: OwnShares,
     /// The stored [`Agent::persistent_drain`].
     pub persistent_drain: PersistentDrain,
+    /// The stored [bars](crate::health::HealthTracker::bars).
+    pub bars: BTreeSet<String>,
     /// For each service, the role whose hooks have succeeded.
     pub roles: BTreeMap<String, Role>,
 }
@@ -31,8 +33,8 @@ impl Agent {
     /// Takes over from the previous agent. Call this before polling.
     ///
     /// If the incarnation is resumed, this restores the lease, the roles and the known service
-    /// health. Otherwise it restores the operator's overrides. The shares and the persistent drain
-    /// apply in both cases.
+    /// health. Otherwise it restores the operator's overrides. The shares, the persistent drain and
+    /// the bars apply in both cases.
     pub fn restore(&mut self, now: Time, inherited: Inheritance) {
         self.publish_generation(now);
         self.inherit_sockets(&inherited.roles);
@@ -52,6 +54,18 @@ impl Agent {
 
         self.shares.continue_after_restart(now, inherited.shares);
         self.restore_persistent_drain(now, inherited.persistent_drain);
+        self.restore_bars(now, inherited.bars);
+    }
+
+    /// A host can only be active despite a stored bar if the previous release has run in between.
+    fn restore_bars(&mut self, now: Time, mut bars: BTreeSet<String>) {
+        if self.state() != HostState::Joining {
+            let claims = self.own_claims();
+            bars.retain(|service| !holds(&claims, service));
+        }
+
+        let inputs = self.healths.inherit_bars(bars);
+        self.handle_all(now, inputs);
     }
 
     /// An agent that has exited in good order has left no sockets. Those that exist then are another

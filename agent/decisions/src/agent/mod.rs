@@ -39,7 +39,7 @@ use crate::defect::Defect;
 use crate::delivery::{DeliveryMonitor, ProbeConfig, Round};
 use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
-use crate::health::{HealthTracker, expected_checks};
+use crate::health::{HealthTracker, primary_services};
 use crate::message::Message;
 use crate::overload::Overloads;
 use crate::reachability::{Probe, Reachability};
@@ -271,6 +271,8 @@ impl Agent {
             } => {
                 if let Some(link) = self.healths.link_failure(service) {
                     *why = Unhealthy::Failed(link);
+                } else if *why == Unhealthy::PreemptDelay && self.healths.bars().contains(service) {
+                    *why = Unhealthy::Barred;
                 }
             }
             Input::Stage(_) => self.expect_checks(now),
@@ -290,7 +292,10 @@ impl Agent {
 
     /// Tells the core which services of the loaded config will have to wait for their checks.
     fn expect_checks(&mut self, now: Time) {
-        let expected = expected_checks(self.configs.active(), self.configs.loaded());
+        let configs = &self.configs;
+        let expected = self
+            .healths
+            .expected_checks(configs.active(), configs.loaded());
         if expected != *self.node.expected_checks() {
             self.handle(now, Input::ExpectChecks(expected));
         }
@@ -490,6 +495,8 @@ impl Agent {
         self.requests.persistent_drain.follow(drained, sources);
         self.publish_generation(now);
         self.sync_peers();
+        self.healths
+            .carry_over_bars(&before, self.configs.active(), sources);
 
         if self.state() == HostState::Joining {
             self.sync_health(now, None, None);
@@ -582,6 +589,11 @@ impl Agent {
         let config = self.configs.active();
         let inputs = self.healths.update_preempt_delays(now, &self.node, config);
         self.handle_all(now, inputs);
+
+        let config = self.configs.active();
+        let me = &self.configs.me.name;
+        let inputs = self.healths.update_bars(now, &self.node, config, me);
+        self.handle_all(now, inputs);
     }
 
     /// Lets the core acquire the slices of the new services whose checks have results.
@@ -613,6 +625,11 @@ impl Agent {
         forwarded: Option<&BTreeSet<String>>,
         checked: Option<&BTreeSet<String>>,
     ) {
+        let primaries = primary_services(self.configs.active());
+        if primaries != *self.node.primary_services() {
+            self.handle(now, Input::PrimaryServices(primaries));
+        }
+
         let config = self.configs.active();
         self.overloads.sync(config, &self.configs.me.name);
 
@@ -630,6 +647,7 @@ impl Agent {
             faults: self.faults.clone(),
             retry_times: self.retry_times(),
             unclaimed_since: self.cutting.unclaimed_since.clone(),
+            second_primaries: self.healths.second_primaries(),
             ..self.node.own_details()
         }
     }

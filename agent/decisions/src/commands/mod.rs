@@ -55,6 +55,13 @@ pub enum AdminCommand {
         /// The service, or `None` for all services.
         service: Option<String>,
     },
+    /// Let a second primary take over a service. Only a barred host is sent this, so the previous
+    /// release never is.
+    #[serde(rename = "lift_bar")]
+    LiftBar {
+        /// The service.
+        service: String,
+    },
 }
 
 impl fmt::Display for AdminCommand {
@@ -64,6 +71,7 @@ impl fmt::Display for AdminCommand {
             AdminCommand::PersistentDrain { service } => ("drain --persist", service),
             AdminCommand::Resume { service } => ("resume", service),
             AdminCommand::Weight { weight } => return write!(f, "weight {weight}"),
+            AdminCommand::LiftBar { service } => return write!(f, "lift the bar on {service}"),
             AdminCommand::Apply { .. } => return f.write_str("apply a configuration"),
             AdminCommand::Rollback { .. } => return f.write_str("roll back a configuration"),
         };
@@ -91,6 +99,10 @@ pub(crate) enum Effect {
     /// An input for the core, and the reply to the operator.
     Core(Input, String),
     Edit(Edit),
+    LiftBar {
+        service: String,
+        reply: String,
+    },
 }
 
 /// Returns the host that should execute a command, or the reason why none can. `wanted` is the host
@@ -136,7 +148,10 @@ fn check_service(configs: &Configs, command: &AdminCommand) -> Result<(), String
         }
         | AdminCommand::Resume {
             service: Some(name),
-        } => core_config::check_service(configs.active(), name),
+        }
+        | AdminCommand::LiftBar { service: name } => {
+            core_config::check_service(configs.active(), name)
+        }
         _ => Ok(()),
     }
 }
@@ -158,6 +173,10 @@ pub(crate) fn execute(
         }
         AdminCommand::Resume { service } => resume(configs, node, service),
         AdminCommand::Weight { weight } => set_weight(configs, node, now, weight),
+        AdminCommand::LiftBar { service } => {
+            let reply = format!("{} may take over {service}", configs.me.name);
+            Ok(Effect::LiftBar { service, reply })
+        }
         AdminCommand::Apply { config, force } => {
             configs.admit_text(now, node, &config, force, is_own)?;
             Ok(Effect::Edit(Edit::Replace(config)))

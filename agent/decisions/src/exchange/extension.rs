@@ -77,18 +77,18 @@ mod tests {
     }
 
     #[test]
-    fn extension_may_be_longer_or_lack_the_appended_field() {
+    fn extension_may_be_longer_or_lack_the_appended_fields() {
         let mut list = append(Vec::new(), EMPTY);
         let length = list[1][0];
 
         list[1][0] = length + 1;
         assert_eq!(decode(&list), Some(EMPTY));
 
-        // The previous release lacks the last field.
-        list[1][0] = length - 1;
+        // The previous release lacks the last three fields.
+        list[1][0] = length - 3;
         assert_eq!(decode(&list), Some(EMPTY));
 
-        list[1][0] = length - 2;
+        list[1][0] = length - 4;
         assert_eq!(decode(&list), None);
     }
 
@@ -156,9 +156,22 @@ mod tests {
     }
 
     #[test]
+    fn staying_and_barred_services_follow_the_unclaimed_ones() {
+        let details = Details {
+            staying: ["db".into()].into(),
+            second_primaries: ["mq".into()].into(),
+            ..EMPTY
+        };
+
+        let list = append(Vec::new(), details.clone());
+        assert_eq!(list.concat()[29..38], *b"\0\x01\x02db\x01\x02mq");
+        assert_eq!(decode(&list), Some(details));
+    }
+
+    #[test]
     fn recorded_details_may_end_before_the_appended_fields() {
         let recorded = postcard::to_stdvec(&Details::UNKNOWN).unwrap();
-        for missing_bytes in 1..=5 {
+        for missing_bytes in 1..=7 {
             let older = &recorded[..recorded.len() - missing_bytes];
             assert_eq!(postcard::from_bytes(older), Ok(Details::UNKNOWN));
         }
@@ -177,7 +190,7 @@ mod tests {
         };
         assert_eq!(
             append(Vec::new(), Details { grade, ..EMPTY }).concat(),
-            b"onemac+8\x15\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
+            b"onemac+8\x17\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
         );
     }
 }

@@ -210,6 +210,8 @@ impl Exchange {
         if self.protocol < PROTOCOL_VERSION {
             details.protocol = details.protocol.min(self.protocol);
             details.unclaimed_since.clear();
+            details.staying.clear();
+            details.second_primaries.clear();
         }
         details
     }

@@ -100,6 +100,11 @@ impl CheckState {
         self.has_passed || !self.health.is_healthy()
     }
 
+    /// Whether the check has run and passes, even if flap damping keeps the service unhealthy.
+    pub(super) fn passes(&self) -> bool {
+        self.has_passed && (self.health.is_healthy() || self.held_down)
+    }
+
     pub(super) fn is_awaited(&self) -> bool {
         self.is_awaited
     }
@@ -166,7 +171,7 @@ impl CheckState {
         let change = self.health.record_check(at, result.is_ok());
         let change = change.or(fails_at_first.then_some(Change::BecameUnhealthy));
         if let Err(error) = result {
-            self.error = if self.check.role {
+            self.error = if self.check.role.is_some() {
                 Unhealthy::Standby(error)
             } else {
                 Unhealthy::Failed(error)

@@ -5,8 +5,9 @@
 //! host never serves an untested service. A service that gains a check in a reload is already being
 //! served, so it is considered healthy until that check fails. `new_services` covers the services
 //! that a reload adds. A director must also be able to forward traffic in order to be healthy, and
-//! every host needs the links that a service tracks.
+//! every host needs the links that a service tracks. `bars` keeps a second primary unhealthy.
 
+mod bars;
 mod check;
 mod links;
 mod new_services;
@@ -25,9 +26,11 @@ use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
+pub use self::bars::BAR_DELAY;
+use self::bars::Bars;
+pub(crate) use self::bars::primary_services;
 use self::check::{CheckState, Update};
 use self::links::TrackedLinks;
-pub(crate) use self::new_services::expected_checks;
 use self::preempt_delay::PreemptDelays;
 use crate::overload::Overloads;
 
@@ -59,6 +62,7 @@ pub struct HealthTracker {
     /// Services that are subject to a delay before this host takes them back.
     preempt_delays: PreemptDelays,
     links: TrackedLinks,
+    bars: Bars,
 }
 
 impl HealthTracker {
@@ -363,6 +367,7 @@ impl HealthTracker {
 
         match self.checked.get(service).and_then(|checks| failure(checks)) {
             Some(reason) => Some(reason),
+            None if self.bars.barred.contains(service) => Some(Unhealthy::Barred),
             None if self.preempt_delays.delayed_until(service).is_some() => {
                 Some(Unhealthy::PreemptDelay)
             }
@@ -426,6 +431,9 @@ fn reconfigure(
     new_is_healthy: Option<bool>,
     now: Time,
 ) -> Vec<CheckState> {
+    // A service that an earlier reload has added may still be waiting for its first results.
+    let is_awaited = known.iter().any(CheckState::is_awaited);
+
     let mut inherited: Vec<Option<CheckState>> = checks.iter().map(|_| None).collect();
     for similarity in [Similarity::Equal, Similarity::SameTarget, Similarity::Any] {
         for (check, state) in checks.iter().zip(&mut inherited) {
@@ -443,6 +451,7 @@ fn reconfigure(
         .zip(inherited)
         .map(|(check, state)| match state {
             Some(state) => state.reconfigure(check, now),
+            None if is_awaited => CheckState::awaited(check, now),
             None => CheckState::new(check, new_is_healthy, now),
         })
         .collect()
@@ -465,7 +474,8 @@ impl Similarity {
         match self {
             Self::Equal => old == new,
             Self::SameTarget => {
-                (old.role && new.role) || (old.kind == new.kind && old.port == new.port)
+                (old.role.is_some() && new.role.is_some())
+                    || (old.kind == new.kind && old.port == new.port)
             }
             Self::Any => true,
         }

@@ -18,26 +18,36 @@ use crate::core_config::DEFAULT_SERVICE;
 /// The time that a host may need to install a config and start its checks.
 const START_ALLOWANCE: Duration = Duration::from_secs(5);
 
-/// Returns the services that must wait for a first result after a reload from `before` to `after`.
-///
-/// Services that are linked by `follows` run on the same host, so they wait for each other. A host
-/// keeps the slices that it has meanwhile.
-pub(crate) fn expected_checks(before: &ClusterConfig, after: &ClusterConfig) -> ExpectedChecks {
-    let mut expected = ExpectedChecks::new();
-    for checked in &after.services {
-        let Some(limit) = first_result_limit(before, checked) else {
-            continue;
-        };
-
-        for service in after.group_of(&checked.name) {
-            let longest = expected.entry(service.name.clone()).or_default();
-            *longest = limit.max(*longest);
-        }
-    }
-    expected
-}
-
 impl HealthTracker {
+    /// Returns the services that must wait for a first result after a reload from `before` to
+    /// `after`. That includes a result that is still due from an earlier reload.
+    ///
+    /// Services that are linked by `follows` run on the same host, so they wait for each other. A
+    /// host keeps the slices that it has meanwhile.
+    pub(crate) fn expected_checks(
+        &self,
+        before: &ClusterConfig,
+        after: &ClusterConfig,
+    ) -> ExpectedChecks {
+        let mut expected = ExpectedChecks::new();
+        for checked in &after.services {
+            let limit = if self.is_awaited(&checked.name) {
+                own_checks_limit(checked).max(real_server_checks_limit(checked))
+            } else {
+                first_result_limit(before, checked)
+            };
+            let Some(limit) = limit else {
+                continue;
+            };
+
+            for service in after.group_of(&checked.name) {
+                let longest = expected.entry(service.name.clone()).or_default();
+                *longest = limit.max(*longest);
+            }
+        }
+        expected
+    }
+
     /// Starts tracking the services that are new in `after`, and returns the resulting inputs for
     /// the core. Call this before the other services are updated.
     pub(crate) fn add_new_services(
@@ -144,21 +154,27 @@ fn has_new_checks(before: &ClusterConfig, service: &Service) -> bool {
 
 /// Returns how long a service's first results may take, or `None` if it needs none.
 fn first_result_limit(before: &ClusterConfig, service: &Service) -> Option<Duration> {
-    let longest_timeout = service.check.iter().map(|check| check.timeout).max();
-    let own_limit = longest_timeout
-        .filter(|_| has_new_checks(before, service))
-        .map(|timeout| timeout + START_ALLOWANCE);
+    let own_limit = own_checks_limit(service).filter(|_| has_new_checks(before, service));
     own_limit.max(real_servers_limit(before, service))
+}
+
+fn own_checks_limit(service: &Service) -> Option<Duration> {
+    let longest_timeout = service.check.iter().map(|check| check.timeout).max();
+    longest_timeout.map(|timeout| timeout + START_ALLOWANCE)
 }
 
 /// Returns how long it may take to find out whether a service's real servers work, or `None` unless
 /// it begins to have any.
 fn real_servers_limit(before: &ClusterConfig, service: &Service) -> Option<Duration> {
-    let backends = service.backends.as_ref()?;
     let old = before.service(&service.name);
     if old.is_some_and(|old| old.backends.is_some()) {
         return None;
     }
+    real_server_checks_limit(service)
+}
+
+fn real_server_checks_limit(service: &Service) -> Option<Duration> {
+    let backends = service.backends.as_ref()?;
 
     let default = Check::new(CheckKind::Tcp);
     let own_checks = backends.servers.iter().flat_map(|server| &server.check);
@@ -237,6 +253,37 @@ mod tests {
     }
 
     #[test]
+    fn follower_waits_for_a_check_that_an_earlier_reload_has_added() {
+        let mut healths = tracker("");
+        reload(&mut healths, "", DATABASE);
+
+        let before = config(DATABASE);
+        let after = config(&format!(
+            "{DATABASE}, {{ name: pool, ports: [2], follows: db }}"
+        ));
+        assert!(
+            healths
+                .expected_checks(&before, &after)
+                .contains_key("pool")
+        );
+
+        healths.record_check_result(at(11), ("db", 0), Ok(()));
+        assert!(healths.expected_checks(&before, &after).is_empty());
+    }
+
+    #[test]
+    fn check_that_is_added_to_an_awaited_service_is_awaited_too() {
+        let mut healths = tracker("");
+        reload(&mut healths, "", DATABASE);
+        let with_role_check = "{ name: db, ports: [1], mode: single, \
+                               check: [{ type: tcp }, { type: http, role: true }] }";
+        reload(&mut healths, DATABASE, with_role_check);
+
+        healths.record_check_result(at(11), ("db", 0), Ok(()));
+        assert!(healths.is_awaited("db"));
+    }
+
+    #[test]
     fn linked_services_wait_for_each_other() {
         let follower = "{ name: backup, ports: [2], follows: db, check: { type: tcp } }";
         let both = format!("{DATABASE}, {follower}");
@@ -248,7 +295,7 @@ mod tests {
             ),
             (&both, &[]),
         ] {
-            let waiting = expected_checks(&config(before), &config(&both));
+            let waiting = tracker("").expected_checks(&config(before), &config(&both));
             assert_eq!(Vec::from_iter(waiting.keys()), expected, "{before}");
         }
     }

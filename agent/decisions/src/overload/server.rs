@@ -184,7 +184,7 @@ impl LocalServer {
         self.config
             .check
             .iter()
-            .any(|check| check.role || check.active_only)
+            .any(|check| check.role.is_some() || check.active_only)
     }
 
     fn uses_service_port(&self, check: &Check) -> bool {

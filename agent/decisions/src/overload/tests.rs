@@ -126,7 +126,7 @@ fn strict_services_excuse_nothing() {
     for mut state in [
         service(|config| config.mode = Mode::Single),
         service(|config| config.all_failed = AllFailed::Silent),
-        service(|config| config.check[0].role = true),
+        service(|config| config.check[0].role = Some(onemac_config::CheckRole::Primary)),
         service(|config| config.check[0].active_only = true),
     ] {
         assert!(

@@ -5,7 +5,7 @@ pub(super) mod kind;
 use crate::check_type::CheckType;
 use crate::fields::Fields;
 use crate::keywords::Keyword;
-use crate::model::{Check, CheckKind};
+use crate::model::{Check, CheckKind, CheckRole};
 use crate::problem::Sink;
 use crate::read::read_each;
 use crate::schema;
@@ -83,9 +83,9 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
     let rise = check.number_or("rise", DEFAULT.rise, sink);
 
     let feedback = check.read_or("feedback", false, |slot| feedback(slot, owner, sink));
-    let role = check.read_or("role", false, |slot| role(slot, owner, sink));
+    let role = check.read_or("role", None, |slot| role(slot, owner, sink));
     let active_only = check.read_or("active_only", false, |slot| {
-        active_only(slot, owner, role, sink)
+        active_only(slot, owner, role.flatten(), sink)
     });
     let start_period = check.read_or("start_period", DEFAULT.start_period, |slot| {
         if active_only == Some(false) {
@@ -119,9 +119,13 @@ fn feedback(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool>
     Some(feedback)
 }
 
-fn role(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool> {
-    let role = slot.boolean(sink)?;
-    if role && owner != CheckOwner::Service {
+fn role(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Option<CheckRole>> {
+    let role = match &slot.node.value {
+        Value::Scalar { text, .. } if text == CheckRole::REPLICA => Some(CheckRole::Replica),
+        _ => slot.boolean(sink)?.then_some(CheckRole::Primary),
+    };
+
+    if role.is_some() && owner != CheckOwner::Service {
         slot.conflict(sink, "only applies to the check of a service with `ports`")
             .hint("move the check to such a service, or remove `role`");
         return None;
@@ -132,7 +136,7 @@ fn role(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool> {
 fn active_only(
     slot: &Slot<'_>,
     owner: CheckOwner,
-    role: Option<bool>,
+    role: Option<CheckRole>,
     sink: &mut Sink,
 ) -> Option<bool> {
     let is_on = slot.boolean(sink)?;
@@ -142,7 +146,7 @@ fn active_only(
             .hint("remove `active_only`");
         return None;
     }
-    if is_on && role == Some(true) {
+    if is_on && role.is_some() {
         slot.conflict(
             sink,
             "cannot be combined with `role`, which must run on a standby to make it active",

@@ -127,6 +127,7 @@ impl Node {
                 member.set_keeps_roles();
             }
             self.mark_loads(&mut members);
+            self.mark_staying(&mut members);
         }
         members
     }
@@ -175,21 +176,11 @@ impl Node {
             if service.mode != (Mode::Single { preempt: false }) {
                 continue;
             }
+
             let name = &service.name;
-            let Some(table) = self.table(name) else {
-                continue;
-            };
-
-            let is_mine = table.owner(0) == Some(self.me.as_str());
-            let held = self.handover.held.get(name);
-            let accepted = held.map_or(0, |held| held.accepted.len());
-            let accepts_nothing = accepted == 0 && self.handover.pending.is_none();
-            // A host that has rejoined may find that a peer has become active meanwhile.
-            let has_moved = !is_mine || self.is_claimed_by_others(name);
-
-            if is_mine && accepted == table.slice_count() {
+            if self.is_sole_owner(name) {
                 holds.insert(name.clone());
-            } else if accepts_nothing && has_moved {
+            } else if self.has_moved(name) {
                 holds.remove(name);
             }
         }
@@ -199,6 +190,33 @@ impl Node {
             self.agreement.stale = true;
             self.outbox.queue_broadcast();
         }
+    }
+
+    /// Returns whether the table gives an active/standby service to this host, and it claims all
+    /// slices.
+    pub(super) fn is_sole_owner(&self, service: &str) -> bool {
+        self.table(service).is_some_and(|table| {
+            table.owner(0) == Some(self.me.as_str())
+                && self.accepted_count(service) == table.slice_count()
+        })
+    }
+
+    /// Returns whether this host accepts no slice of an active/standby service, and is no longer its
+    /// owner.
+    pub(super) fn has_moved(&self, service: &str) -> bool {
+        let Some(table) = self.table(service) else {
+            return false;
+        };
+
+        let accepts_nothing = self.accepted_count(service) == 0 && self.handover.pending.is_none();
+        let is_mine = table.owner(0) == Some(self.me.as_str());
+        // A host that has rejoined may find that a peer has become active meanwhile.
+        accepts_nothing && (!is_mine || self.is_claimed_by_others(service))
+    }
+
+    fn accepted_count(&self, service: &str) -> u32 {
+        let held = self.handover.held.get(service);
+        held.map_or(0, |held| held.accepted.len())
     }
 
     /// Returns whether another live host claims any slice of a service.

@@ -168,6 +168,11 @@ impl Agent {
                 self.outputs.push_back(Output::SavedStateChanged);
                 self.outputs.push_back(Output::Edit(requester, edit));
             }
+            Ok(Effect::LiftBar { service, reply }) => {
+                let input = self.healths.lift_bar(&service);
+                self.handle(now, input);
+                self.reply(requester, Ok(reply));
+            }
             Ok(Effect::Core(input, mut message)) => {
                 if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
                     // A stop cannot be cancelled, but a start that is queued behind it runs as
@@ -207,7 +212,10 @@ impl Agent {
     /// Applies the drains that an earlier agent has stored.
     pub(super) fn restore_persistent_drain(&mut self, now: Time, mut drain: PersistentDrain) {
         drain.remove_foreign(&self.configs);
-        self.handle_all(now, drain.inputs(&self.configs));
+
+        // Draining a service again would move it off a host that has become active since.
+        let drained = self.as_member().drained;
+        self.handle_all(now, drain.inputs(&self.configs, &drained));
         self.requests.persistent_drain = drain;
     }
 

@@ -93,7 +93,10 @@ impl<'a> HealthForecast<'a> {
         let is_unchanged = self.before.get(service.name.as_str()) == Some(needs);
         match failures.get(&service.name) {
             Some(Unhealthy::PreemptDelay) if service.preempt_delay.is_none() => {}
-            Some(why @ Unhealthy::PreemptDelay) => return Outcome::Unhealthy(why),
+            Some(Unhealthy::Barred) if !service.has_primary_check() => {}
+            Some(why @ (Unhealthy::PreemptDelay | Unhealthy::Barred)) => {
+                return Outcome::Unhealthy(why);
+            }
             Some(_) if needs.is_empty() => return Outcome::Healthy,
             Some(why) if is_unchanged && *why != Unhealthy::Pending => {
                 return Outcome::Unhealthy(why);
@@ -110,7 +113,7 @@ impl<'a> HealthForecast<'a> {
         let mut met = HashSet::new();
         for (name, old_needs) in &self.before {
             match failures.get(*name) {
-                None | Some(Unhealthy::PreemptDelay) => met.extend(old_needs),
+                None | Some(Unhealthy::PreemptDelay | Unhealthy::Barred) => met.extend(old_needs),
                 Some(Unhealthy::Pending) => {}
                 // A report does not say which of the requirements fails.
                 Some(why) if old_needs.is_subset(needs) => return Outcome::Unhealthy(why),

@@ -10,6 +10,7 @@ use onemac_core::view::{Cluster, ConfigId, Member, View};
 use super::health::HealthForecast;
 use super::{Failures, Running};
 use crate::core_config;
+use crate::health::primary_services;
 
 pub(super) struct Placement<'a> {
     pub config: &'a ClusterConfig,
@@ -58,6 +59,7 @@ impl<'a> Placement<'a> {
             sources: &core_config::sources(self.config, new),
         };
         let health = HealthForecast::new(self.config, new);
+        let primaries = primary_services(new);
 
         let mut members = BTreeMap::new();
         let mut failures = BTreeMap::new();
@@ -66,6 +68,10 @@ impl<'a> Placement<'a> {
             let expected = health.on_host(self.failures.get(host).unwrap_or(&Failures::new()));
             let mut next = switch.member(host, member);
             next.unhealthy = expected.failures.keys().cloned().collect();
+            next.retain_staying(|name| {
+                let is_sticky = new.service(name).is_some_and(|service| !service.preempt);
+                is_sticky || primaries.contains(name)
+            });
             for service in &new.services {
                 self.carry_over_load(service, member, &mut next);
             }
