@@ -12,6 +12,7 @@ use onemac_decisions::shares::OwnShares;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::bar_files::{self, BarFiles};
 use super::drain_file::DrainFile;
 use crate::config::setup;
 use crate::daemon::context::Context;
@@ -41,6 +42,7 @@ pub struct RunFiles {
     pub checkpoint: CheckpointFile,
     pub generation: GenerationFile,
     pub drain: DrainFile,
+    pub bars: BarFiles,
     pub recorder: Recorder,
 }
 
@@ -147,7 +149,7 @@ pub fn take_shares(run_dir: &Path) -> OwnShares {
 pub fn remove(run_dir: &Path, all: bool) {
     let mut names = vec![checkpoint::FILE, active_config::FILE];
     if all {
-        names.extend([OVERRIDES, SHARES, APPLIED]);
+        names.extend([OVERRIDES, SHARES, APPLIED, bar_files::RUN_FILE]);
         short_runs::clear(run_dir);
     }
 

@@ -278,6 +278,16 @@ impl Condition {
                 "start another host, put one back in service with `onemac resume` or `onemac \
                  weight`, or fix the service on one",
             ),
+            Self::StaysActive {
+                host,
+                service,
+                excluded,
+            } => stays_active(host, service, *excluded),
+            Self::TwoPrimaries {
+                service,
+                barred,
+                active,
+            } => two_primaries(service, barred, active.as_deref()),
             Self::ServiceUnhealthy {
                 service,
                 host,
@@ -381,6 +391,47 @@ fn file_change_text(file: &str, change: &FileChange) -> Text {
             ),
         ),
     }
+}
+
+fn stays_active(host: &str, service: &str, excluded: Excluded) -> Text {
+    let undo = match excluded {
+        Excluded::ZeroWeight => format!("onemac weight {host} 1"),
+        _ => format!("onemac resume --host {host}"),
+    };
+
+    Text::new(
+        format!(
+            "{host} {excluded}, but has become active for {service} because no other host could \
+             serve; it stays active, because it may now have the newest data"
+        ),
+        format!(
+            "to accept that, run `{undo}`; to move the service once another host is up to date, \
+             run `onemac switchover` or drain {host} again"
+        ),
+    )
+}
+
+fn two_primaries(service: &str, barred: &str, active: Option<&str>) -> Text {
+    let what = match active {
+        Some(active) => format!(
+            "service {service} has two primaries: its role check passes on {active}, which is \
+             active, and on {barred}, which is barred from taking over"
+        ),
+        None => format!(
+            "service {service} had two primaries, so {barred} is barred from taking over although \
+             no host is active"
+        ),
+    };
+
+    Text::new(
+        what,
+        format!(
+            "onemac cannot know which copy is current, as when both hosts boot together. If that \
+             of {barred} is outdated, stop its server or make it a replica; if it is current, run \
+             `onemac switchover {barred} --service {service}`. If the check is meant to pass on \
+             several replicas, give it `role: replica`"
+        ),
+    )
 }
 
 fn unhealthy_advice(failover: Failover) -> &'static str {

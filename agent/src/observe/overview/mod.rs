@@ -154,6 +154,7 @@ impl Standing {
             Some(CheckState::Failing) => "unhealthy",
             Some(CheckState::Pending) => "not checked yet",
             Some(CheckState::NotPrimary) => "not the primary",
+            Some(CheckState::Barred) => "barred as a second primary",
             Some(CheckState::NoEndpoint) => "no local endpoint",
             Some(CheckState::Unchecked) => "no health check",
             None => "-",
@@ -166,7 +167,7 @@ fn role_without_slices(mode: ServiceMode, excluded: Option<Exclusion>, check: Ch
     match (excluded, check) {
         (Some(Exclusion::WeightZero), _) => Role::WeightZero,
         (Some(Exclusion::Absent | Exclusion::NoDelivery | Exclusion::LinkedService), _)
-        | (_, CheckState::Failing) => Role::OutOfService,
+        | (_, CheckState::Failing | CheckState::Barred) => Role::OutOfService,
         (Some(Exclusion::HeldDown), _) => Role::HeldDown,
         (_, CheckState::NoEndpoint) => Role::Standby,
         (_, CheckState::Pending) => Role::Joining,
@@ -178,7 +179,10 @@ fn role_without_slices(mode: ServiceMode, excluded: Option<Exclusion>, check: Ch
 /// Returns whether the role and the health leave it unclear why a host gets no clients.
 fn needs_reason(role: Role, excluded: Option<Exclusion>, check: CheckState) -> bool {
     match excluded {
-        Some(Exclusion::Check) => !matches!(check, CheckState::Failing | CheckState::Pending),
+        Some(Exclusion::Check) => !matches!(
+            check,
+            CheckState::Failing | CheckState::Pending | CheckState::Barred
+        ),
         _ => matches!(role, Role::OutOfService | Role::HeldDown) && check != CheckState::Failing,
     }
 }

@@ -213,6 +213,9 @@ fn urgent_warning(status: &Status) -> Option<Verdict> {
         Some(warning) if warning.code == cluster::HOST_DOWN.id => {
             "clients may be failing: the network may be partitioned".into()
         }
+        Some(warning) if warning.code == service::TWO_PRIMARIES.id => {
+            format!("writes may be lost: {}", title(warning))
+        }
         Some(warning) => format!("clients may be failing: {}", title(warning)),
         // A router may forward packets although it ignores the probes.
         None => "a router answers no probes, so it is unknown whether the clients behind it are \

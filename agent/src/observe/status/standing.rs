@@ -15,6 +15,8 @@ pub enum CheckState {
     Pending,
     /// A role check says that the server on this host is not the primary.
     NotPrimary,
+    /// The checks pass, but this host is barred as a second primary.
+    Barred,
     /// The check of a `forwarded` service fails, and this host leaves the clients to others.
     NoEndpoint,
     /// No check runs, or the state is one that only a later release knows.

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use self::plan::Plan;
+use self::plan::{Plan, check_state};
 use super::progress::Progress;
 use super::{admin, inspect};
 use crate::control::config_drift;
-use crate::control::messages::{AdminCommand, CommandRequest, Host, Status};
+use crate::control::messages::{AdminCommand, CheckState, CommandRequest, Host, Status};
 use crate::util::error::Result;
 use crate::util::names::{format_age, pluralize};
 use crate::util::runtime::runtime;
@@ -83,7 +83,7 @@ fn report_remaining_connections(status: &Status, plan: &Plan, drain_timeout: Dur
     }
 }
 
-/// Carries out the plan, and adds each host that may have been drained to `drained`.
+/// Carries out the plan, and adds each host that may have a new drain to `drained`.
 fn move_service<'a>(
     run_dir: &Path,
     plan: &'a Plan,
@@ -100,9 +100,15 @@ fn move_service<'a>(
         })?;
     }
 
+    for barred in &plan.bars {
+        lift_bar(run_dir, target, barred)?;
+    }
+
     for host in &plan.drain {
         println!("draining {service} on {host}");
-        drained.push(host);
+        if plan.drained_before.as_ref() != Some(host) {
+            drained.push(host);
+        }
         let drain = AdminCommand::Drain {
             service: Some(service.clone()),
         };
@@ -113,6 +119,18 @@ fn move_service<'a>(
     }
 
     wait_until_active(run_dir, plan, slices)
+}
+
+fn lift_bar(run_dir: &Path, host: &str, service: &str) -> Result<()> {
+    println!("lifting the bar on {host}, which is a second primary of {service}");
+    let command = AdminCommand::LiftBar {
+        service: service.into(),
+    };
+    send(run_dir, host, command)?;
+
+    wait_for(run_dir, host, "eligible", |host| {
+        check_state(host, service) == Some(CheckState::Passing)
+    })
 }
 
 fn wait_until_active(run_dir: &Path, plan: &Plan, slices: u32) -> Result<()> {

@@ -3,7 +3,7 @@
 use onemac_config::{ClusterConfig, Mode, Service};
 use onemac_decisions::core_config::{check_service, core_service, find_host, unknown_host_message};
 
-use crate::control::messages::{Host, Status};
+use crate::control::messages::{CheckState, Host, Status};
 use crate::util::error::Result;
 
 #[derive(Debug)]
@@ -12,10 +12,15 @@ pub struct Plan {
     pub service: String,
     pub target: String,
     pub is_target_drained: bool,
+    /// The services in which the target is barred as a second primary.
+    pub bars: Vec<String>,
     /// The hosts to drain. The active one comes last, so that the service moves only once.
     pub drain: Vec<String>,
     /// Those among them that would preempt the target if they were resumed.
     pub stay_drained: Vec<String>,
+    /// The active host, if it is drained already. It is drained again to make it give way, and is
+    /// not resumed.
+    pub drained_before: Option<String>,
 }
 
 impl Plan {
@@ -44,11 +49,13 @@ impl Plan {
         }
 
         // A preferred host would win the service when it moves, or at any time with `preempt`.
-        let preferred_would_win = service.preempt || !is_target_active;
+        let preempts = preempts(config, status, service);
+        let preferred_would_win = preempts || !is_target_active;
         let is_active_known = status.hosts.iter().any(|host| is_active(host, name));
         let mut in_the_way = Vec::new();
         for host in &status.hosts {
-            let could_serve = host.alive && host.name != *target && !host.drained.contains(name);
+            let is_out_of_the_way = host.drained.contains(name) && !is_active(host, name);
+            let could_serve = host.alive && host.name != *target && !is_out_of_the_way;
             let would_win = preferred_would_win && preferred.contains(&host.name);
             let may_be_active = is_active(host, name) || (host.unheard && !is_active_known);
             if could_serve && (may_be_active || would_win) {
@@ -60,15 +67,34 @@ impl Plan {
 
         let preempting = in_the_way
             .iter()
-            .filter(|host| service.preempt && preferred.contains(&host.name));
+            .filter(|host| preempts && preferred.contains(&host.name));
+        let drained_before = in_the_way.iter().find(|host| host.drained.contains(name));
+        let barred = config
+            .group_of(name)
+            .filter(|linked| check_state(target_status, &linked.name) == Some(CheckState::Barred));
         Ok(Plan {
             service: name.clone(),
             target: target.clone(),
             is_target_drained: target_status.drained.contains(name),
+            bars: barred.map(|service| service.name.clone()).collect(),
+            drained_before: drained_before.map(|host| host.name.clone()),
             stay_drained: preempting.map(|host| host.name.clone()).collect(),
             drain: in_the_way.iter().map(|host| host.name.clone()).collect(),
         })
     }
+}
+
+/// `preempt` takes no service from a primary, unless a host runs a release that lacks this rule.
+fn preempts(config: &ClusterConfig, status: &Status, service: &Service) -> bool {
+    let has_primary = config
+        .group_of(&service.name)
+        .any(Service::has_primary_check);
+    let has_older_hosts = !status.protocol.waits_for.is_empty();
+    service.preempt && (!has_primary || has_older_hosts)
+}
+
+pub fn check_state(host: &Host, service: &str) -> Option<CheckState> {
+    Some(host.services.get(service)?.check)
 }
 
 fn is_active(host: &Host, service: &str) -> bool {
@@ -143,27 +169,29 @@ fn first_obstacle(config: &ClusterConfig, host: &Host, leader: &str) -> Option<S
         .find_map(|service| obstacle(host, service))
 }
 
-/// Returns the reason why a host cannot serve a service, apart from a drain that the switchover
-/// would end.
+/// Returns the reason why a host cannot serve a service, apart from a drain or a bar that the
+/// switchover would end.
 fn obstacle(host: &Host, service: &Service) -> Option<String> {
     let name = &service.name;
     let standing = host.services.get(name)?;
     let is_drained = host.drained.contains(name);
     let is_eligible_once_resumed = is_drained && service.follows.is_none() && host.weight > 0;
     let is_able = standing.eligible || is_eligible_once_resumed;
+    let is_healthy = standing.healthy || standing.check == CheckState::Barred;
 
     if !host.alive {
         Some("it is down".into())
-    } else if service.has_role_check() {
-        Some(format!(
-            "the role check of {name} decides which host is active, so promote the server on {}",
-            host.name
-        ))
+    } else if standing.check == CheckState::NotPrimary {
+        let mut why = format!("the role check of {name} does not pass there");
+        if service.has_primary_check() {
+            why += &format!(", so promote the server on {} first", host.name);
+        }
+        Some(why)
     } else if host.no_delivery {
         Some("it cannot receive or reply to VIP traffic".into())
-    } else if is_drained && !standing.healthy {
+    } else if is_drained && !is_healthy {
         Some(format!("{name} is unhealthy there; see `onemac status`"))
-    } else if !is_able || !standing.healthy {
+    } else if !is_able || !is_healthy {
         Some(format!(
             "{name}: {}",
             standing.why.as_deref().unwrap_or("see `onemac status`")
@@ -240,6 +268,32 @@ mod tests {
         }
     }
 
+    fn set_check(host: &mut Host, check: CheckState) {
+        for standing in host.services.values_mut() {
+            standing.check = check;
+            standing.healthy = check != CheckState::Barred;
+        }
+    }
+
+    #[test]
+    fn lifts_the_bar_of_a_second_primary_and_leaves_no_drain() {
+        let keys = "mode: single, preempt: true, check: { type: tcp, role: true }";
+        let plan = plan(keys, "c", |host| set_check(host, CheckState::Barred)).unwrap();
+        assert_eq!(plan.bars, ["dns"]);
+        assert_eq!(plan.drain, ["a", "b"]);
+        assert!(plan.stay_drained.is_empty());
+    }
+
+    #[test]
+    fn drains_a_drained_active_host_again() {
+        let (config, mut status) = cluster("mode: single");
+        status.hosts[1].drained = ["dns".to_owned()].into();
+
+        let plan = Plan::new(&config, &status, "a", None).unwrap();
+        assert_eq!(plan.drain, ["b"]);
+        assert_eq!(plan.drained_before.as_deref(), Some("b"));
+    }
+
     #[test]
     fn refuses_a_target_that_cannot_serve() {
         let error = |keys, target, change: fn(&mut Host)| {
@@ -253,7 +307,7 @@ mod tests {
             error(
                 "mode: single, check: { type: tcp, role: true }",
                 "c",
-                |_| {}
+                |host| set_check(host, CheckState::NotPrimary)
             )
             .contains("promote the server on c")
         );

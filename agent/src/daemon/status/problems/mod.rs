@@ -72,6 +72,7 @@ impl Detector<'_> {
             Vec::from_iter(self.hold()),
             self.config_mismatches(),
             self.hosts_down(),
+            self.second_primaries(),
             self.unserved_services(),
             self.last_resorts(),
             self.impaired_peers(),
