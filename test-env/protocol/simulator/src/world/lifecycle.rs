@@ -95,6 +95,7 @@ impl World {
 
         machine.greatest_incarnation = machine.greatest_incarnation.max(agent.incarnation());
         machine.history = agent.configs().saved_state().history.unwrap_or_default();
+        machine.bars.clone_from(agent.healths().bars());
         let active_config = Some(agent.configs().active_with_digests().clone());
         machine.run_files = RunFiles {
             active_config,

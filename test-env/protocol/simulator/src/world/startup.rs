@@ -59,6 +59,7 @@ impl World {
             overrides: run_files.overrides,
             shares: run_files.shares,
             persistent_drain: machine.persistent_drain.clone(),
+            bars: machine.bars.clone(),
             roles: machine.roles.clone(),
         };
         self.counts.drained_starts += u64::from(!inherited.persistent_drain.is_empty());

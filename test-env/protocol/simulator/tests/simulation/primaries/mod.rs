@@ -1,0 +1,152 @@
+//! Keeps the clients of a database away from a copy that may be outdated: that of a second primary,
+//! or that of a host which a drained one has replaced.
+
+mod cluster;
+mod random;
+
+use onemac_config::{CheckRole, ClusterConfig};
+use onemac_core::attempt::Ending::{Failed, Passed};
+use onemac_core::report::PREVIOUS_PROTOCOL;
+use onemac_decisions::commands::AdminCommand;
+use onemac_decisions::health::BAR_DELAY;
+use onemac_sim::config::Releases;
+use onemac_sim::fault::{Fault, Incarnation};
+use onemac_sim::scenarios::node;
+
+use self::cluster::{Cluster, DATABASE, SETTLING_MS, Setup, lift_bar};
+
+const BAR_MS: u64 = BAR_DELAY.as_millis() as u64;
+
+const PAIR: Setup = Setup {
+    seed: 1,
+    hosts: 2,
+    preempt: false,
+    role: Some(CheckRole::Primary),
+    releases: Releases::Current,
+};
+
+/// Returns a pair in which the check has passed on both hosts for this long, and then fails on ns0.
+fn failure_after_two_primaries(setup: Setup, ms: u64) -> Cluster {
+    let mut cluster = Cluster::start(setup);
+    cluster.set_check(1, Passed);
+    cluster.run(ms);
+
+    cluster.set_check(0, Failed);
+    cluster.run(SETTLING_MS);
+    cluster
+}
+
+#[test]
+fn second_primary_takes_over_until_it_is_barred() {
+    let early = failure_after_two_primaries(PAIR, BAR_MS - SETTLING_MS);
+    assert_eq!(early.active(), Some(1));
+
+    let late = failure_after_two_primaries(PAIR, BAR_MS + SETTLING_MS);
+    assert_eq!(late.active(), None);
+}
+
+#[test]
+fn neither_a_replica_nor_the_peer_of_an_older_host_is_barred() {
+    let role = Some(CheckRole::Replica);
+    let releases = Releases::Hosts(1, PREVIOUS_PROTOCOL);
+
+    for setup in [Setup { role, ..PAIR }, Setup { releases, ..PAIR }] {
+        let cluster = failure_after_two_primaries(setup, BAR_MS + SETTLING_MS);
+        assert_eq!(cluster.active(), Some(1), "{setup:?}");
+    }
+}
+
+#[test]
+fn bar_outlasts_a_failing_check_while_no_host_is_active() {
+    let mut cluster = failure_after_two_primaries(PAIR, BAR_MS + SETTLING_MS);
+    for ending in [Failed, Passed] {
+        cluster.set_check(1, ending);
+        cluster.run(SETTLING_MS);
+    }
+    assert_eq!(cluster.active(), None);
+
+    cluster.command(1, lift_bar());
+    cluster.run(SETTLING_MS);
+    assert_eq!(cluster.active(), Some(1));
+}
+
+#[test]
+fn bar_ends_when_the_host_becomes_a_replica() {
+    let mut cluster = failure_after_two_primaries(PAIR, BAR_MS + SETTLING_MS);
+    for (host, ending) in [(0, Passed), (1, Failed), (0, Failed), (1, Passed)] {
+        cluster.set_check(host, ending);
+        cluster.run(SETTLING_MS);
+    }
+    assert_eq!(cluster.active(), Some(1));
+}
+
+#[test]
+fn bar_follows_a_renamed_service() {
+    let mut cluster = Cluster::start(PAIR);
+    cluster.set_check(1, Passed);
+    cluster.run(BAR_MS + SETTLING_MS);
+
+    let mut file = ClusterConfig::clone(&cluster.world.file(0).config);
+    file.services[0].name = "renamed".into();
+    file.services[1].follows = Some("renamed".into());
+    for host in 0..2 {
+        let force = true;
+        cluster.world.reload(host, &file, force);
+    }
+
+    let has_bar = |world: &_| node(world, 1).as_member().unhealthy.contains("renamed");
+    let end = cluster.world.now + 1000 * onemac_sim::clock::MS;
+    assert_eq!(cluster.world.run(end, has_bar), Ok(true));
+}
+
+/// Returns a pair in which ns1 has taken over in spite of a command, and ns0 has recovered.
+fn last_resort(preempt: bool, command: AdminCommand) -> Cluster {
+    let role = None;
+    let mut cluster = Cluster::start(Setup {
+        role,
+        preempt,
+        ..PAIR
+    });
+    cluster.set_check(1, Passed);
+    cluster.command(1, command);
+    cluster.run(SETTLING_MS);
+
+    cluster.set_check(0, Failed);
+    cluster.run(SETTLING_MS);
+    assert_eq!(cluster.active(), Some(1));
+
+    cluster.set_check(0, Passed);
+    cluster.run(SETTLING_MS);
+    cluster
+}
+
+#[test]
+fn promoted_host_stays_until_it_is_taken_out_again() {
+    let follower = Some("default".into());
+    for command in [
+        AdminCommand::PersistentDrain { service: None },
+        AdminCommand::Drain {
+            service: Some(DATABASE.into()),
+        },
+        AdminCommand::Drain { service: follower },
+        AdminCommand::Weight { weight: 0 },
+    ] {
+        let mut cluster = last_resort(false, command.clone());
+        cluster.world.kill(1);
+        cluster.world.start(1, Incarnation::Same);
+        cluster.run(SETTLING_MS);
+        cluster.world.inject_fault(Fault::Restart { host: 0 });
+        cluster.run(SETTLING_MS);
+        assert_eq!(cluster.active(), Some(1), "{command}");
+
+        cluster.command(1, command.clone());
+        cluster.run(SETTLING_MS);
+        assert_eq!(cluster.active(), Some(0), "{command}");
+    }
+}
+
+#[test]
+fn drained_host_gives_way_with_preempt() {
+    let cluster = last_resort(true, AdminCommand::Drain { service: None });
+    assert_eq!(cluster.active(), Some(0));
+}
