@@ -81,6 +81,7 @@ mod tests {
         let mut list = append(Vec::new(), EMPTY);
         let length = list[1][0];
 
+        list.push([0; 8]);
         list[1][0] = length + 1;
         assert_eq!(decode(&list), Some(EMPTY));
 
