@@ -66,10 +66,10 @@ pub use keywords::{
 pub use limits::*;
 pub use mac::{MacAddr, MacParseError};
 pub use model::{
-    Backends, Check, CheckKind, CheckTest, ClientCertificate, ClusterConfig, ConnectionSync,
-    Gateway, Host, IpvsTimeouts, LoadSignal, Metrics, Netmask, PortRange, Quorum, RoleHook, Server,
-    ServerAddress, Service, ServiceAddress, ServiceHost, ServiceRoute, SorryServer, Timing,
-    TlsOptions, Tunnel,
+    Backends, Check, CheckKind, CheckRole, CheckTest, ClientCertificate, ClusterConfig,
+    ConnectionSync, Gateway, Host, IpvsTimeouts, LoadSignal, Metrics, Netmask, PortRange, Quorum,
+    RoleHook, Server, ServerAddress, Service, ServiceAddress, ServiceHost, ServiceRoute,
+    SorryServer, Timing, TlsOptions, Tunnel,
 };
 pub use notes::Note;
 pub use print::services_to_yaml;

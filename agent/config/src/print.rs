@@ -363,8 +363,8 @@ fn health_check(check: &Check) -> String {
     if check.feedback {
         out.key("feedback", true);
     }
-    if check.role {
-        out.key("role", true);
+    if let Some(role) = check.role {
+        out.key("role", role.as_str());
     }
     if check.active_only {
         out.key("active_only", true);

@@ -53,9 +53,13 @@ fn warns_if_clients_could_be_sent_to_a_replica() {
 }
 
 #[test]
-fn warns_if_a_former_primary_could_take_its_clients_back() {
-    let keys = "check: { type: exec, command: [/bin/x], role: true }, preempt: true";
-    assert!(notes(keys).contains("former primary"));
+fn role_is_printed_as_it_was_written() {
+    for (value, is_primary) in [("true", true), ("replica", false)] {
+        let config = database(&format!("check: {{ type: tcp, role: {value} }}"));
+        assert!(config.services[0].has_role_check());
+        assert_eq!(config.services[0].has_primary_check(), is_primary);
+        assert!(config.to_yaml().contains(&format!("role: {value}")));
+    }
 }
 
 #[test]

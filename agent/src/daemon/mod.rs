@@ -36,6 +36,7 @@ use self::driver::{Activation, Driver, ExitState, Inputs, NoticeSources, Request
 use self::network::probes::Probes;
 use self::network::transports::Transports;
 use self::network::{probes, relay, slice_states};
+use self::process::bar_files::BarFiles;
 use self::process::drain_file::DrainFile;
 use self::process::run_files::{self, RunFiles};
 use self::process::signals::{RestartWatch, Signals};
@@ -194,6 +195,7 @@ pub async fn run(
                 checkpoint: checkpoint_file,
                 generation,
                 drain: DrainFile::open(&context.file),
+                bars: BarFiles::open(&context.file, &context.run_dir),
                 recorder,
             };
             let resources = Resources {
@@ -401,7 +403,7 @@ async fn serve(
         agent.set_vip_holder(clock::now(), mac);
     }
 
-    let inherited = inheritance(&leftover, &context.run_dir, &files.drain);
+    let inherited = inheritance(&leftover, &context, &files);
     agent.restore(clock::now(), inherited);
     probes::inherit_router_faults(&mut agent, &context.warnings.inherited());
 
@@ -462,12 +464,16 @@ async fn serve(
 }
 
 /// Reads what the previous agent has left for this one.
-fn inheritance(leftover: &Leftover, run_dir: &Path, drain: &DrainFile) -> Inheritance {
+fn inheritance(leftover: &Leftover, context: &Context, files: &RunFiles) -> Inheritance {
+    let run_dir = &context.run_dir;
     Inheritance {
         lease_until: leftover.lease_until,
         overrides: run_files::load_overrides(run_dir),
         shares: run_files::take_shares(run_dir),
-        persistent_drain: drain.stored().clone(),
+        persistent_drain: files.drain.stored().clone(),
+        bars: files
+            .bars
+            .stored(&context.config.cluster, &context.host.name),
         roles: roles::completed_roles(run_dir),
     }
 }

@@ -317,12 +317,6 @@ impl Service {
         self.hosts.is_empty() || self.hosts.iter().any(|host| host.name == name)
     }
 
-    /// Whether one of the service's checks tests for the primary role.
-    #[must_use]
-    pub fn has_role_check(&self) -> bool {
-        self.check.iter().any(|check| check.role)
-    }
-
     /// Returns the port on which to probe the service's servers: the check's port if it belongs to
     /// the service, or else the first service port that a server might listen on. Returns `None`
     /// for a service without a port list.

@@ -684,7 +684,11 @@ pub(crate) static CHECK: Section = Section {
         optional("fall", Integer(1, 100), "an integer from {min} to {max}"),
         optional("rise", Integer(1, 100), "an integer from {min} to {max}"),
         optional("feedback", Boolean, "`true` or `false`"),
-        optional("role", Boolean, "`true` or `false`"),
+        optional(
+            "role",
+            AnyOf(&[Boolean, Keywords(|| vec![crate::CheckRole::REPLICA])]),
+            "`true`, `false` or `replica`",
+        ),
         optional("active_only", Boolean, "`true` or `false`"),
         optional(
             "start_period",

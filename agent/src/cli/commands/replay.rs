@@ -253,6 +253,9 @@ fn describe(input: &Input) -> String {
             format!("{} services will wait for health checks", services.len())
         }
         Input::Checked { service } => format!("{service} has its first health check results"),
+        Input::PrimaryServices(_) => {
+            "the services with a check for the primary have changed".into()
+        }
         Input::DropObsoleteHolds => "a held service has changed its mode".into(),
         Input::Scanned(scan) => {
             format!(

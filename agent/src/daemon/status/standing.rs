@@ -170,6 +170,11 @@ impl Snapshot<'_> {
                     .into(),
             ),
             Some(Standby) => Some("standby (another host is active)".into()),
+            None if health.is_none() && stays_active(self.agent, host, service) => {
+                excluded(host, service).map(|excluded| {
+                    format!("the host {excluded}, but has become active and stays so")
+                })
+            }
             None => health
                 .or_else(|| excluded(host, service).map(|excluded| format!("the host {excluded}")))
                 .map(|why| format!("{why}; still serving because no other host is available")),
@@ -196,6 +201,7 @@ impl Snapshot<'_> {
 
         match reason {
             Some(Unhealthy::Pending) => CheckState::Pending,
+            Some(Unhealthy::Barred) => CheckState::Barred,
             Some(Unhealthy::Standby(_)) => CheckState::NotPrimary,
             Some(reason)
                 if reason.is_fault() && may_lack_endpoint(&self.context.config, host, service) =>
@@ -257,6 +263,11 @@ pub(super) fn health_reason(agent: &Agent, host: &HostStatus, service: &str) -> 
         let reported = host.report.health_failures.get(service);
         reported.map(leave_out_of_reason)
     }
+}
+
+/// Whether a host keeps a service even if it is drained and another host could serve.
+pub(super) fn stays_active(agent: &Agent, host: &HostStatus, service: &str) -> bool {
+    host.report.state.is_serving() && agent.stays_active(&host.name, service)
 }
 
 /// Whether a failing check is normal: a host need not have an endpoint of a forwarded service,

@@ -163,7 +163,7 @@ async fn run_directly(job: &Job) -> Result<(), String> {
 
 fn report_failure(report: &mut Report, name: &str, job: &Job, error: String, is_migration: bool) {
     let what = format!("{name} fails on this host");
-    if job.check.role {
+    if job.check.role.is_some() {
         report.note(
             what,
             error,

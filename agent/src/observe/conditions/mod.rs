@@ -143,6 +143,19 @@ pub enum Condition {
         service: String,
         excluded: Excluded,
     },
+    /// A host that was taken out of service has become active, and keeps the service.
+    StaysActive {
+        host: String,
+        service: String,
+        excluded: Excluded,
+    },
+    /// A role check has passed on a host while another was active. `active` is the host that is
+    /// active now.
+    TwoPrimaries {
+        service: String,
+        barred: String,
+        active: Option<String>,
+    },
     /// A service's health check is failing on a host.
     ServiceUnhealthy {
         service: String,
@@ -272,7 +285,8 @@ impl Condition {
             }
             Self::ConfigFileChanged { .. } => &config::CONFIG_FILE_CHANGED,
             Self::ServiceUnserved { .. } => &service::SERVICE_UNSERVED,
-            Self::LastResort { .. } => &service::LAST_RESORT,
+            Self::LastResort { .. } | Self::StaysActive { .. } => &service::LAST_RESORT,
+            Self::TwoPrimaries { .. } => &service::TWO_PRIMARIES,
             Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
             Self::RealServerUnhealthy { .. } => &service::REAL_SERVER_UNHEALTHY,
             Self::FailsClients(_) => &service::HOST_FAILS_CLIENTS,

@@ -211,6 +211,7 @@ fn services() -> Vec<Condition> {
     });
     vec![
         ServiceUnserved { service: web() },
+        TwoPrimaries { service: web(), barred: peer(), active: None },
         LastResort { host: peer(), service: web(), excluded: Excluded::Drained },
         LastResort { host: peer(), service: web(), excluded: Excluded::Leaving },
         unhealthy(Failover::Moved),

@@ -134,6 +134,12 @@ impl<'a> Scope<'a> {
                 LoadFault::Overloaded { service, .. } | LoadFault::NoSignal { service, .. },
             ) => whole.service(service),
             Condition::LastResort { host, service, .. }
+            | Condition::StaysActive { host, service, .. }
+            | Condition::TwoPrimaries {
+                barred: host,
+                service,
+                ..
+            }
             | Condition::ServiceUnhealthy { host, service, .. } => {
                 whole.host(host).service(service)
             }

@@ -8,6 +8,7 @@ mod hooks;
 mod links;
 mod published_ports;
 mod reloads;
+mod stale_copies;
 mod stops;
 mod switchover;
 

@@ -5,7 +5,7 @@ use onemac_core::report::HostState;
 use onemac_core::service::Ineligible;
 
 use super::Detector;
-use crate::daemon::status::standing::{health_reason, may_lack_endpoint};
+use crate::daemon::status::standing::{health_reason, may_lack_endpoint, stays_active};
 use crate::observe::conditions::{Condition, Excluded, Failover, Unhealthy};
 
 /// Returns the reason, if any, why a host should serve a service only as a last resort.
@@ -46,6 +46,27 @@ impl Detector<'_> {
                 .all(|host| host.ineligible.contains_key(service))
     }
 
+    pub(super) fn second_primaries(&self) -> Vec<Condition> {
+        let mut conditions = Vec::new();
+        for host in self.alive() {
+            let services = if host.name == self.host.name {
+                self.agent.healths().second_primaries()
+            } else {
+                self.agent.details_of(&host.name).second_primaries.clone()
+            };
+
+            for service in services {
+                let active = self.agent.eligible_hosts(&service).into_iter().next();
+                conditions.push(Condition::TwoPrimaries {
+                    barred: host.name.clone(),
+                    active: active.filter(|name| *name != host.name).map(String::from),
+                    service,
+                });
+            }
+        }
+        conditions
+    }
+
     pub(super) fn last_resorts(&self) -> Vec<Condition> {
         if !self.core.agreed {
             return Vec::new();
@@ -61,6 +82,14 @@ impl Detector<'_> {
         let mut served = services.filter(|service| !host.ineligible.contains_key(*service));
         let (service, excluded) =
             served.find_map(|service| Some((service, excluded(host, service)?)))?;
+
+        if stays_active(self.agent, host, service) {
+            return Some(Condition::StaysActive {
+                host: host.name.clone(),
+                service: service.clone(),
+                excluded,
+            });
+        }
 
         Some(Condition::LastResort {
             host: host.name.clone(),

@@ -83,13 +83,28 @@ codes! {
         "`onemac status` shows the reason for each host. Put a host back in service with `onemac \
          resume` or `onemac weight`, or fix the service on one of them.";
 
+    TWO_PRIMARIES "two-primaries" ["two primaries"]
+        { delay: Short, effect: Failing, nature: Cause, detection: Slow }
+        "A service has two primaries"
+        "A check with `role: true` has passed on the active host and on another for 30 s, so one \
+         of them has outdated data. The other host is barred: it gets no clients, even if the \
+         active host fails. onemac cannot know which copy is current. If both hosts have booted \
+         together, the active one may be the former primary."
+        "Compare the two servers. If the barred host is outdated, stop its server or make it a \
+         replica. The bar ends when its check fails while another host is active. If it is \
+         current, run `onemac switchover` to that host, and stop the other server. If the check \
+         is meant to pass on several replicas, give it `role: replica`.";
+
     LAST_RESORT "last-resort" ["last resort"]
         { delay: Short, effect: Harmless, nature: Cause, detection: Fast }
         "A drained host is still serving"
         "A host that is drained, has weight 0 or is shutting down keeps serving because no other \
-         host can take its clients. Stopping it would cause an outage."
+         host can take its clients. Stopping it would cause an outage. In an active/standby \
+         service without `preempt`, a drained host that has become active stays so when the others \
+         return, because it may have the newest data."
         "Start another host, put one back in service with `onemac resume` or `onemac weight`, or \
-         fix the service on one of them.";
+         fix the service on one of them. If the host has become active, resume it, or move the \
+         service with `onemac switchover` or another `onemac drain`.";
 
     ROLE_HOOK_FAILED "role-hook-failed" ["role_hooks"]
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }

@@ -166,6 +166,8 @@ pub struct Host {
     pub(super) history: History,
     /// The persistent drain on the host's disk.
     pub(super) persistent_drain: PersistentDrain,
+    /// The bars on the host's disk.
+    pub(super) bars: BTreeSet<String>,
     /// Whether the secret on the host's disk is outdated, and whether the running agent is using an
     /// outdated secret.
     pub(super) has_old_secret: bool,

@@ -21,6 +21,7 @@ mod overload;
 mod pairs;
 mod phases;
 mod ports;
+mod primaries;
 mod probe_budget;
 mod relay;
 mod returns;
