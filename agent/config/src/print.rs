@@ -344,6 +344,9 @@ fn role_hook(hook: &RoleHook) -> String {
     out.key("command", words(&hook.command));
     out.optional("user", hook.user.as_deref().map(text));
     out.key("timeout", duration::print(hook.timeout));
+    if !hook.kill {
+        out.key("kill", false);
+    }
     if !hook.repeat {
         out.key("repeat", false);
     }

@@ -34,9 +34,22 @@ fn role_check_implies_silence_when_it_fails_everywhere() {
 fn new_keys_survive_printing() {
     let config = database(
         "check: [{ type: tcp, role: true }, { type: smtp, active_only: true, start_period: 0s }], track_interfaces: [eth2, eth1],
-         role_hooks: [{ when: [fault, standby], command: [/bin/x, a b], user: '5', timeout: 2s, repeat: false }]",
+         role_hooks: [{ when: [fault, standby], command: [/bin/x, a b], user: '5', timeout: 2s, kill: false, repeat: false }]",
     );
     assert_eq!(parse("", &config.to_yaml()).unwrap(), config);
+}
+
+/// The printed form makes the config's ID, which must be the same as in the previous release.
+#[test]
+fn kill_is_printed_only_if_it_is_off() {
+    let printed = |key: &str| {
+        let hook = format!("role_hooks: [{{ when: [active], command: [/bin/x], {key} }}]");
+        database(&hook).to_yaml()
+    };
+
+    assert!(printed("").contains("{ when: [active], command: [/bin/x], timeout: 1m }"));
+    assert_eq!(printed("kill: true"), printed(""));
+    assert!(printed("kill: false").contains("timeout: 1m, kill: false }"));
 }
 
 #[test]

@@ -445,8 +445,10 @@ pub struct RoleHook {
     pub command: Vec<String>,
     /// The user to run the command as, by name or UID, or `None` for the agent's own user.
     pub user: Option<String>,
-    /// Time after which the command is killed, 100 ms to 10 min.
+    /// Time after which the host stops waiting for the command, 100 ms to 10 min.
     pub timeout: Duration,
+    /// Whether the command is killed then.
+    pub kill: bool,
     /// Whether the command also runs when the host changes from one of the roles in `when` to
     /// another.
     pub repeat: bool,

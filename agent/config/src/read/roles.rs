@@ -31,6 +31,7 @@ fn hook(entry: &Slot<'_>, sink: &mut Sink) -> Option<RoleHook> {
     let command = fields.required("command", |slot| argv::read(slot, sink));
     let user = fields.optional("user", |slot| user(slot, sink));
     let timeout = fields.duration_or("timeout", RoleHook::TIMEOUT, sink);
+    let kill = fields.boolean_or("kill", true, sink);
     let repeat = fields.boolean_or("repeat", true, sink);
 
     Some(RoleHook {
@@ -38,6 +39,7 @@ fn hook(entry: &Slot<'_>, sink: &mut Sink) -> Option<RoleHook> {
         command: command?,
         user: user?,
         timeout: timeout?,
+        kill: kill?,
         repeat: repeat?,
     })
 }

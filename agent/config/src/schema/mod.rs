@@ -577,6 +577,7 @@ pub(crate) static ROLE_HOOK: Section = Section {
             Millis(100, 10 * MINUTE),
             "a duration from {min} to {max}",
         ),
+        optional("kill", Boolean, "`true` or `false`"),
         optional("repeat", Boolean, "`true` or `false`"),
     ],
     synonyms: &[("on", "when"), ("script", "command")],

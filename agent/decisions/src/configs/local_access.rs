@@ -176,6 +176,7 @@ impl<'a> LocalAccess<'a> {
                 user,
                 when,
                 timeout: _,
+                kill: _,
                 repeat: _,
             } = hook;
             self.add_command(command, Usage::RoleHook(user.as_ref(), when));

@@ -1,6 +1,7 @@
 //! Converts the `notify*` scripts of instances and sync groups into role hooks.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use onemac_config::{Role, RoleHook};
 
@@ -23,9 +24,13 @@ const STATES: [(Role, &str, &str); 4] = [
     (Role::Stopped, "notify_stop", "STOP"),
 ];
 
-const HOOKS: &str = "`role_hooks`: hooks run one at a time, and each is killed after its \
-                     `timeout` (60 s). A script must start anything that runs for longer in the \
-                     background";
+/// keepalived neither waits for a script nor kills it. This is long enough for most scripts to run
+/// in order, and one that hangs delays a promotion only briefly.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+const HOOKS: &str = "`role_hooks`: hooks run one at a time, and in a planned move the new host's \
+                     wait for the old host's, for up to their `timeout` (10 s). Raise it for a \
+                     script that must finish first, such as one that stops a database";
 const PRIORITY: &str = "`role_hooks`: every host passes the preferred node's configured priority \
                         to the `notify` script. Check what the script does with that fourth \
                         argument";
@@ -219,7 +224,8 @@ fn role_hook(script: &Script, fault_is_backup: bool) -> Option<RoleHook> {
         when,
         command: script.command.clone(),
         user: Some(script.user.clone()),
-        timeout: RoleHook::TIMEOUT,
+        timeout: TIMEOUT,
+        kill: false,
         repeat,
     })
 }

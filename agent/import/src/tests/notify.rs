@@ -39,6 +39,20 @@ fn each_script_gets_its_role_and_user() {
     assert_eq!(notes, "");
 }
 
+/// keepalived lets a long script finish, and one that hangs delays no other.
+#[test]
+fn scripts_are_never_killed_and_only_briefly_waited_for() {
+    let scripts = "notify_backup /bin/rebuild\nnotify /bin/webhook";
+    let (config, _) = read(keepalived, &instance("one", scripts, "192.0.2.1"));
+
+    let yaml = config.to_yaml();
+    assert_eq!(
+        yaml.matches("timeout: 10s, kill: false").count(),
+        5,
+        "{yaml}"
+    );
+}
+
 #[test]
 fn general_script_gets_the_arguments_of_keepalived() {
     let (hooks, _) = hooks(&instance(

@@ -116,6 +116,7 @@ impl ServiceEntry<'_> {
             "command": ["/bin/true"],
             "user": "nobody",
             "timeout": "10s",
+            "kill": false,
             "repeat": false,
         });
         let switches = [

@@ -119,6 +119,7 @@ fn neighbours_do_not_count_with_role_hooks() {
         command: vec!["/bin/true".into()],
         user: None,
         timeout: Duration::from_secs(1),
+        kill: true,
         repeat: false,
     };
 
