@@ -14,6 +14,8 @@ pub enum Defect {
     StaleRoutes,
     /// A host that returns keeps its sockets unless it has seen a peer claim the service.
     TrustsCurrentClaims,
+    /// A host starts its `active` hooks without waiting for the hooks of the old host.
+    IgnoresPendingHooks,
 }
 
 impl Defect {

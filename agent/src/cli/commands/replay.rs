@@ -257,6 +257,8 @@ fn describe(input: &Input) -> String {
             "the services with a check for the primary have changed".into()
         }
         Input::DropObsoleteHolds => "a held service has changed its mode".into(),
+        Input::StepDown { is_pending: true } => "another host may wait for role hooks".into(),
+        Input::StepDown { is_pending: false } => "the awaited role hooks have ended".into(),
         Input::Scanned(scan) => {
             format!(
                 "{} connections remain on slices that were handed over",

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use onemac_config::{
-    self as file, AllFailed, Check, CheckKind, ClusterConfig, Host, PortRange, Protocol,
-    ServiceHost, Track,
+    self as file, AllFailed, Check, CheckKind, ClusterConfig, Host, PortRange, Protocol, Role,
+    RoleHook, ServiceHost, Track,
 };
 use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
@@ -77,6 +77,9 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
         undo_service_change(&mut file.services, change);
     }
     inherit_modes(&mut file.services);
+    if config.local.has_slow_hooks {
+        add_hooks(&mut file.services, hook_timeout(config));
+    }
 
     if let Some(relay) = config.relay {
         file.link = file::Link::Relay;
@@ -92,6 +95,11 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
         file.vips.push(IPV6_VIP);
     }
     HashedConfig::new(file, &SECRET)
+}
+
+/// Returns the `timeout` of the role hooks. It outlasts the time in which a silent host fails.
+pub fn hook_timeout(config: &Config) -> Duration {
+    config.timing.lease * 3
 }
 
 /// Returns the config of a single-host cluster, copied from the first file but with a different
@@ -123,6 +131,24 @@ fn inherit_modes(services: &mut [file::Service]) {
         let follows = services[index].follows.as_ref();
         if let Some(leader) = services.iter().find(|it| Some(&it.name) == follows) {
             services[index].mode = leader.mode;
+        }
+    }
+}
+
+/// Gives each active/standby service a hook for all roles.
+fn add_hooks(services: &mut [file::Service], timeout: Duration) {
+    let hook = RoleHook {
+        when: vec![Role::Active, Role::Standby, Role::Fault, Role::Stopped],
+        command: vec!["/hook".into()],
+        user: None,
+        timeout,
+        kill: true,
+        repeat: true,
+    };
+
+    for service in services {
+        if service.mode == file::Mode::Single {
+            service.role_hooks = vec![hook.clone()];
         }
     }
 }

@@ -30,6 +30,7 @@ pub(crate) mod stream {
     pub const SERVICE_CHANGE: u64 = 28;
     pub const ARP: u64 = 29;
     pub const RELAY_SITE: u64 = 30;
+    pub const HOOKS: u64 = 41;
     /// The edits in a config file. Add the file's number.
     pub const FILE_EDITS: u64 = 100;
 }

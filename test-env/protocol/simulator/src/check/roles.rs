@@ -1,7 +1,9 @@
 //! Checks that two hosts are never active for one service, that a host becomes active only if the
 //! hosts have chosen it, and that the right one is active once the faults have ended. A host is
-//! active from the transition that queues its `active` hooks until the one that queues those of
-//! another role.
+//! active from its transition to `active` until the one to another role.
+//!
+//! In a planned move, it also checks that no host starts its `active` hooks before those of the old
+//! host have ended.
 //!
 //! The exceptions are those of the manual:
 //! - Those that apply to the owners of slices, which `owners.rs` lists.
@@ -11,12 +13,13 @@
 
 use onemac_config::Role;
 use onemac_core::node::Partition;
+use onemac_core::report::PROTOCOL_VERSION;
 use onemac_core::service::{Mode, Service};
 
 use super::owners::{has_outdated_lease, has_undetectable_lease, pairs};
-use crate::config::Config;
+use crate::config::{Config, RunKind};
 use crate::name::name;
-use crate::world::{Host, Severity, Violation, World};
+use crate::world::{HookJob, Host, Severity, Violation, World};
 
 /// Checker for services that have two active hosts.
 #[derive(Debug, Default)]
@@ -51,7 +54,7 @@ impl ActiveHosts {
                 }
             }
         }
-        Ok(())
+        check_hook_order(world)
     }
 
     fn is_tolerated(&self, world: &World, a: usize, b: usize) -> bool {
@@ -64,6 +67,45 @@ impl ActiveHosts {
             || is_fenced_without_hooks(world, &world.hosts[a])
             || is_fenced_without_hooks(world, &world.hosts[b])
     }
+}
+
+/// Other kinds of runs have faults that make a host give up on a peer whose hooks are running.
+fn check_hook_order(world: &World) -> Result<(), Violation> {
+    if !matches!(world.config.kind, RunKind::Operator | RunKind::Admin) {
+        return Ok(());
+    }
+
+    for (next, machine) in world.hosts.iter().enumerate() {
+        let jobs = machine.hooks.queue.iter();
+        for job in jobs.filter(|job| job.role == Role::Active && job.has_commands) {
+            let mut others = world.other_hosts(next).map(|(old, _)| old);
+            if let Some(old) = others.find(|old| is_overtaken(world, *old, next, job)) {
+                let (old, next, service) = (name(old), name(next), &job.service);
+                let text = format!("{next} starts {service} while {old} is still stopping it");
+                let property = "the old host's hooks end first";
+                return Err(world.violation(Severity::Safety, property, text));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the host `old` has unfinished hooks that the `active` hooks of `next` had to
+/// wait for.
+fn is_overtaken(world: &World, old: usize, next: usize, active: &HookJob) -> bool {
+    let is_current = |host| world.config.protocol(host) == PROTOCOL_VERSION;
+    let Some(agent) = &world.hosts[next].node else {
+        return false;
+    };
+    let has_failed = world.hosts[old].node.is_some() && !agent.is_peer_alive(&name(old));
+
+    let mut jobs = world.hosts[old].hooks.queue.iter();
+    let is_stepping_down = jobs.any(|job| {
+        job.service == active.service
+            && job.planned_in.is_some()
+            && job.queued_at < active.queued_at
+    });
+    is_stepping_down && !has_failed && is_current(old) && is_current(next)
 }
 
 /// Checks that a host that has just become active was chosen for the service. Having its slices is
@@ -108,6 +150,12 @@ pub fn check_after_recovery(world: &World) -> Result<(), Violation> {
             } else {
                 Role::Standby
             };
+
+            if machine.node.as_ref().is_some_and(|it| it.has_held_hooks()) {
+                let text = format!("{} still waits with its `active` hooks", name(host));
+                let property = "one host becomes active";
+                return Err(world.violation(Severity::PermanentOutage, property, text));
+            }
 
             let role = machine.roles.get(service);
             if machine.node.is_some() && role != Some(&expected) {

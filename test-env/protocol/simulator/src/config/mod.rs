@@ -107,6 +107,8 @@ pub struct LocalFeatures {
     /// Whether the first service has `cut_connections`. Only a series of its own sets this, because
     /// the usual checks expect connections to survive.
     pub cuts_connections: bool,
+    /// Whether the active/standby services have role hooks, which take a random time.
+    pub has_slow_hooks: bool,
     /// Whether some of the operator's drains outlast a reboot.
     pub persists_drains: bool,
     /// The value of `timing.stop_timeout`.

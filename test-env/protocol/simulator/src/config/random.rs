@@ -32,6 +32,7 @@ const CHANGING_SHARES_PERMILLE: u64 = 150;
 const CHANGING_SERVICE_PERMILLE: u64 = 250;
 const TRACKED_LINK_PERMILLE: u64 = 200;
 const PERSISTENT_DRAINS_PERMILLE: u64 = 500;
+const SLOW_HOOKS_PERMILLE: u64 = 600;
 const ONE_VIP_PERMILLE: u64 = 600;
 const IGNORED_ANNOUNCEMENTS_PERMILLE: u64 = 100;
 
@@ -222,12 +223,15 @@ impl Config {
         // These runs have no failures of a host's links.
         let can_lose_link = !matches!(self.kind, RunKind::Admin | RunKind::Pauses(_));
 
+        let has_mostly_planned_moves = matches!(self.kind, RunKind::Operator | RunKind::Admin);
+
         self.local = LocalFeatures {
             has_checks: true,
             cuts_connections: false,
             tracks_link: rng.chance(TRACKED_LINK_PERMILLE) && can_lose_link,
             persists_drains: rng.chance(PERSISTENT_DRAINS_PERMILLE),
             stop_timeout: rng.pick(&stop_timeouts),
+            has_slow_hooks: rng.chance(SLOW_HOOKS_PERMILLE) && has_mostly_planned_moves,
         };
         self
     }

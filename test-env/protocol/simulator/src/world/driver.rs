@@ -106,7 +106,8 @@ impl World {
             }
             Output::Reply(requester, result) => self.reply(host, requester, result),
             Output::RevokeLease => self.revoke_lease(host),
-            Output::Role(transition) => self.run_hooks(host, transition),
+            Output::Role(transition) => self.record_role(host, transition),
+            Output::Hooks(transition) => self.queue_hooks(host, transition),
 
             Output::Edit(requester, edit) => self.edit(host, requester, &edit),
             Output::ConfigApplied(Some(sources)) => self.install_config(host, sources),

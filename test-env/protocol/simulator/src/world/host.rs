@@ -21,6 +21,7 @@ use onemac_decisions::resolution::Reply;
 use onemac_decisions::shares::OwnShares;
 
 use super::drain_timeouts::DrainTimeouts;
+use super::hooks::Hooks;
 use super::probes::ProbeSockets;
 use crate::clock::{Clock, MS, SimTime};
 use crate::config::Config;
@@ -60,6 +61,8 @@ pub struct Host {
     pub knows_kernel_state: bool,
     /// The role that the hooks have last announced for each service. A crash does not change it.
     pub roles: BTreeMap<String, Role>,
+    /// The hooks that run for those roles.
+    pub hooks: Hooks,
     /// Every change of those roles, in order.
     pub role_changes: Vec<(String, Role)>,
     /// The active/standby services that an agreed table has given to this host, at any time since

@@ -10,6 +10,7 @@ mod faults;
 mod foreign;
 mod healing;
 mod health;
+mod hooks;
 mod host;
 mod lifecycle;
 mod lists;
@@ -42,6 +43,7 @@ use onemac_decisions::core_config;
 
 pub use self::counts::Counts;
 use self::events::{Event, EventQueue};
+pub use self::hooks::{HookJob, Hooks};
 pub use self::host::Host;
 pub use self::neighbours::{ENTRY_LIFETIME, NeighbourCache};
 pub use self::observer::{
@@ -298,6 +300,7 @@ impl World {
                 self.churn_connections();
                 self.sample_load();
                 self.repeat_health_checks();
+                self.finish_hooks();
                 return WorldChange::Time;
             }
         }

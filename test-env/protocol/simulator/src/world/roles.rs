@@ -1,4 +1,4 @@
-//! Stands in for the daemon's role hooks, which finish at once here.
+//! Records each host's roles for the checkers.
 
 use onemac_config::{ClusterConfig, Mode, Role};
 use onemac_decisions::roles::Transition;
@@ -7,14 +7,17 @@ use super::World;
 use crate::name::{index, name};
 
 impl World {
-    /// Records what a transition's hooks would tell the host's server.
-    pub(super) fn run_hooks(&mut self, host: usize, transition: Transition) {
+    /// Records a host's new role.
+    pub(super) fn record_role(&mut self, host: usize, transition: Transition) {
         let Transition { service, role, .. } = transition;
         self.log(|| format!("{} is {role} for {service}", name(host)));
 
         let before = self.hosts[host].roles.insert(service.clone(), role);
         if before != Some(role) {
             self.hosts[host].role_changes.push((service.clone(), role));
+        }
+        if before == Some(Role::Active) && role != Role::Active {
+            self.record_step_down(host, &service);
         }
         if role == Role::Active && before != Some(Role::Active) {
             self.counts.activations += 1;
@@ -56,13 +59,14 @@ impl World {
 
     /// Runs the `stopped` hooks of an agent that is about to exit.
     pub(super) fn give_up_roles(&mut self, host: usize) {
+        self.keep_hooks_after_exit(host);
         let Some(agent) = &mut self.hosts[host].node else {
             return;
         };
 
         let installed = agent.configs().active().clone();
         for transition in agent.give_up_roles(&installed) {
-            self.run_hooks(host, transition);
+            self.record_role(host, transition);
         }
     }
 }

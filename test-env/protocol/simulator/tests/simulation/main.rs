@@ -8,6 +8,7 @@ mod disturbances;
 mod edits;
 mod fault_isolation;
 mod forecast;
+mod hook_order;
 mod hosts;
 mod invariants;
 mod lasting;
