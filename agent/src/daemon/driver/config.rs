@@ -150,8 +150,12 @@ impl Driver {
         // The Debian package's postinst waits and retries if the message says "try again when".
         if self.housekeeping.roles.has_pending_commands() {
             return Err(Failure::failed(
-                "a role hook is running, and a restart would kill it; try again when it has \
-                 finished",
+                "a role hook is running; try again when it has finished or timed out",
+            ));
+        }
+        if self.agent.has_held_hooks() {
+            return Err(Failure::failed(
+                "a role hook is waiting for another host's hooks; try again when it has finished",
             ));
         }
 

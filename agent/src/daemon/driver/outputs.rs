@@ -109,6 +109,11 @@ impl Driver {
             .feed(now, &self.context.config, &mut self.agent, &self.path);
         self.relay.pass_on_packet_count(now, &mut self.agent);
 
+        if !self.activation.is_installing() {
+            let roles = &mut self.housekeeping.roles;
+            roles.poll_hooks(&self.context, &mut self.agent);
+        }
+
         while let Some(output) = self.poll_agent() {
             self.execute(output);
         }
@@ -125,9 +130,7 @@ impl Driver {
 
         let roles = &mut self.housekeeping.roles;
         roles.set_address_refresh(self.agent.address_refresh());
-        if !self.activation.is_installing() {
-            roles.poll_hooks(&self.context, &self.agent);
-        }
+        roles.log_new_waits(&self.agent);
     }
 
     fn execute(&mut self, output: Output) {
@@ -174,7 +177,12 @@ impl Driver {
             Output::Role(transition) => {
                 self.housekeeping
                     .roles
-                    .handle_transition(&self.context, transition);
+                    .report_transition(&self.context, &transition);
+            }
+            Output::Hooks(transition) => {
+                self.housekeeping
+                    .roles
+                    .queue_hooks(&self.context, transition);
             }
             Output::Action(action) => self.act(action),
         }
@@ -359,10 +367,10 @@ impl Driver {
             );
         }
 
-        let is_forced = self
-            .requests
-            .exit_by
-            .is_some_and(|deadline| now >= deadline);
+        // The agent would wait for its hooks anyway, but the next host would not hear of their end.
+        let exit_by = self.requests.exit_by;
+        let is_forced = exit_by.is_some_and(|deadline| now >= deadline)
+            && self.agent.step_down_limit().is_none();
 
         let has_left = state == HostState::Left && !self.activation.is_installing();
         if has_left && !self.agent.abandoned_slices().is_empty() {

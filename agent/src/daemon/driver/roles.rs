@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Driver;
-use crate::config::instance::names;
+use crate::daemon::reporting::stop_wait::hook_wait_text;
 use crate::util::clock;
 
 const POLL: Duration = Duration::from_millis(10);
@@ -13,17 +13,17 @@ impl Driver {
     pub(super) async fn stop_roles(&mut self) {
         let roles = &mut self.housekeeping.roles;
         for transition in self.agent.give_up_roles(&self.context.config) {
-            roles.handle_transition(&self.context, transition);
-        }
-        roles.poll_hooks(&self.context, &self.agent);
+            roles.report_transition(&self.context, &transition);
 
-        let timeout = self.housekeeping.roles.pending_timeout();
-        let waiting = format!(
-            "waiting for role hooks to finish, for at most {} s; `systemctl kill --signal=KILL \
-             {}` ends the wait and the hooks",
-            timeout.as_secs_f64().ceil(),
-            names().unit
-        );
+            let service = self.context.config.service(&transition.service);
+            let has_hooks = service.is_some_and(|service| !service.role_hooks.is_empty());
+            if has_hooks || !transition.hooks.is_empty() {
+                roles.queue_hooks(&self.context, transition);
+            }
+        }
+        roles.poll_hooks(&self.context, &mut self.agent);
+
+        let waiting = hook_wait_text(roles.pending_timeout());
         if self.housekeeping.roles.has_pending_transitions() {
             tracing::info!("{waiting}");
         }
@@ -36,7 +36,7 @@ impl Driver {
             tokio::time::sleep(POLL).await;
             self.housekeeping
                 .roles
-                .poll_hooks(&self.context, &self.agent);
+                .poll_hooks(&self.context, &mut self.agent);
         }
     }
 }

@@ -23,6 +23,16 @@ fn describe(open: &LiveConnections) -> String {
     pluralize(open.count, "open connection") + &format_clients(&open.clients(), open.count)
 }
 
+/// Describes the wait for role hooks, which a second signal does not end.
+pub fn hook_wait_text(limit: Duration) -> String {
+    format!(
+        "waiting for role hooks to finish, for at most {} s; `systemctl kill --signal=KILL {}` \
+         ends the wait and the hooks",
+        limit.as_secs_f64().ceil(),
+        names().unit
+    )
+}
+
 /// Returns when the last of the running drain timeouts began.
 fn last_timeout_start(agent: &Agent) -> Option<Time> {
     let starts = agent.moving_slices().iter().flat_map(|(service, slices)| {
@@ -46,6 +56,7 @@ enum Reason {
     Handover,
     Connections(LiveConnections),
     Relaying,
+    Hooks,
 }
 
 /// How the operator can end the wait.
@@ -82,10 +93,13 @@ impl StopWait {
 
         let (reason, limit) = match connections.count {
             _ if is_relaying => (Reason::Relaying, limit),
-            0 => (
-                Reason::Handover,
-                setup::timing(config).expiry() * HANDOVER_EXPIRIES,
-            ),
+            0 => match agent.step_down_limit() {
+                Some(limit) => (Reason::Hooks, limit),
+                None => (
+                    Reason::Handover,
+                    setup::timing(config).expiry() * HANDOVER_EXPIRIES,
+                ),
+            },
             _ => (Reason::Connections(connections), limit),
         };
 
@@ -108,13 +122,13 @@ impl StopWait {
 impl fmt::Display for StopWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let limit_s = (self.limit.as_millis() as u64).div_ceil(1000);
-        write!(f, "waiting up to {} for ", format_age(limit_s))?;
-
-        match &self.reason {
-            Reason::Handover => f.write_str("another host to take over this host's clients"),
-            Reason::Connections(open) => write!(f, "{} to close", describe(open)),
-            Reason::Relaying => f.write_str("the router to stop sending VIP traffic to this host"),
-        }?;
+        let awaited = match &self.reason {
+            Reason::Handover => "another host to take over this host's clients".into(),
+            Reason::Connections(open) => format!("{} to close", describe(open)),
+            Reason::Relaying => "the router to stop sending VIP traffic to this host".into(),
+            Reason::Hooks => return f.write_str(&hook_wait_text(self.limit)),
+        };
+        write!(f, "waiting up to {} for {awaited}", format_age(limit_s))?;
 
         match self.remedy {
             Remedy::SystemctlKill => {

@@ -8,6 +8,7 @@ mod hooks;
 mod links;
 mod published_ports;
 mod reloads;
+mod slow_hooks;
 mod stale_copies;
 mod stops;
 mod switchover;

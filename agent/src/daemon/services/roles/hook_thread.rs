@@ -2,7 +2,8 @@
 //!
 //! The queue has no limit, because a skipped hook would leave a server in the wrong state. The
 //! thread records the roles whose hooks have finished, so that an agent that resumes after a
-//! restart or a crash runs only those that have not.
+//! restart or a crash runs only those that have not. A hook with `kill: false` counts as finished
+//! at its timeout, and is then [watched](super::lasting_runs) between the other jobs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -10,39 +11,67 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::Duration;
 
-use onemac_checks::run_role_hook;
-use onemac_config::{Keyword, Role, RoleHook, Service, program_name};
+use onemac_checks::{LastingHook, run_role_hook};
+use onemac_config::{Role, RoleHook, Service};
 use onemac_decisions::roles::Transition;
-use onemac_import::scripts::without_env;
 
+use super::hook_id::{HookId, parse_role};
 use super::hook_routes::{self, HookRoutes, LostRoute, active_hooks};
+use super::lasting_runs::{LastingRuns, OVERDUE_AFTER};
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::util::error::Result;
 use crate::util::runtime::{runtime, thread};
-use crate::util::{files, panics};
+use crate::util::{clock, files, panics};
 
 const FILE: &str = "roles.json";
-const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the hooks' routes, and the hooks that are still running, are checked.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The outcome of a transition's hooks.
-pub struct Finished {
-    pub transition: Transition,
-    /// The program of the first hook that failed, and its error. Its arguments may contain secrets,
-    /// so they are left out.
-    pub failure: Option<(String, String)>,
+/// Why hooks are queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// The agent has passed them on, and must be told when they have ended.
+    Agent,
+    /// A route of theirs has been removed.
+    LostRoute,
+    /// The hook was still running when it became due.
+    Deferred,
+}
+
+/// What the thread has to tell.
+pub enum Progress {
+    /// The hooks of the oldest job have ended or timed out.
+    Finished(Origin),
+    /// The failures that are to be shown from now on, one for each service at most.
+    Failures(Vec<HookFailure>),
+    /// A hook has ended that became due again while it was running.
+    DueAgain(HookId),
+    RouteLost(LostRoute),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HookFailure {
+    pub hook: HookId,
+    pub error: String,
+}
+
+enum Request {
+    Run(Box<Job>),
+    /// The service has no hooks any more.
+    ForgetFailures(String),
 }
 
 struct Job {
     transition: Transition,
+    origin: Origin,
     /// The service, if this host is active for it and it has `active` hooks.
     watched: Option<Service>,
 }
 
 pub struct HookThread {
-    queue: Sender<Job>,
-    lost_routes: Receiver<LostRoute>,
-    finished: Receiver<Finished>,
-    /// For each pending transition, the sum of its hooks' timeouts.
+    requests: Sender<Request>,
+    progress: Receiver<Progress>,
+    /// For each pending job, the sum of its hooks' timeouts.
     pending: VecDeque<Duration>,
 }
 
@@ -58,27 +87,27 @@ impl HookThread {
             file,
         };
 
-        let (queue, jobs) = channel();
-        let (report, finished) = channel();
-        let (report_lost, lost_routes) = channel();
+        let (requests, received) = channel();
+        let (report, progress) = channel();
         let worker = Worker {
             addresses,
             completed,
             routes: HookRoutes::load(run_dir),
+            lasting: LastingRuns::load(run_dir, continued),
+            failures: Vec::new(),
+            reported_failures: Vec::new(),
             report,
-            report_lost,
         };
-        thread("role-hooks", move || worker.run(&jobs))?;
+        thread("role-hooks", move || worker.run(&received))?;
 
         Ok(HookThread {
-            queue,
-            lost_routes,
-            finished,
+            requests,
+            progress,
             pending: VecDeque::new(),
         })
     }
 
-    pub fn queue(&mut self, transition: Transition, service: Option<&Service>) {
+    pub fn queue(&mut self, transition: Transition, service: Option<&Service>, origin: Origin) {
         let watched = match service {
             Some(service)
                 if transition.role == Role::Active && active_hooks(service).count() > 0 =>
@@ -89,23 +118,27 @@ impl HookThread {
         };
 
         let timeout: Duration = transition.hooks.iter().map(|hook| hook.timeout).sum();
-        if self
-            .queue
-            .send(Job {
-                transition,
-                watched,
-            })
-            .is_ok()
-        {
+        let job = Job {
+            transition,
+            origin,
+            watched,
+        };
+        if self.requests.send(Request::Run(Box::new(job))).is_ok() {
             self.pending.push_back(timeout);
         }
     }
 
-    pub fn poll(&mut self) -> Option<Finished> {
-        match self.finished.try_recv() {
-            Ok(finished) => {
-                self.pending.pop_front();
-                Some(finished)
+    pub fn forget_failures(&self, service: &str) {
+        let _ = self.requests.send(Request::ForgetFailures(service.into()));
+    }
+
+    pub fn poll(&mut self) -> Option<Progress> {
+        match self.progress.try_recv() {
+            Ok(progress) => {
+                if matches!(progress, Progress::Finished(_)) {
+                    self.pending.pop_front();
+                }
+                Some(progress)
             }
             Err(TryRecvError::Empty) => None,
             // The thread has crashed, and the exiting agent must not wait for it.
@@ -114,10 +147,6 @@ impl HookThread {
                 None
             }
         }
-    }
-
-    pub fn poll_lost_route(&self) -> Option<LostRoute> {
-        self.lost_routes.try_recv().ok()
     }
 
     pub fn is_busy(&self) -> bool {
@@ -143,115 +172,215 @@ struct Worker {
     addresses: AddressKeeper,
     completed: Completed,
     routes: HookRoutes,
-    report: Sender<Finished>,
-    report_lost: Sender<LostRoute>,
+    lasting: LastingRuns,
+    /// The failures since each service's most recent hooks began, in order.
+    failures: Vec<HookFailure>,
+    reported_failures: Vec<HookFailure>,
+    report: Sender<Progress>,
 }
 
 impl Worker {
-    fn run(mut self, jobs: &Receiver<Job>) {
+    fn run(mut self, requests: &Receiver<Request>) {
         loop {
-            let timeout = if self.routes.is_watching() {
-                ROUTE_CHECK_INTERVAL
+            let timeout = if self.routes.is_watching() || !self.lasting.is_empty() {
+                WATCH_INTERVAL
             } else {
                 Duration::MAX
             };
-            match jobs.recv_timeout(timeout) {
-                Ok(job) => self.run_job(job),
-                Err(RecvTimeoutError::Timeout) => self.check_routes(),
+
+            match requests.recv_timeout(timeout) {
+                Ok(Request::Run(job)) => self.run_job(&job),
+                Ok(Request::ForgetFailures(service)) => {
+                    self.failures.retain(|it| it.hook.service != service);
+                }
+                Err(RecvTimeoutError::Timeout) => {
+                    self.check_lasting_runs();
+                    self.check_routes();
+                }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
+            self.report_failures();
         }
     }
 
-    fn run_job(
-        &mut self,
-        Job {
-            transition,
-            watched,
-        }: Job,
-    ) {
-        let Transition { service, role, .. } = &transition;
+    fn run_job(&mut self, job: &Job) {
+        let Transition {
+            service,
+            role,
+            hooks,
+            ..
+        } = &job.transition;
         self.completed.set(service, None);
         panics::inject_if_requested();
         self.addresses.wait_until_settled(service);
 
-        let failure = if let Some(watched) = &watched {
-            self.run_active_hooks(&transition, watched)
+        self.supersede_earlier_runs(job);
+
+        if let Some(watched) = &job.watched {
+            self.run_active_hooks(&job.transition, watched);
         } else {
             self.routes.stop_watching(service);
-            run_hooks(&transition)
-        };
+            self.run_hooks(&job.transition);
+        }
 
         // After a failure, the next agent tries again.
-        self.completed
-            .set(service, failure.is_none().then_some(*role));
-        let _ = self.report.send(Finished {
-            transition,
-            failure,
-        });
+        let has_failed = self.has_failed(service, *role);
+        self.completed.set(service, (!has_failed).then_some(*role));
+        if !has_failed && !hooks.is_empty() && !self.lasting.has_run_of(service) {
+            tracing::info!("the `{role}` hooks of service {service} have finished");
+        }
+
+        self.report_failures();
+        let _ = self.report.send(Progress::Finished(job.origin));
     }
 
-    /// Like [`run_hooks`], but also notes which routes the hooks add. They have failed if a route
-    /// that they were to restore is still missing.
-    fn run_active_hooks(
-        &mut self,
-        transition: &Transition,
-        service: &Service,
-    ) -> Option<(String, String)> {
+    /// Forgets the failures that a job may mend, and the deferred runs that it replaces.
+    fn supersede_earlier_runs(&mut self, job: &Job) {
+        let Transition { service, role, .. } = &job.transition;
+        let hooks = job.transition.hooks.iter();
+        let ids: Vec<HookId> = hooks.map(|it| HookId::new(service, *role, it)).collect();
+
+        for id in &ids {
+            self.lasting.cancel_deferred(id);
+        }
+        self.check_lasting_runs();
+        self.report_failures();
+
+        for id in &ids {
+            self.failures.retain(|failure| match job.origin {
+                Origin::Deferred => !failure.hook.is_same_command(id),
+                Origin::Agent | Origin::LostRoute => failure.hook.service != *service,
+            });
+        }
+    }
+
+    fn has_failed(&self, service: &str, role: Role) -> bool {
+        let mut hooks = self.failures.iter().map(|failure| &failure.hook);
+        hooks.any(|hook| hook.service == service && hook.role() == Some(role))
+    }
+
+    /// Like [`Self::run_hooks`], but also notes which routes the hooks add. They have failed if a
+    /// route that they were to restore is still missing.
+    fn run_active_hooks(&mut self, transition: &Transition, service: &Service) {
         let Some(first_hook) = transition.hooks.first() else {
             self.routes.watch(service, None);
-            return None;
+            return;
         };
 
         let before = hook_routes::list();
-        let failure = run_hooks(transition);
+        self.run_hooks(transition);
         let Some(missing) = self.routes.watch(service, before.as_ref()) else {
-            return failure;
+            return;
         };
 
-        let error = format!(
-            "the route to {} is still missing; list it in the service's `routes`",
-            hook_routes::destination(&missing)
-        );
-        failure.or(Some((program(first_hook), error)))
+        self.failures.push(HookFailure {
+            hook: HookId::new(&service.name, Role::Active, first_hook),
+            error: format!(
+                "the route to {} is still missing; list it in the service's `routes`",
+                hook_routes::destination(&missing)
+            ),
+        });
+    }
+
+    /// Runs all hooks of a transition, even after a failure.
+    fn run_hooks(&mut self, transition: &Transition) {
+        let Transition { service, role, .. } = transition;
+
+        for hook in &transition.hooks {
+            if let Err(error) = self.run_hook(hook, service, *role) {
+                let hook = HookId::new(service, *role, hook);
+                self.failures.push(HookFailure { hook, error });
+            }
+        }
+    }
+
+    /// A hook that is left running, or has to wait for its last run, has not failed yet.
+    fn run_hook(
+        &mut self,
+        hook: &RoleHook,
+        service: &str,
+        role: Role,
+    ) -> std::result::Result<(), String> {
+        let id = HookId::new(service, role, hook);
+        let name = format!("the `{role}` hook {} of service {service}", id.program);
+        if self.lasting.defer(&id) {
+            tracing::info!("{name} is still running, and runs again afterwards");
+            return Ok(());
+        }
+
+        if hook.kill {
+            let runtime = runtime().map_err(|error| error.to_string())?;
+            return runtime.block_on(run_role_hook(hook, service, role));
+        }
+
+        let handle = LastingHook::start(hook, service, role)?;
+        let result = self.lasting.wait_for(id, handle, hook.timeout);
+        result.unwrap_or_else(|| {
+            tracing::info!("{name} has reached its timeout, and keeps running");
+            Ok(())
+        })
+    }
+
+    fn check_lasting_runs(&mut self) {
+        for ended in self.lasting.take_ended() {
+            let hook = &ended.hook;
+            let Some(role) = hook.role() else { continue };
+
+            match ended.result {
+                Ok(()) => tracing::info!(
+                    "the `{role}` hook {} of service {} has ended",
+                    hook.program,
+                    hook.service
+                ),
+                Err(error) => {
+                    self.completed.revoke(&hook.service, role);
+                    let hook = hook.clone();
+                    self.failures.push(HookFailure { hook, error });
+                }
+            }
+
+            if ended.is_due_again {
+                let _ = self.report.send(Progress::DueAgain(ended.hook));
+            }
+        }
     }
 
     fn check_routes(&mut self) {
+        if !self.routes.is_watching() {
+            return;
+        }
+
         for lost in self.routes.check() {
-            let _ = self.report_lost.send(lost);
+            let _ = self.report.send(Progress::RouteLost(lost));
         }
     }
-}
 
-/// Runs all hooks of a transition, even after a failure. Returns the program and the error of the
-/// first one that failed.
-fn run_hooks(transition: &Transition) -> Option<(String, String)> {
-    let Transition { service, role, .. } = transition;
+    /// Reports each service's first failure, if any of them has changed.
+    fn report_failures(&mut self) {
+        let overdue = self.lasting.overdue(clock::now());
+        let overdue = overdue.map(|(hook, process_id)| HookFailure {
+            hook: hook.clone(),
+            error: format!(
+                "it is still running after {} minutes, as process {process_id}",
+                OVERDUE_AFTER.as_secs() / 60
+            ),
+        });
 
-    let mut first_failure = None;
-    for hook in &transition.hooks {
-        let result = match runtime() {
-            Ok(runtime) => runtime.block_on(run_role_hook(hook, service, *role)),
-            Err(error) => Err(error.to_string()),
-        };
+        let mut first: Vec<HookFailure> = Vec::new();
+        for failure in self.failures.iter().cloned().chain(overdue) {
+            if first
+                .iter()
+                .all(|it| it.hook.service != failure.hook.service)
+            {
+                first.push(failure);
+            }
+        }
 
-        if let Err(error) = result
-            && first_failure.is_none()
-        {
-            first_failure = Some((program(hook), error));
+        if first != self.reported_failures {
+            self.reported_failures.clone_from(&first);
+            let _ = self.report.send(Progress::Failures(first));
         }
     }
-    first_failure
-}
-
-/// Names a hook without its arguments and variables, which may hold secrets.
-fn program(hook: &RoleHook) -> String {
-    let program = without_env(&hook.command).first();
-    program_name(program.map_or("", String::as_str)).to_owned()
-}
-
-fn parse_role(word: &str) -> Option<Role> {
-    Role::ALL.iter().copied().find(|role| role.as_str() == word)
 }
 
 /// For each service, the role whose hooks have all succeeded.
@@ -271,6 +400,13 @@ impl Completed {
         // skip them.
         if files::write(&self.file, &self.roles).is_err() {
             let _ = fs::remove_file(&self.file);
+        }
+    }
+
+    /// Records that a hook has failed after all, unless the service has another role by now.
+    fn revoke(&mut self, service: &str, role: Role) {
+        if self.roles.get(service) == Some(&role.to_string()) {
+            self.set(service, None);
         }
     }
 }

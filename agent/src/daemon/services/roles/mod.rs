@@ -1,32 +1,36 @@
 //! Reports the agent's changes of role as events, and queues their hooks.
 
+mod hook_id;
 mod hook_routes;
 mod hook_thread;
+mod lasting_runs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use onemac_config::Role;
+use onemac_config::{Role, RoleHook, Service};
 use onemac_decisions::agent::Agent;
 use onemac_decisions::relay::Refresh;
 use onemac_decisions::roles::Transition;
 
+use self::hook_id::HookId;
 use self::hook_routes::{LostRoute, active_hooks};
 pub use self::hook_thread::completed_roles;
-use self::hook_thread::{Finished, HookThread};
+use self::hook_thread::{HookFailure, HookThread, Origin, Progress};
 use crate::daemon::context::Context;
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::service::ROLE_HOOK_FAILED;
 use crate::observe::events::{Kind, Level, NewEvent};
+use crate::util::clock;
 use crate::util::error::Result;
 
 /// The state of the role hooks.
 pub struct RoleReporter {
     hooks: HookThread,
     addresses: AddressKeeper,
-    /// For each service whose most recent hooks failed, the first failure.
-    failures: BTreeMap<String, LocalFault>,
+    /// The host whose hooks each service was last found to be waiting for.
+    awaited: BTreeMap<String, String>,
 }
 
 impl RoleReporter {
@@ -37,7 +41,7 @@ impl RoleReporter {
         Ok(RoleReporter {
             hooks,
             addresses,
-            failures: BTreeMap::new(),
+            awaited: BTreeMap::new(),
         })
     }
 
@@ -70,13 +74,52 @@ impl RoleReporter {
         self.addresses.set_refresh(refresh);
     }
 
-    /// Reports the hooks that have finished, and restores the routes of theirs that are lost.
-    pub fn poll_hooks(&mut self, context: &Context, agent: &Agent) {
-        while let Some(finished) = self.hooks.poll() {
-            self.handle_finished_hooks(context, finished);
+    /// Passes on what the hooks' thread has to tell.
+    pub fn poll_hooks(&mut self, context: &Context, agent: &mut Agent) {
+        while let Some(progress) = self.hooks.poll() {
+            match progress {
+                Progress::Finished(Origin::Agent) => agent.finish_hooks(clock::now()),
+                Progress::Finished(Origin::LostRoute | Origin::Deferred) => {}
+                Progress::Failures(failures) => {
+                    let faults = failures.into_iter().filter_map(fault);
+                    context.warnings.set_all(&ROLE_HOOK_FAILED, faults);
+                }
+                Progress::DueAgain(hook) => self.run_deferred(context, agent, &hook),
+                Progress::RouteLost(lost) => self.restore_route(context, agent, &lost),
+            }
         }
-        while let Some(lost) = self.hooks.poll_lost_route() {
-            self.restore_route(context, agent, &lost);
+    }
+
+    /// Logs the hooks that have begun to wait for another host.
+    pub fn log_new_waits(&mut self, agent: &Agent) {
+        let awaited = agent.awaited_hooks(clock::now());
+        for (service, host) in &awaited {
+            if self.awaited.get(service) != Some(host) {
+                tracing::info!("the `active` hooks of service {service} wait for {host}'s hooks");
+            }
+        }
+        self.awaited = awaited;
+    }
+
+    /// Runs a hook that became due while it was running, unless its role or the hook is gone by now.
+    fn run_deferred(&mut self, context: &Context, agent: &Agent, id: &HookId) {
+        let Some(service) = context.config.service(&id.service) else {
+            return;
+        };
+        // Hooks that wait for another host include this one.
+        let role = agent.role(&service.name);
+        let Some(role) = role.filter(|_| !agent.holds_hooks_of(&service.name)) else {
+            return;
+        };
+
+        // Without `repeat`, a hook's roles count as one.
+        let applies = |hook: &&RoleHook| {
+            id.matches(hook)
+                && hook.when.contains(&role)
+                && (id.role() == Some(role) || !hook.repeat)
+        };
+        if let Some(hook) = service.role_hooks.iter().find(applies) {
+            self.run_again(service, role, vec![hook.clone()], Origin::Deferred);
         }
     }
 
@@ -86,7 +129,8 @@ impl RoleReporter {
             return;
         };
         let hooks: Vec<_> = active_hooks(service).cloned().collect();
-        if hooks.is_empty() || agent.role(&service.name) != Some(Role::Active) {
+        let is_active = agent.role(&service.name) == Some(Role::Active);
+        if hooks.is_empty() || !is_active || agent.holds_hooks_of(&service.name) {
             return;
         }
 
@@ -98,20 +142,24 @@ impl RoleReporter {
         let event = NewEvent::warning(Kind::Repaired, message).service(&service.name);
         context.warnings.events().emit(event);
 
+        self.run_again(service, Role::Active, hooks, Origin::LostRoute);
+    }
+
+    fn run_again(&mut self, service: &Service, role: Role, hooks: Vec<RoleHook>, origin: Origin) {
         let transition = Transition {
             service: service.name.clone(),
-            role: Role::Active,
+            role,
             is_event: false,
             ends_split_brain: false,
             hooks,
         };
-        self.hooks.queue(transition, Some(service));
+        self.hooks.queue(transition, Some(service), origin);
     }
 
-    /// Reports a change of role, and queues its hooks.
-    pub fn handle_transition(&mut self, context: &Context, transition: Transition) {
+    /// Reports a change of role.
+    pub fn report_transition(&self, context: &Context, transition: &Transition) {
         if transition.is_event {
-            context.warnings.events().emit(event(&transition));
+            context.warnings.events().emit(event(transition));
         }
 
         if transition.ends_split_brain {
@@ -127,45 +175,25 @@ impl RoleReporter {
 
         let service = context.config.service(&transition.service);
         let has_role_hooks = service.is_some_and(|service| !service.role_hooks.is_empty());
-        if !transition.hooks.is_empty() || has_role_hooks {
-            self.hooks.queue(transition, service);
-        } else if self.failures.remove(&transition.service).is_some() {
-            self.update_warning(context);
+        if transition.hooks.is_empty() && !has_role_hooks {
+            self.hooks.forget_failures(&transition.service);
         }
     }
 
-    fn handle_finished_hooks(&mut self, context: &Context, finished: Finished) {
-        let Transition {
-            service,
-            role,
-            hooks,
-            ..
-        } = finished.transition;
-
-        match finished.failure {
-            None if hooks.is_empty() => return,
-            None => {
-                tracing::info!("the `{role}` hooks of service {service} have finished");
-                self.failures.remove(&service);
-            }
-            Some((program, error)) => {
-                let fault = LocalFault::RoleHookFailed {
-                    service: service.clone(),
-                    role,
-                    program,
-                    error,
-                };
-                self.failures.insert(service, fault);
-            }
-        }
-        self.update_warning(context);
+    /// Queues the hooks of a change of role.
+    pub fn queue_hooks(&mut self, context: &Context, transition: Transition) {
+        let service = context.config.service(&transition.service);
+        self.hooks.queue(transition, service, Origin::Agent);
     }
+}
 
-    fn update_warning(&self, context: &Context) {
-        context
-            .warnings
-            .set_all(&ROLE_HOOK_FAILED, self.failures.values().cloned());
-    }
+fn fault(HookFailure { hook, error }: HookFailure) -> Option<LocalFault> {
+    Some(LocalFault::RoleHookFailed {
+        role: hook.role()?,
+        service: hook.service,
+        program: hook.program,
+        error,
+    })
 }
 
 fn event(Transition { service, role, .. }: &Transition) -> NewEvent {

@@ -110,8 +110,9 @@ codes! {
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "A role hook has failed"
         "A command in a service's `role_hooks` failed or timed out when this host took on its \
-         current role. The role has changed regardless, so the host may be active without its \
-         server running, or the other way round."
+         current role, or one with `kill: false` is still running after ten minutes. The role has \
+         changed regardless, so the host may be active without its server running, or the other \
+         way round."
         "Fix the cause. On a host that is serving, `onemac restart` then runs the hooks again. \
          Otherwise run the command by hand. The warning is cleared when the service's hooks next \
          succeed.";
