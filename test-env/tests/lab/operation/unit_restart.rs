@@ -125,11 +125,14 @@ fn hands_over_while_a_hook_runs_and_on_ctrl_c() -> Result<()> {
     fs::write(&block, "")?;
     let drained = host.onemac(&["drain", "--service", "app"])?;
     ensure!(drained.code == 0, "{drained:?}");
-    wait_for_hooks(&lab, lab.host(2), "standby active")?;
+    lab.wait_until("h2 to wait for the hook", PATIENCE, || {
+        Ok(lab.host(2).agent_log(20).contains("wait for h1's hooks"))
+    })?;
 
     host.signal_agent(RESTART_SIGNAL)?;
     wait_for_h2_to_own_all(&lab)?;
     fs::remove_file(block)?;
+    wait_for_hooks(&lab, lab.host(2), "standby active")?;
     ensure_handover_because(&lab, "a role hook is running")?;
     ensure!(hooks(host) == "standby active standby stopped");
 

@@ -7,7 +7,7 @@ use onemac_core::service::{Mode, Service};
 use onemac_decisions::agent::HOOK_WAIT_MARGIN;
 use onemac_decisions::defect::Defect;
 use onemac_sim::clock::{MS, SimTime, nanos};
-use onemac_sim::config::{Config, Releases, RunKind};
+use onemac_sim::config::{Config, Releases};
 use onemac_sim::fault::{AdminCommand, Fault, plan};
 use onemac_sim::files::hook_timeout;
 use onemac_sim::run::run;
@@ -239,12 +239,31 @@ fn host_of_the_previous_release_neither_waits_nor_is_waited_for() {
     }
 }
 
+/// Returns the random runs that have slow hooks.
+fn random_configs() -> impl Iterator<Item = Config> {
+    let configs = (0..10_000).map(|seed| {
+        let config = Config::from_seed(seed, None, None);
+        config.with_random_features().with_local_features()
+    });
+    configs.filter(|config| {
+        let mut modes = config.services.iter().map(|service| &service.mode);
+        config.local.has_slow_hooks && modes.any(|mode| matches!(mode, Mode::Single { .. }))
+    })
+}
+
+#[test]
+fn invariants_hold_with_slow_hooks() {
+    for config in random_configs().take(60) {
+        for config in [config.clone().in_relay_mode(), config] {
+            let violation = run(&config, &plan(&config), false).violation;
+            assert_eq!(violation, None, "seed {}", config.seed);
+        }
+    }
+}
+
 #[test]
 fn random_runs_find_a_host_that_does_not_wait() {
-    let configs = (0..2000).map(|seed| Config::from_seed(seed, None, None).with_local_features());
-    let mut configs = configs.filter(|it| it.kind == RunKind::Operator && it.local.has_slow_hooks);
-
-    let found = configs.find(|config| {
+    let found = random_configs().take(200).find(|config| {
         let defective = Config {
             defect: Some(Defect::IgnoresPendingHooks),
             ..config.clone()
