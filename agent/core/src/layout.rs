@@ -34,6 +34,8 @@ pub struct Layout {
     staying: BTreeSet<String>,
     #[serde(default, deserialize_with = "crate::recording::appended")]
     second_primaries: BTreeSet<String>,
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    pending_hooks: BTreeMap<String, u32>,
 }
 
 /// The first group of fields. Old [recordings](crate::recording) store it as an input of its own.
@@ -69,6 +71,7 @@ impl From<Details> for Layout {
             unclaimed_since,
             staying,
             second_primaries,
+            pending_hooks,
         } = details;
 
         let v9 = V9Fields {
@@ -92,6 +95,7 @@ impl From<Details> for Layout {
             unclaimed_since,
             staying,
             second_primaries,
+            pending_hooks,
         }
     }
 }
@@ -114,6 +118,7 @@ impl From<Layout> for Details {
             unclaimed_since,
             staying,
             second_primaries,
+            pending_hooks,
         } = layout;
 
         Details {
@@ -129,6 +134,7 @@ impl From<Layout> for Details {
             unclaimed_since,
             staying,
             second_primaries,
+            pending_hooks,
         }
     }
 }

@@ -254,6 +254,10 @@ pub struct Details {
     /// this.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub second_primaries: BTreeSet<String>,
+    /// The services whose next host must not start its `active` hooks yet, each with the seconds
+    /// that this host's hooks may take. That is 0 while this host is still active.
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    pub pending_hooks: BTreeMap<String, u32>,
 }
 
 impl Details {
@@ -278,6 +282,7 @@ impl Details {
         unclaimed_since: BTreeMap::new(),
         staying: BTreeSet::new(),
         second_primaries: BTreeSet::new(),
+        pending_hooks: BTreeMap::new(),
     };
 }
 

@@ -208,6 +208,11 @@ pub enum Input {
     /// The active/standby services whose active host is chosen by a check for the primary. Such a
     /// host keeps its service despite `preempt`.
     PrimaryServices(BTreeSet<String>),
+    /// Hooks for which another host may be waiting have been queued, or have ended.
+    StepDown {
+        /// Whether any such hooks remain. A leave does not complete until they have ended.
+        is_pending: bool,
+    },
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

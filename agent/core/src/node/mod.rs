@@ -200,6 +200,9 @@ pub struct Node {
     reloads: Reloads,
     /// Number of configs that have taken effect but that the kernel has not been set up for yet.
     uninstalled_configs: u32,
+    /// The value of the last [`Input::StepDown`].
+    #[serde(skip)]
+    is_stepping_down: bool,
     /// The config that we previously served with, and when we switched away from it. This is kept
     /// for one expiry period.
     previous_config: Option<(ConfigId, Time)>,
@@ -400,6 +403,7 @@ impl Node {
             Input::ConfigInstalled => self.handle_config_installed(now),
             Input::Checked { service } => self.handle_checked(&service),
             Input::DropObsoleteHolds => self.drop_obsolete_holds(),
+            Input::StepDown { is_pending } => self.handle_step_down(is_pending),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed {
                 host,

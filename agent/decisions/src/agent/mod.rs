@@ -4,6 +4,7 @@
 mod cutting;
 mod default_router;
 mod delivery;
+mod hook_order;
 mod inheritance;
 mod load;
 mod overload;
@@ -28,6 +29,8 @@ use onemac_core::unhealthy::Unhealthy;
 
 pub use self::cutting::Cut;
 use self::cutting::Cutting;
+pub use self::hook_order::HOOK_WAIT_MARGIN;
+use self::hook_order::HookOrder;
 pub use self::inheritance::Inheritance;
 pub use self::requests::Requester;
 use self::requests::Requests;
@@ -101,8 +104,10 @@ pub enum Output {
     /// or for relaying, but no longer gives way to a peer that takes its slices or connections. Only
     /// the last host keeps its lease, so that a new agent can resume.
     RevokeLease,
-    /// Report a change of role, and queue its hooks. These come after the core's outputs of a step.
+    /// Report a change of role. These come after the core's outputs of a step.
     Role(Transition),
+    /// Queue the hooks of a change of role, and call [`Agent::finish_hooks`] when they have ended.
+    Hooks(Transition),
     /// Execute an action from the core. This is never [`Action::Publish`] or
     /// [`Action::ConfigApplied`], which have their own outputs.
     Action(Action),
@@ -145,6 +150,7 @@ pub struct Agent {
     /// The state of the router probes that was last passed to the core.
     probe_state: ProbeState,
     roles: Roles,
+    hook_order: HookOrder,
     cutting: Cutting,
     /// The state of the packet path, as of the last [`Input::Link`].
     is_link_up: bool,
@@ -201,6 +207,7 @@ impl Agent {
             lease_until: None,
             probe_state: ProbeState::default(),
             roles: Roles::default(),
+            hook_order: HookOrder::default(),
             cutting: Cutting::default(),
             is_link_up: true,
             uninstalled_configs: 0,
@@ -577,7 +584,9 @@ impl Agent {
         let inputs = self.healths.follow_roles(now, |service| {
             let claims = claims.get_or_insert_with(|| self.node.own_claims());
             let has_role = holds(claims, service) && !self.roles.is_undecided(service);
-            has_role || self.node.is_reclaiming(service)
+            // `start_period` is for the server, which the hooks have yet to start.
+            let is_waiting = self.hook_order.is_waiting(self.configs.active(), service);
+            (has_role || self.node.is_reclaiming(service)) && !is_waiting
         });
         self.handle_all(now, inputs);
 
@@ -648,6 +657,7 @@ impl Agent {
             retry_times: self.retry_times(),
             unclaimed_since: self.cutting.unclaimed_since.clone(),
             second_primaries: self.healths.second_primaries(),
+            pending_hooks: self.pending_hooks(),
             ..self.node.own_details()
         }
     }

@@ -75,7 +75,7 @@ impl Agent {
             return Some(output);
         }
 
-        self.update_roles();
+        self.update_roles(now);
         self.outputs.pop_front()
     }
 

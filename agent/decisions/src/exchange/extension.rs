@@ -170,9 +170,21 @@ mod tests {
     }
 
     #[test]
+    fn pending_hooks_follow_the_barred_services() {
+        let details = Details {
+            pending_hooks: [("db".into(), 60)].into(),
+            ..EMPTY
+        };
+
+        let list = append(Vec::new(), details.clone());
+        assert_eq!(list.concat()[29..37], *b"\0\0\0\x01\x02db\x3c");
+        assert_eq!(decode(&list), Some(details));
+    }
+
+    #[test]
     fn recorded_details_may_end_before_the_appended_fields() {
         let recorded = postcard::to_stdvec(&Details::UNKNOWN).unwrap();
-        for missing_bytes in 1..=7 {
+        for missing_bytes in 1..=8 {
             let older = &recorded[..recorded.len() - missing_bytes];
             assert_eq!(postcard::from_bytes(older), Ok(Details::UNKNOWN));
         }
@@ -191,7 +203,7 @@ mod tests {
         };
         assert_eq!(
             append(Vec::new(), Details { grade, ..EMPTY }).concat(),
-            b"onemac+8\x17\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
+            b"onemac+8\x18\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
         );
     }
 }

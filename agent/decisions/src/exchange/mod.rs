@@ -212,6 +212,7 @@ impl Exchange {
             details.unclaimed_since.clear();
             details.staying.clear();
             details.second_primaries.clear();
+            details.pending_hooks.clear();
         }
         details
     }

@@ -151,7 +151,18 @@ impl Node {
         }
     }
 
+    /// Tells the peers at once, because one of them may be waiting to start its hooks.
+    pub(super) fn handle_step_down(&mut self, is_pending: bool) {
+        self.is_stepping_down = is_pending;
+        self.outbox.queue_broadcast();
+    }
+
     fn may_stop(&self, now: Time, leave: Leave) -> bool {
+        // Only a member can tell the next host when its hooks have ended.
+        if self.is_stepping_down && !leave.last {
+            return false;
+        }
+
         let has_timed_out = now.since(leave.since) >= self.leave_timeout();
         if has_timed_out {
             leave.last || self.handover.connections_drained()
