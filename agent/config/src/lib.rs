@@ -35,7 +35,6 @@ mod duration;
 mod fields;
 mod foreign_keys;
 mod invisible;
-mod ipvs_offer;
 mod json_schema;
 mod keywords;
 mod limits;
