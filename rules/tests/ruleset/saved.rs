@@ -7,28 +7,10 @@ use std::collections::BTreeSet;
 use crate::common::{frame::*, link::*, outcome::CLIENT4, *};
 use onemac_linux::release::{Feature, Release};
 use onemac_rules::netlink::Netfilter;
-use onemac_rules::{DesiredState, ForwardingGuard, GuardedInterface, Lease, SharedMap, ruleset};
+use onemac_rules::{DesiredState, Lease, SharedMap, ruleset};
 use onemac_testkit::Netns;
 
 const FIREWALL: &str = "table inet host {\n\tchain in {\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n}\n";
-
-/// Returns a guard for a NIC and a bridge, of which only the first exists at boot.
-pub fn forwarding_guard() -> ForwardingGuard {
-    let nic = GuardedInterface {
-        name: INTERFACE.into(),
-        is_v4: false,
-        bridge_mac: None,
-    };
-    let bridge = GuardedInterface {
-        name: "br1".into(),
-        is_v4: true,
-        bridge_mac: Some(INTERFACE_MAC),
-    };
-    ForwardingGuard {
-        interfaces: [nic, bridge].into(),
-        has_other_instances: false,
-    }
-}
 
 /// Returns the ruleset listing of a host that is relaying and has its own firewall.
 fn saved(lease: Option<Lease>) -> String {

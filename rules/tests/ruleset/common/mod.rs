@@ -21,8 +21,9 @@ use std::{
 };
 
 use onemac_rules::{
-    Affinity, DesiredState, Forward, Forwarding, Gateway, Lease, MacAddr, Persistence, PortRange,
-    Probes, Protocol, RealServer, ServerLocation, Service, SliceState, Token, gateway_mac,
+    Affinity, DesiredState, Forward, Forwarding, ForwardingGuard, Gateway, GuardedInterface, Lease,
+    MacAddr, Persistence, PortRange, Probes, Protocol, RealServer, ServerLocation, Service,
+    SliceState, Token, gateway_mac,
 };
 use onemac_testkit::{Netns, command};
 
@@ -703,7 +704,7 @@ pub fn states_with_single_ports() -> Vec<(&'static str, DesiredState)> {
                     },
                 ],
                 gateway: Some(gateway()),
-                forwarding_guard: crate::saved::forwarding_guard(),
+                forwarding_guard: forwarding_guard(),
                 test_clients: ["192.0.0.8", "100::8"]
                     .map(|client| client.parse().unwrap())
                     .into(),
@@ -796,4 +797,22 @@ pub fn states_with_single_ports() -> Vec<(&'static str, DesiredState)> {
 /// Returns a state with one IPv4 and one IPv6 VIP.
 pub fn dual_stack() -> DesiredState {
     wanted(&["192.0.2.53", "2001:db8::53"])
+}
+
+/// Returns a guard for a NIC and a bridge, of which only the first exists at boot.
+pub fn forwarding_guard() -> ForwardingGuard {
+    let nic = GuardedInterface {
+        name: INTERFACE.into(),
+        is_v4: false,
+        bridge_mac: None,
+    };
+    let bridge = GuardedInterface {
+        name: "br1".into(),
+        is_v4: true,
+        bridge_mac: Some(INTERFACE_MAC),
+    };
+    ForwardingGuard {
+        interfaces: [nic, bridge].into(),
+        has_other_instances: false,
+    }
 }
