@@ -10,7 +10,7 @@ import tempfile
 import time
 
 from guides import fenced, sections
-from lab import ADDRESSES, VIP, Lab, expect, use_binary, wait_for
+from lab import ADDRESSES, Lab, expect, use_binary, wait_for
 from postgresql_pair import BIN, HOOK, Host, Pair, Write
 
 # Twice the time after which a second primary is barred.
@@ -19,8 +19,6 @@ BAR_S = 60
 TAKEOVER_S = 12
 LAG_S = 2
 PROXY_PORT = 5433
-
-FROM_VIP = f"host={VIP}"
 
 
 def services_with_role_check() -> str:
@@ -56,7 +54,7 @@ def expect_no_return(pair: Pair, when: str) -> None:
 def two_primaries(lab: Lab) -> None:
     pair = Pair(lab, services_with_role_check())
     old, new = pair.old, pair.new
-    pair.start_replica(FROM_VIP)
+    pair.start_replica(f"host={ADDRESSES[old.name]}")
 
     lab.cut_power(old.name)
     new.promote()
@@ -115,7 +113,6 @@ def switchover(lab: Lab) -> None:
     pair = Pair(lab, services_with_hook("active, standby"))
     old, new = pair.old, pair.new
 
-    # Replication must use the primary's own address, because a connection to the VIP is cut before the hook runs.
     proxy = pathlib.Path(__file__).resolve().with_name("delay_proxy.py")
     new.machine.spawn("proxy", f"python3 -B {proxy} {PROXY_PORT} {ADDRESSES[old.name]} 5432 {LAG_S}")
     pair.start_replica(f"host=127.0.0.1 port={PROXY_PORT} sslmode=disable gssencmode=disable")
