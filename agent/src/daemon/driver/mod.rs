@@ -112,6 +112,7 @@ enum Event {
     Scanned(Option<(ConntrackScan, Option<(ConfigId, Clients)>)>),
     ConfigDiskResult(std::result::Result<Box<DiskResult>, JoinError>),
     BinaryChecked(CheckResult),
+    HooksEnded,
 }
 
 impl Driver {
@@ -190,7 +191,7 @@ impl Driver {
                 Event::RealServerUpdate(update) => self.handle_real_server_update(update)?,
                 Event::ScanDue => self.connections.scan(&self.context, &self.agent),
                 Event::Scanned(Some(result)) => self.handle_scan(result),
-                Event::Scanned(None) => {}
+                Event::Scanned(None) | Event::HooksEnded => {}
                 Event::ConfigDiskResult(result) => {
                     let result = result.map_err(cannot!("access the config file"))?;
                     self.continue_job(*result);
@@ -214,6 +215,10 @@ impl Driver {
         // installed.
         let is_installed = !self.activation.is_installing();
 
+        // The next host should not wait for a heartbeat, because a gateway's `active` hook may have
+        // to restore its connections.
+        let is_stepping_down = self.agent.step_down_limit().is_some();
+
         let due = self.transports.due(clock::now(), &self.agent);
 
         tokio::select! {
@@ -236,6 +241,7 @@ impl Driver {
             Some(Ok(result)) = self.requests.restart.checks.join_next() => {
                 Event::BinaryChecked(result)
             }
+            () = self.housekeeping.roles.hooks_ended(), if is_stepping_down => Event::HooksEnded,
         }
     }
 

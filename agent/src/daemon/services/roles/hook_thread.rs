@@ -8,12 +8,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::Duration;
 
 use onemac_checks::{LastingHook, run_role_hook};
 use onemac_config::{Role, RoleHook, Service};
 use onemac_decisions::roles::Transition;
+use tokio::sync::Notify;
 
 use super::hook_id::{HookId, parse_role};
 use super::hook_routes::{self, HookRoutes, LostRoute, active_hooks};
@@ -71,6 +73,7 @@ struct Job {
 pub struct HookThread {
     requests: Sender<Request>,
     progress: Receiver<Progress>,
+    job_ended: Arc<Notify>,
     /// For each pending job, the sum of its hooks' timeouts.
     pending: VecDeque<Duration>,
 }
@@ -89,6 +92,7 @@ impl HookThread {
 
         let (requests, received) = channel();
         let (report, progress) = channel();
+        let job_ended = Arc::new(Notify::new());
         let worker = Worker {
             addresses,
             completed,
@@ -97,12 +101,14 @@ impl HookThread {
             failures: Vec::new(),
             reported_failures: Vec::new(),
             report,
+            job_ended: job_ended.clone(),
         };
         thread("role-hooks", move || worker.run(&received))?;
 
         Ok(HookThread {
             requests,
             progress,
+            job_ended,
             pending: VecDeque::new(),
         })
     }
@@ -130,6 +136,10 @@ impl HookThread {
 
     pub fn forget_failures(&self, service: &str) {
         let _ = self.requests.send(Request::ForgetFailures(service.into()));
+    }
+
+    pub async fn job_ended(&self) {
+        self.job_ended.notified().await;
     }
 
     pub fn poll(&mut self) -> Option<Progress> {
@@ -177,6 +187,7 @@ struct Worker {
     failures: Vec<HookFailure>,
     reported_failures: Vec<HookFailure>,
     report: Sender<Progress>,
+    job_ended: Arc<Notify>,
 }
 
 impl Worker {
@@ -232,6 +243,7 @@ impl Worker {
 
         self.report_failures();
         let _ = self.report.send(Progress::Finished(job.origin));
+        self.job_ended.notify_one();
     }
 
     /// Forgets the failures that a job may mend, and the deferred runs that it replaces.

@@ -51,6 +51,12 @@ pub struct LastingRuns {
     runs: Vec<Run>,
 }
 
+/// Returns the process IDs of the hooks that earlier agents have left running.
+pub fn running_hook_processes(run_dir: &Path) -> Vec<u32> {
+    let runs: Vec<Run> = files::read(&run_dir.join(FILE)).unwrap_or_default();
+    runs.iter().map(|run| run.process_id).collect()
+}
+
 impl LastingRuns {
     /// Takes over the runs of earlier agents. Unless `continued` is set, all hooks for the new roles
     /// are going to be due anyway.

@@ -17,6 +17,7 @@ use self::hook_id::HookId;
 use self::hook_routes::{LostRoute, active_hooks};
 pub use self::hook_thread::completed_roles;
 use self::hook_thread::{HookFailure, HookThread, Origin, Progress};
+pub use self::lasting_runs::running_hook_processes;
 use crate::daemon::context::Context;
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::observe::conditions::LocalFault;
@@ -72,6 +73,11 @@ impl RoleReporter {
     /// See [`AddressKeeper::set_refresh`].
     pub fn set_address_refresh(&self, refresh: Refresh) {
         self.addresses.set_refresh(refresh);
+    }
+
+    /// Waits until a transition's hooks have ended, which [`Self::poll_hooks`] then passes on.
+    pub async fn hooks_ended(&self) {
+        self.hooks.job_ended().await;
     }
 
     /// Passes on what the hooks' thread has to tell.
