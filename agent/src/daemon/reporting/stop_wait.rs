@@ -63,6 +63,8 @@ enum Reason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Remedy {
     SystemctlKill,
+    /// A plain `systemctl kill` would end the role hooks too.
+    SystemctlKillMain,
     SecondSignal,
     /// On the container's host, the agent's process ID means another process.
     SignalInContainer,
@@ -103,9 +105,11 @@ impl StopWait {
             _ => (Reason::Connections(connections), limit),
         };
 
+        let has_hooks = config.services.iter().any(|it| !it.role_hooks.is_empty());
         let remedy = match agent.stop_deadline() {
             // The host is leaving because of its configuration, and has not been told to stop.
             None => Remedy::Stop(config.timing.stop_timeout()),
+            Some(_) if has_systemd && has_hooks => Remedy::SystemctlKillMain,
             Some(_) if has_systemd => Remedy::SystemctlKill,
             Some(_) if is_application_container() => Remedy::SignalInContainer,
             Some(_) => Remedy::SecondSignal,
@@ -134,6 +138,11 @@ impl fmt::Display for StopWait {
             Remedy::SystemctlKill => {
                 write!(f, "; to stop now, run `systemctl kill {}`", names().unit)
             }
+            Remedy::SystemctlKillMain => write!(
+                f,
+                "; to stop once the role hooks have ended, run `systemctl kill --kill-who=main {}`",
+                names().unit
+            ),
             Remedy::SecondSignal => write!(f, "; to stop now, run `kill {}`", std::process::id()),
             Remedy::SignalInContainer => write!(
                 f,
@@ -249,6 +258,16 @@ mod tests {
             ),
             "{many}"
         );
+    }
+
+    #[test]
+    fn way_out_spares_the_role_hooks() {
+        let wait = StopWait {
+            remedy: Remedy::SystemctlKillMain,
+            ..wait(Reason::Handover)
+        };
+        let text = wait.to_string();
+        assert!(text.ends_with("kill --kill-who=main onemac`"), "{text}");
     }
 
     #[test]
