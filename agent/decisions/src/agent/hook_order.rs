@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Role, RoleHook};
-use onemac_core::node::Node;
+use onemac_core::node::{Node, Sources};
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
 
@@ -46,6 +46,8 @@ pub(super) struct HookOrder {
     held: Vec<Held>,
     /// The services with hooks whose last transition has made this host active.
     active: BTreeSet<String>,
+    /// The removed services whose traffic each service has taken over, as in a rename.
+    predecessors: Sources,
     /// Whether a step-down has begun or ended since the last [`Self::take_news`].
     has_news: bool,
 }
@@ -64,9 +66,21 @@ struct Queued {
 struct Held {
     transition: Transition,
     since: Time,
+    /// The names under which the old host may list the service.
+    names: BTreeSet<String>,
 }
 
 impl HookOrder {
+    /// Follows a switch to `config`. The old host of a renamed service stops it under its old name.
+    pub fn handle_reload(&mut self, config: &ClusterConfig, sources: &Sources) {
+        self.predecessors.extend(sources.clone());
+
+        self.predecessors.retain(|service, predecessors| {
+            predecessors.retain(|name| config.service(name).is_none());
+            config.service(service).is_some() && !predecessors.is_empty()
+        });
+    }
+
     /// Follows a change of role. Returns it if the driver may queue its hooks now.
     pub fn handle_transition(
         &mut self,
@@ -86,10 +100,14 @@ impl HookOrder {
         }
 
         if transition.role == Role::Active {
+            let mut names = self.predecessors.get(&service).cloned().unwrap_or_default();
+            names.insert(service.clone());
+
             self.active.insert(service);
             self.held.push(Held {
                 transition,
                 since: now,
+                names,
             });
             return None;
         }
@@ -201,6 +219,13 @@ impl HookOrder {
             }
         }
 
+        // A removed service keeps its role until the kernel has installed the config.
+        for service in &self.active {
+            if local.config().service(service).is_none() {
+                pending.insert(service.clone(), 0);
+            }
+        }
+
         for (service, limit) in self.step_downs() {
             let limit_s = limit.min(MAX_TIMEOUTS).as_millis().div_ceil(1000);
             pending.insert(service.clone(), limit_s as u32);
@@ -229,8 +254,10 @@ impl Held {
         let waited = now.since(self.since);
         let mut peers = local.configs.peers().into_values();
         peers.find(|peer| {
-            let timeouts = local.pending_timeouts_of(peer, &self.transition.service);
-            timeouts.is_some_and(|timeouts| waited < timeouts + HOOK_WAIT_MARGIN)
+            let names = self.names.iter();
+            names
+                .filter_map(|name| local.pending_timeouts_of(peer, name))
+                .any(|timeouts| waited < timeouts + HOOK_WAIT_MARGIN)
         })
     }
 }

@@ -1,5 +1,6 @@
 //! The order of two hosts' role hooks when a service moves.
 
+use onemac_config::ClusterConfig;
 use onemac_config::Role::{self, Active, Standby, Stopped};
 use onemac_core::node::Partition;
 use onemac_core::report::PREVIOUS_PROTOCOL;
@@ -7,7 +8,7 @@ use onemac_core::service::{Mode, Service};
 use onemac_decisions::agent::HOOK_WAIT_MARGIN;
 use onemac_decisions::defect::Defect;
 use onemac_sim::clock::{MS, SimTime, nanos};
-use onemac_sim::config::{Config, Releases};
+use onemac_sim::config::{Config, Releases, RunKind, ServiceChange};
 use onemac_sim::fault::{AdminCommand, Fault, plan};
 use onemac_sim::files::hook_timeout;
 use onemac_sim::run::run;
@@ -71,8 +72,12 @@ fn until_moved(world: &mut World) -> SimTime {
 }
 
 fn assert_promotion_follows(world: &World, old_role: Role) {
-    let ended_at = job(world, 0, DB, old_role).ends_at;
-    let started_at = job(world, 1, DB, Active).queued_at;
+    assert_follows(job(world, 0, DB, old_role), job(world, 1, DB, Active));
+}
+
+fn assert_follows(demotion: &HookJob, promotion: &HookJob) {
+    let ended_at = demotion.ends_at;
+    let started_at = promotion.queued_at;
     assert!(
         (ended_at..ended_at + SLACK).contains(&started_at),
         "the old host's hooks ended at {ended_at}, and the next host's started at {started_at}"
@@ -96,6 +101,66 @@ fn planned_move_runs_the_old_hosts_hooks_first() {
             assert_promotion_follows(&world, old_role);
         }
     }
+}
+
+#[test]
+fn preemption_runs_the_old_hosts_hooks_first() {
+    let mut config = pair();
+    config.services = vec![single(DB, ["ns1", "ns0"])];
+    let mut world = start(&config);
+    world.inject_fault(command(1, AdminCommand::Drain));
+    advance(&mut world, HOOK_MS * 2);
+
+    world.inject_fault(command(1, AdminCommand::Resume));
+    advance(&mut world, HOOK_MS * 2);
+    assert_promotion_follows(&world, Standby);
+}
+
+/// Reloads a pair in which ns0 is active for the first service, `db`.
+fn reloaded(edit: impl FnOnce(&mut ClusterConfig)) -> World {
+    let mut config = pair();
+    config.kind = RunKind::Admin;
+    config.service_change = Some(ServiceChange::Added);
+    config.services = vec![
+        single("renamed", ["ns1", "ns0"]),
+        single("db", ["ns0", "ns1"]),
+        Service::shared("default"),
+    ];
+    let mut world = start(&config);
+
+    let mut file = ClusterConfig::clone(&world.file(0).config);
+    edit(&mut file);
+    for host in [0, 1] {
+        world.reload(host, &file, true);
+    }
+    advance(&mut world, HOOK_MS * 2);
+    world
+}
+
+#[test]
+fn reload_that_prefers_another_host_runs_the_old_hosts_hooks_first() {
+    let world = reloaded(|file| file.services[0].hosts.reverse());
+    assert_follows(job(&world, 0, "db", Standby), job(&world, 1, "db", Active));
+}
+
+#[test]
+fn reload_that_removes_the_old_host_runs_its_hooks_first() {
+    let world = reloaded(|file| {
+        file.hosts.remove(0);
+        file.services[0].hosts.remove(0);
+    });
+    assert_follows(job(&world, 0, "db", Stopped), job(&world, 1, "db", Active));
+}
+
+#[test]
+fn renamed_service_waits_for_the_hooks_of_its_old_name() {
+    let world = reloaded(|file| {
+        file.services[0].name = "renamed".into();
+        file.services[0].hosts.reverse();
+    });
+
+    let promotion = job(&world, 1, "renamed", Active);
+    assert_follows(job(&world, 0, "db", Stopped), promotion);
 }
 
 /// A hook that stops a server makes its check fail.
