@@ -166,6 +166,8 @@ nftables jhash (CONFIG_NFT_HASH)|nft 'table inet t { chain c { meta mark set jha
 nftables numgen (CONFIG_NFT_NUMGEN)|nft 'table inet t { chain c { meta mark set numgen inc mod 2; }; }'
 fwd on egress (CONFIG_NFT_FWD_NETDEV, Linux 5.17)|nft 'table netdev t { chain c { type filter hook egress device lo priority 0; fwd to lo; }; }'
 nftables dup (CONFIG_NFT_DUP_NETDEV)|nft 'table netdev t { chain c { dup to lo; }; }'
+dup for IPv4 (CONFIG_NFT_DUP_IPV4)|nft 'table ip t { chain c { dup to 192.0.2.1; }; }'
+dup for IPv6 (CONFIG_NFT_DUP_IPV6)|nft 'table ip6 t { chain c { dup to 2001:db8::1; }; }'
 nftables fib (CONFIG_NFT_FIB_INET)|nft 'table inet t { chain c { fib daddr type local; }; }'
 connection tracking (CONFIG_NFT_CT)|nft 'table inet t { chain c { ct state new; }; }'
 NAT (CONFIG_NFT_NAT)|nft 'table ip t { chain c { dnat to 192.0.2.1; }; }'
