@@ -172,12 +172,19 @@ fn kernel_service(
     let has_only_tcp =
         service.protocols == [onemac_config::Protocol::Tcp] && service.portless.is_empty();
 
+    let engine = service
+        .backends
+        .as_ref()
+        .map(onemac_config::Backends::effective_engine);
+    let has_untracked_ipvs = engine == Some(onemac_config::Engine::Ipvs) && !catch_all.tracked;
+
     onemac_rules::Service {
         ports,
         portless: portless.collect(),
         vips: service.vips.clone(),
         datagrams_tracked,
         tracks_for_firewall: service.track == Track::Auto && !has_only_tcp,
+        tracks_ipvs_for_firewall: has_untracked_ipvs && service.track != Track::Never,
         cut: service.cut_connections,
         forwarded: service.forwarded,
         ..catch_all

@@ -81,6 +81,7 @@ impl Plan<'_> {
         }
         chains.extend(self.untracked_out());
         chains.extend(self.untracked_local());
+        chains.extend(self.ipvs_segments_chain());
 
         chains.extend(self.marking());
         chains.extend(self.known_replies_chain());

@@ -76,12 +76,17 @@ impl Plan<'_> {
 
     /// Whether conntrack tracks the packets of any service.
     pub(super) fn uses_conntrack(&self) -> bool {
-        self.tracked || (self.has_ipvs_replies() && self.datagrams_tracked())
+        let tracks_clients = || self.datagrams_tracked() || self.tracks_ipvs_segments();
+        self.tracked || (self.has_ipvs_replies() && tracks_clients())
     }
 
     /// Builds the sets that tell which ports are not tracked.
     pub(super) fn untracked_set(&self) -> impl Iterator<Item = Set> {
-        let sets = [self.untracked_ports_set(), self.tracked_datagrams_set()];
+        let sets = [
+            self.untracked_ports_set(),
+            self.tracked_datagrams_set(),
+            self.ipvs_ports_set(),
+        ];
         sets.into_iter().flatten()
     }
 
@@ -336,6 +341,14 @@ impl Plan<'_> {
 
     /// Returns the ports that must be exempted from conntrack individually.
     fn untracked_ports(&self) -> Vec<(Protocol, PortRange)> {
+        self.exempt_ports(|service, protocol| self.is_exempt_by_port(service, protocol))
+    }
+
+    /// Returns the listed ports that are exempt on all VIPs.
+    pub(super) fn exempt_ports(
+        &self,
+        is_exempt: impl Fn(&Service, Protocol) -> bool,
+    ) -> Vec<(Protocol, PortRange)> {
         let mut listed = Vec::new();
         for service in self.services_with_ports() {
             for (protocol, ports) in service.listed_ports() {
@@ -345,15 +358,20 @@ impl Plan<'_> {
 
         overlay(listed)
             .into_iter()
-            .filter(|(protocol, _, services)| self.is_exempt_on_all_vips(services, *protocol))
+            .filter(|(protocol, _, services)| {
+                self.is_exempt_on_all_vips(services, |service| is_exempt(service, *protocol))
+            })
             .map(|(protocol, ports, _)| (protocol, ports))
             .collect()
     }
 
     /// Whether a port that these services list is exempt. If a tracked service has the same port on
     /// a different VIP, all packets for that port stay tracked.
-    fn is_exempt_on_all_vips(&self, services: &[&Service], protocol: Protocol) -> bool {
-        let is_exempt = |service: &Service| self.is_exempt_by_port(service, protocol);
+    fn is_exempt_on_all_vips(
+        &self,
+        services: &[&Service],
+        is_exempt: impl Fn(&Service) -> bool,
+    ) -> bool {
         let mut on_some_vips = services.iter().filter(|service| !service.vips.is_empty());
 
         services.iter().any(|service| is_exempt(service))
@@ -363,7 +381,7 @@ impl Plan<'_> {
     /// Whether a service's packets are untracked although others of the same protocol are tracked.
     fn is_exempt_by_port(&self, service: &Service, protocol: Protocol) -> bool {
         match protocol {
-            Protocol::Tcp => !service.tracked && !service.cut,
+            Protocol::Tcp => !service.tracks_segments(self.wanted.host_firewall),
             Protocol::Udp => self.datagrams_tracked() && !self.tracks_datagrams_of(service),
         }
     }

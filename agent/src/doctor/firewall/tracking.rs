@@ -45,7 +45,7 @@ pub(super) fn is_tracked_behind(
     let has_ports = service.listed_ports().next().is_some();
     let tracks_unlisted_ports = services.iter().any(|service| service.datagrams_tracked);
     match protocol {
-        Protocol::Tcp => !has_ports || service.tracked || service.cut,
+        Protocol::Tcp => !has_ports || service.tracks_segments(firewall),
         Protocol::Udp => {
             service.tracks_datagrams(firewall) || (!has_ports && tracks_unlisted_ports)
         }
@@ -54,15 +54,32 @@ pub(super) fn is_tracked_behind(
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    /// Returns a config with a service `web` that has these further keys, and the other services.
+    fn config(web: &str, others: &str) -> ClusterConfig {
+        let text = format!(
+            "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\nhosts: [{{ name: a, gossip: \"192.0.2.11:7946\", \
+             interface: eth0 }}]\nservices: [{{ name: web, ports: [80], {web} }}, {others}]\n"
+        );
+        onemac_config::parse("a", &text).unwrap()
+    }
+
+    #[test]
+    fn ipvs_is_tracked_only_behind_a_stateful_firewall() {
+        let ipvs = "backends: { method: direct, engine: ipvs, servers: [{ address: 192.0.2.21 }] }";
+        let is_tracked = |firewall, keys: &str| {
+            let config = config(keys, "{ name: default }");
+            is_tracked_behind(firewall, &config, "web", Protocol::Tcp)
+        };
+
+        assert!(is_tracked(HostFirewall::STATEFUL, ipvs));
+        assert!(!is_tracked(HostFirewall::default(), ipvs));
+    }
+
     #[test]
     fn detects_when_some_packets_bypass_conntrack() {
-        let all_tracked = |service: &str| {
-            let text = format!(
-                "cluster: a\nsecret_file: s\nvips: [192.0.2.25]\nhosts: [{{ name: a, gossip: \"192.0.2.11:7946\", \
-                 interface: eth0 }}]\nservices:\n- {{ name: web, ports: [80], {service} }}\n"
-            );
-            super::all_tracked(&onemac_config::parse("a", &text).unwrap())
-        };
+        let all_tracked = |keys: &str| super::all_tracked(&config(keys, ""));
         let servers = "engine: ipvs, servers: [{ address: 10.0.0.1 }]";
         let gateway = "method: nat, gateway: { address: 10.0.0.254, interface: eth1 }";
         assert!(all_tracked("protocols: [udp]"));

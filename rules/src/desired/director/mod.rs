@@ -4,6 +4,7 @@ pub(super) mod direct;
 pub(super) mod forward;
 pub(super) mod gateway;
 pub(super) mod input_rules;
+pub(super) mod ipvs_segments;
 pub(super) mod marks;
 pub(super) mod nat;
 pub(super) mod peer_directors;

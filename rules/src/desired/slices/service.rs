@@ -85,6 +85,8 @@ pub struct Service {
     pub datagrams_tracked: bool,
     /// Whether the datagrams also pass through conntrack if the host's firewall uses it.
     pub tracks_for_firewall: bool,
+    /// The same for the TCP segments of a service that is not `tracked` because IPVS forwards it.
+    pub tracks_ipvs_for_firewall: bool,
     /// Whether datagrams are treated like segments of a connection, so that sessions survive when
     /// slices move. Requires both `datagrams_tracked` and `tracked`.
     pub sessions: bool,
@@ -125,6 +127,7 @@ impl Service {
             cut: false,
             datagrams_tracked: false,
             tracks_for_firewall: false,
+            tracks_ipvs_for_firewall: false,
             sessions: false,
             forwarded: false,
             ports: None,
@@ -155,6 +158,11 @@ impl Service {
         self.datagrams_tracked || (self.tracks_for_firewall && firewall.uses_conntrack)
     }
 
+    /// Whether the service's TCP segments pass through conntrack on a host with this firewall.
+    pub fn tracks_segments(&self, firewall: HostFirewall) -> bool {
+        self.tracked || self.cut || (self.tracks_ipvs_for_firewall && firewall.uses_conntrack)
+    }
+
     /// Whether any slice accepts new flows.
     pub fn accepts(&self) -> bool {
         self.slices.values().any(|state| state.accepts())
@@ -173,6 +181,7 @@ impl Service {
             && self.cut == other.cut
             && self.datagrams_tracked == other.datagrams_tracked
             && self.tracks_for_firewall == other.tracks_for_firewall
+            && self.tracks_ipvs_for_firewall == other.tracks_ipvs_for_firewall
             && self.sessions == other.sessions
             && self.forwarded == other.forwarded
             && self.affinity == other.affinity

@@ -203,6 +203,13 @@ unsafe fn needs_conntrack(expression: *const sys::nftnl_expr) -> bool {
                 }
                 target => CONNTRACK_TARGETS.contains(&target),
             },
+            // A meter holds its `ct count` inside.
+            "dynset" => {
+                let mut len = 0;
+                let attribute = sys::NFTNL_EXPR_DYNSET_EXPR as u16;
+                let inner = sys::nftnl_expr_get(expression, attribute, &mut len);
+                !inner.is_null() && needs_conntrack(inner.cast())
+            }
             name => CONNTRACK_EXPRESSIONS.contains(&name),
         }
     }
