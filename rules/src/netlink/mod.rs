@@ -9,6 +9,7 @@
 mod commits;
 mod compare;
 mod conntrack;
+mod conntrack_overflows;
 mod difference;
 mod error;
 mod frames;
@@ -28,6 +29,7 @@ use nix::net::if_::if_nametoindex;
 pub use self::{
     commits::Commits,
     conntrack::{Connection, Side, TcpState},
+    conntrack_overflows::ConntrackOverflows,
     difference::Difference,
     error::Error,
     frames::Renewed,

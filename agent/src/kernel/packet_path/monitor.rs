@@ -9,7 +9,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::{PacketPath, PathState};
 use crate::kernel::interfaces::link::{Change, Events};
-use crate::kernel::monitors::conntrack;
+use crate::kernel::monitors::conntrack::TableUsage;
 use crate::kernel::{Kernel, conntrack_limit};
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::network::DATA_PATH_DOWN;
@@ -49,6 +49,7 @@ impl Kernel {
 
     async fn monitor(self: Arc<Self>, state_sender: watch::Sender<PathState>) {
         let mut events = None;
+        let mut conntrack_usage = TableUsage::default();
         let mut tick = tokio::time::interval(INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -57,6 +58,7 @@ impl Kernel {
             let Some(state) = self.maintain().await else {
                 return;
             };
+            conntrack_usage.check(&self.warnings);
 
             state_sender.send_if_modified(|published| {
                 let has_changed = *published != state;
@@ -123,7 +125,6 @@ impl Kernel {
             .check(&self.netfilter, &self.warnings)
             .await;
         conntrack_limit::make_room(&path.wanted.services);
-        conntrack::check_usage(conntrack::table(), &self.warnings);
 
         match &outcome {
             Ok(repairs) => {

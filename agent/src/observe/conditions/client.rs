@@ -23,7 +23,8 @@ const LOSS_CAUSES: &str =
     "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";
 const CONNTRACK_ADVICE: &str = "raise the sysctl net.netfilter.nf_conntrack_max, or shorten \
                                 net.netfilter.nf_conntrack_tcp_timeout_time_wait; `onemac explain \
-                                conntrack-full` says how to keep that after a reboot";
+                                conntrack-full` says how to keep that after a reboot, and how to \
+                                exempt DNS queries with NOTRACK";
 
 /// The advice for a keepalived that competes with the agent.
 pub const STOP_KEEPALIVED: &str = "remove any dependency of other units on keepalived (`systemctl \

@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::clients::tcp::{ConnectionPool, Load};
-use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr, client_v4, client_v6, query_udp};
+use onemac_test_env::{
+    Host, Lab, PATIENCE, Plan, addr, client_v4, client_v6, query_udp, warning_says,
+};
 
 const GUIDE: &str = include_str!("../../../../docs/how-to/nameservers.md");
 
@@ -238,6 +240,13 @@ fn drain_is_harmless_with_a_table_full_of_queries() -> Result<()> {
     let connections = ConnectionPool::open_with(lab.clients(), Load::with_connections(40))?;
     let prober = Prober::new(lab.clients(), 40, 40);
     prober.udp()?.ensure_answered_once("with a full table")?;
+    lab.wait_until("a warning that is not urgent", PATIENCE, || {
+        Ok(warning_says(
+            &full.status()?,
+            "conntrack-full",
+            "nearly full",
+        ))
+    })?;
 
     let asking = prober.watch(Duration::from_millis(100))?;
     command(other, "resume")?;
@@ -246,6 +255,10 @@ fn drain_is_harmless_with_a_table_full_of_queries() -> Result<()> {
     let log = asking.stop_after_rounds(5)?;
     log.ensure_no_duplicates("during the drain")?;
     connections.wait_unbroken("after the drain", PATIENCE)?;
+
+    let events = full.onemac(&["events"])?.stdout;
+    ensure!(events.contains("nearly full"), "{events}");
+    ensure!(!events.contains("drops new connections"), "{events}");
 
     let log = prober.udp()?;
     log.ensure_answered_once("after the drain")?;

@@ -82,7 +82,8 @@ codes! {
         "The conntrack table is full or nearly full"
         "When the table is full, the kernel drops new connections, also those to the host's own \
          addresses. The warning begins at 90 %, and becomes urgent, with another event, once the \
-         table is full. A closed connection keeps its entry for two minutes by default."
+         table is full, unless the kernel can make room by evicting entries such as those of DNS \
+         queries. A closed connection keeps its entry for two minutes by default."
         "On every host, raise `net.netfilter.nf_conntrack_max`, or set \
          `net.netfilter.nf_conntrack_tcp_timeout_time_wait` to 30. To keep the setting after a \
          reboot, put it in a .conf file in /etc/sysctl.d, and the line `nf_conntrack` in one in \
@@ -93,8 +94,8 @@ codes! {
          it needs no entries, but its TCP connections break in every drain, and NAT and published \
          ports do not work for it. If DNS queries fill the table, add `iifname eth0 ip daddr VIP \
          udp dport 53 notrack` to a prerouting chain and `oifname eth0 ip saddr VIP udp sport 53 \
-         notrack` to an output chain, both with the priority `raw`, as in \
-         docs/how-to/nameservers.md.";
+         notrack` to an output chain, both with the priority `raw`. \
+         docs/how-to/nameservers.md has the whole table.";
 
     XDP_UNAVAILABLE "xdp-unavailable" ["xdp"]
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }
