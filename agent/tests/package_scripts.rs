@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Runs a script with `/run` moved to a temporary directory. `onemac` is the body of a shell
-/// function. Returns the calls that the script made.
+/// function. Returns the calls that the script made, followed by its messages.
 fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("debian")
@@ -17,7 +17,7 @@ fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
 fn run_text(text: &str, arguments: &[&str], onemac: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().display();
-    for name in ["run/systemd/system", "run/onemac"] {
+    for name in ["run/systemd/system", "run/onemac", "run/onemac@dmz"] {
         fs::create_dir_all(dir.path().join(name)).unwrap();
     }
     let text = text
@@ -43,7 +43,15 @@ fn run_text(text: &str, arguments: &[&str], onemac: &str) -> String {
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    fs::read_to_string(dir.path().join("calls")).unwrap_or_default()
+    let calls = fs::read_to_string(dir.path().join("calls")).unwrap_or_default();
+    calls + &String::from_utf8_lossy(&output.stderr)
+}
+
+/// Returns the RPM's script that lies between two sections.
+fn rpm_script(section: &str, next: &str) -> &'static str {
+    let spec = include_str!("../../packaging/onemac.spec");
+    let (_, rest) = spec.split_once(&format!("\n{section}\n")).unwrap();
+    rest.split_once(&format!("\n{next}")).unwrap().0
 }
 
 /// Upgrades an agent that refuses `count` restarts with this message. Returns the numbers of
@@ -55,7 +63,10 @@ fn upgrade(count: usize, message: &str) -> (usize, usize) {
     );
     let calls = run("postinst", &["configure", "0.3.0-1"], &onemac);
     (
-        calls.matches("onemac restart").count(),
+        calls
+            .lines()
+            .filter(|call| *call == "onemac restart")
+            .count(),
         calls.matches("systemctl --no-block restart").count(),
     )
 }
@@ -72,6 +83,22 @@ fn upgrade_waits_for_a_role_hook() {
 fn upgrade_restarts_the_unit_only_on_the_agents_advice() {
     assert_eq!(upgrade(1, "the log destination is blocked"), (1, 0));
     assert_eq!(upgrade(1, "Run `systemctl restart onemac` instead"), (1, 1));
+}
+
+#[test]
+fn refused_upgrade_is_not_answered_with_systemctl() {
+    let onemac = "[ $1 != restart ] || { echo 'this would cut off clients' >&2; return 1; }";
+    let rpm = rpm_script("%post", "%preun").replace("nmcli", ":");
+    let restarts_unit = |line: &str| line.contains("systemctl") && line.contains("restart");
+
+    for output in [
+        run("postinst", &["configure", "0.11.0-1"], onemac),
+        run_text(&rpm, &["2"], onemac),
+    ] {
+        assert!(!output.lines().any(restarts_unit), "{output}");
+        assert!(output.contains("would cut off clients"), "{output}");
+        assert!(output.contains("onemac@dmz is still running"), "{output}");
+    }
 }
 
 #[test]
@@ -110,9 +137,7 @@ fn downgrade_removes_the_ip_tables_once_the_agent_has_switched() {
 
 #[test]
 fn rpm_removes_the_ip_tables_only_after_a_downgrade() {
-    let spec = include_str!("../../packaging/onemac.spec");
-    let (_, rest) = spec.split_once("\n%postun\n").unwrap();
-    let (script, _) = rest.split_once("\n%files").unwrap();
+    let script = rpm_script("%postun", "%files");
 
     for (version, is_removed) in [("0.9.0", true), ("0.11.0", true), ("0.12.0", false)] {
         let calls = run_text(script, &["1"], &format!("echo onemac {version}"));

@@ -18,6 +18,7 @@ use crate::control::messages::{
 };
 use crate::doctor;
 use crate::kernel::frames::added_vips;
+use crate::observe::conditions::Text;
 use crate::util::error::{Failure, Result};
 use crate::util::names::{NAMED_CONNECTIONS, format_age, format_clients, pluralize};
 use crate::util::runtime::runtime;
@@ -157,15 +158,10 @@ pub fn restart(run_dir: &Path) -> Result<()> {
 
 /// The packages act on some phrases in a refusal, so this one must not mention systemd's restart.
 fn ensure_upgrade_closes_no_port(run_dir: &Path) -> Result<()> {
-    let RunningAgent { status, config, .. } = RunningAgent::query(run_dir)?;
-    let site = doctor::Site {
-        file: &status.process.config,
-        config: &config,
-        host: setup::pick_host(&config, Some(&status.host))?,
-        agent: Some(&status),
-    };
-
-    let rules = doctor::rules_needed_for_upgrade(&site, &status.interface)?;
+    let rules = rules_needed_for_upgrade(run_dir).unwrap_or_else(|error| {
+        println!("note: the firewall was not checked: {error}");
+        Vec::new()
+    });
     if rules.is_empty() {
         return Ok(());
     }
@@ -180,6 +176,17 @@ fn ensure_upgrade_closes_no_port(run_dir: &Path) -> Result<()> {
          restart` again. The current agent keeps running.",
         lines.join("\n")
     ))
+}
+
+fn rules_needed_for_upgrade(run_dir: &Path) -> Result<Vec<Text>> {
+    let RunningAgent { status, config, .. } = RunningAgent::query(run_dir)?;
+    let site = doctor::Site {
+        file: &status.process.config,
+        config: &config,
+        host: setup::pick_host(&config, Some(&status.host))?,
+        agent: Some(&status),
+    };
+    doctor::rules_needed_for_upgrade(&site, &status.interface)
 }
 
 /// Waits until a new agent process responds, and returns its status.

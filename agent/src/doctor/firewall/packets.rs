@@ -143,8 +143,8 @@ impl<'a> Requests<'a> {
         let tracked = path.is_tracked(config, &service.name, protocol);
 
         let mut tests = Vec::new();
-        for vip in self.select_vips(service, path) {
-            let tested = self.select_ports(service, path, protocol, vip);
+        for vip in self.select_vips(service) {
+            let tested = self.select_ports(service, protocol, vip);
             tests.extend(tested.into_iter().map(|ports| TestPacket {
                 traffic: Traffic::Requests {
                     service: service.name.clone(),
@@ -165,10 +165,16 @@ impl<'a> Requests<'a> {
         tests
     }
 
+    /// A director has no sockets that would tell which ports are in use, whatever its engine.
+    fn is_director(&self, service: &Service) -> bool {
+        let configured = self.site.config.service(&service.name);
+        configured.is_some_and(|service| service.backends.is_some())
+    }
+
     /// A local server may be meant for only some of its service's VIPs.
-    fn select_vips(&self, service: &Service, path: ClientPath) -> Vec<IpAddr> {
+    fn select_vips(&self, service: &Service) -> Vec<IpAddr> {
         let vips = service.vips_among(&self.site.config.vips);
-        if path == ClientPath::Local && self.ports != Ports::Served {
+        if !self.is_director(service) && self.ports != Ports::Served {
             first_of_each_family(vips).collect()
         } else {
             vips.to_vec()
@@ -176,13 +182,7 @@ impl<'a> Requests<'a> {
     }
 
     /// Returns the ranges of a service that need one test packet each.
-    fn select_ports(
-        &self,
-        service: &Service,
-        path: ClientPath,
-        protocol: Protocol,
-        vip: IpAddr,
-    ) -> Vec<PortRange> {
+    fn select_ports(&self, service: &Service, protocol: Protocol, vip: IpAddr) -> Vec<PortRange> {
         let listed: Vec<PortRange> = listed_ports(service, protocol).collect();
         let pieces = listed
             .iter()
@@ -190,8 +190,13 @@ impl<'a> Requests<'a> {
         if self.ports == Ports::All {
             return pieces.collect();
         }
-        if path != ClientPath::Local {
-            return pieces.take(MAX_PORTS_IN_USE).collect();
+
+        let limit = match self.ports {
+            Ports::InUse => MAX_PORTS_IN_USE,
+            Ports::All | Ports::Served => usize::MAX,
+        };
+        if self.is_director(service) {
+            return pieces.take(limit).collect();
         }
 
         let mut in_use = self.listening.ports(config_protocol(protocol), vip);
@@ -201,7 +206,7 @@ impl<'a> Requests<'a> {
         listed
             .iter()
             .flat_map(|ports| in_use.range(ports.first..=ports.last))
-            .take(MAX_PORTS_IN_USE)
+            .take(limit)
             .map(|port| PortRange::from(*port))
             .collect()
     }

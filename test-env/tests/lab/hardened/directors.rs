@@ -1,6 +1,6 @@
 //! Tests what the rehearsal, the status and `onemac owner` say about a director's input rules.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, RealServer, addr, warning_says};
@@ -78,4 +78,25 @@ fn status_names_a_closed_port_and_owner_names_a_ban() -> Result<()> {
     let ban = "chain `inet site input` drops packets from this client on port 80/tcp";
     ensure!(owner.stdout.contains(ban), "{owner:?}");
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rehearsal_tests_an_ipvs_service_as_tracked_on_every_vip() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    let second_vip = Ipv4Addr::from_bits(addr::VIP4.to_bits() + 1);
+
+    let mut config = lab.config().clone();
+    config.vips = vec![addr::VIP4.into(), second_vip.into()];
+    config.more += &format!(
+        "services:\n  - {{ name: default }}\n  - {{ name: web, ports: [80], backends: \
+         {{ method: direct, engine: ipvs, servers: [{{ address: {} }}] }} }}\n",
+        addr::NEIGHBOUR4
+    );
+    host.write_config(&config)?;
+
+    let rule = format!("ip daddr {second_vip} tcp dport 80 ct state new drop");
+    set_rules(host, &rule)?;
+    Findings::of_rehearsal(host)?.ensure(BLOCKED, Level::Failure)
 }
