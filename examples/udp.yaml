@@ -1,6 +1,6 @@
 # UDP services: logging (syslog) and authentication (RADIUS).
 #
-# `protocols` is required here, because a service defaults to TCP only. UDP traffic bypasses conntrack. Each sender is served by
+# `protocols` is required here, because a service defaults to TCP only. Each sender is served by
 # one host, so its messages stay in order and all requests of a RADIUS client reach the same server. The hosts do not share what
 # they receive, so forward the logs to a central place and keep RADIUS accounts in a shared database.
 # A server must reply from the address that the request was sent to, so bind it to the VIPs explicitly. To start at boot,
