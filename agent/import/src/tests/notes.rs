@@ -82,14 +82,3 @@ fn header_starts_with_the_differences() {
     );
     parse(&yaml);
 }
-
-#[test]
-fn rule_for_all_ports_lets_the_delivery_probes_pass() {
-    let text = "virtual_server 192.0.2.80 0 {\nprotocol UDP\nlb_kind DR\nlb_algo rr\n\
-                persistence_timeout 60\nreal_server 192.0.2.21 0 {\n}\n}";
-    let yaml = keepalived(text).unwrap().yaml;
-    assert!(
-        yaml.contains("udp dport 1-65535 th dport != 7953 ip saddr"),
-        "{yaml}"
-    );
-}
