@@ -288,7 +288,7 @@ struct Engine {
 }
 
 fn directory(run_dir: &Path) -> PathBuf {
-    run_dir.join("ipvs")
+    run_dir.join(sysctl::IPVS_DIRECTORY)
 }
 
 /// Entries and settings that are recorded in the run directory.

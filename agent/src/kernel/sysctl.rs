@@ -25,6 +25,9 @@ use crate::util::files;
 use crate::util::files::Origin;
 use crate::util::priority::without_realtime;
 
+/// Where the IPVS engine keeps its own records, below the run directory.
+pub const IPVS_DIRECTORY: &str = "ipvs";
+
 /// The original values of changed sysctls that outlive the agent. They are stored in the run
 /// directory so that `onemac clean` can restore them after an agent is killed.
 pub struct SavedSysctls {
@@ -74,14 +77,15 @@ impl SavedSysctls {
         self.former.iter().map(|f| f.path.clone()).collect()
     }
 
-    /// Returns the paths of the settings that were 0 before this agent changed them, or an instance
-    /// that has stopped since and left them to the others.
+    /// Returns the paths of the settings that were 0 before they were changed by this agent, by its
+    /// IPVS engine, or by an instance that has stopped since and left them to the others.
     pub fn switched_on(&self) -> Vec<String> {
-        let shared =
-            common_file("sysctls").and_then(|file| Self::from_file(file, &Warnings::default()));
-        let left_by_others = shared.iter().flat_map(|shared| &shared.former);
+        let warnings = Warnings::default();
+        let of_ipvs = Self::load(&self.file.with_file_name(IPVS_DIRECTORY), &warnings);
+        let shared = common_file("sysctls").and_then(|file| Self::from_file(file, &warnings));
 
-        let all = self.former.iter().chain(left_by_others);
+        let records = of_ipvs.iter().chain(&shared).chain([self]);
+        let all = records.flat_map(|record| &record.former);
         all.filter(|former| former.was == 0)
             .map(|former| former.path.clone())
             .collect()

@@ -388,7 +388,7 @@ impl Expr {
             Self::DestinationType => code.push(address_type(NFTA_FIB_F_DADDR)),
             Self::SourceType => code.push(address_type(NFTA_FIB_F_SADDR)),
             Self::OriginalDestination(Field::IpDaddr) => {
-                code.push(conntrack_original(NFT_CT_DST_IP))
+                code.push(conntrack_original(NFT_CT_DST_IP));
             }
             Self::OriginalDestination(_) => code.push(conntrack_original(NFT_CT_DST_IP6)),
             Self::L4Proto => code.push(meta(libc::NFT_META_L4PROTO)),

@@ -6,11 +6,13 @@
 use std::collections::BTreeSet;
 
 use super::terms::ip::{V4, V6};
-use super::{Plan, accept, drop, hooked, is, is_in, is_not, join, rule};
+use super::{Forwarding, Plan, accept, drop, hooked, is, is_in, is_not, join, rule};
 use crate::model::*;
 
-/// Before the forward chains of other software, which saw none of the dropped packets without us.
-const PRIORITY: i32 = -440;
+/// Just after IPVS has translated a reply, which it does at 100.
+const AFTER_IPVS: i32 = 101;
+/// `RTN_LOCAL` (linux/rtnetlink.h).
+const OWN_ADDRESS: Value = Value::Named4(2, "local");
 
 /// Where forwarding is limited to the cluster's own flows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +21,8 @@ pub struct ForwardingGuard {
     pub interfaces: BTreeSet<GuardedInterface>,
     /// Whether other agents on this host may translate connections to VIPs of their own.
     pub has_other_instances: bool,
+    /// Whether IPVS may translate replies, of which conntrack knows nothing.
+    pub has_ipvs: bool,
 }
 
 /// An interface whose incoming packets of one IP version are guarded.
@@ -39,28 +43,48 @@ impl Plan<'_> {
             return None;
         }
 
-        let mut rules = vec![
-            rule(
-                "Replies, ICMP errors, and the later packets of a connection.",
+        let mut rules = self.accept_tracked_flows();
+        if self.wanted.forwarding_guard.has_ipvs {
+            rules.push(rule(
+                "A reply to which IPVS has given a VIP as its source.",
                 "",
-                vec![Statement::CtEstablished, accept()],
-            ),
-            rule(
-                "At boot no agent has switched forwarding on, so any forwarding is the operator's.",
-                "matches only in a copy that was loaded from a saved ruleset",
-                vec![Statement::IsSavedCopy, accept()],
-            ),
-        ];
-        rules.extend(self.accept_translated());
+                vec![is(Expr::SourceType, OWN_ADDRESS), accept()],
+            ));
+        }
+        rules.push(rule(
+            "At boot no agent has switched forwarding on, so any forwarding is the operator's.",
+            "matches only in a copy that was loaded from a saved ruleset",
+            vec![Statement::IsSavedCopy, accept()],
+        ));
         rules.extend(interfaces.iter().flat_map(GuardedInterface::drop_rules));
 
         Some(hooked(
             "forwarding_guard",
-            HookPoint::Forward.with_priority(PRIORITY),
+            HookPoint::Forward.with_priority(AFTER_IPVS),
             "forwarding that only onemac has switched on carries only its own flows",
             "Every packet that this host forwards.",
             rules,
         ))
+    }
+
+    /// Returns the rules that use conntrack. They would activate it, so a host that only runs IPVS
+    /// has none.
+    fn accept_tracked_flows(&self) -> Vec<Rule> {
+        let has_tracked_flows = self.tracked
+            || self.uses(Forwarding::Nat)
+            || self.wanted.gateway.is_some()
+            || self.wanted.forwarding_guard.has_other_instances;
+        if !has_tracked_flows {
+            return Vec::new();
+        }
+
+        let mut rules = vec![rule(
+            "Replies, ICMP errors, and the later packets of a connection.",
+            "",
+            vec![Statement::CtEstablished, accept()],
+        )];
+        rules.extend(self.accept_translated());
+        rules
     }
 
     /// Returns the rules for connections that real servers have not answered yet.
@@ -112,5 +136,39 @@ impl GuardedInterface {
                 [Statement::Counter, drop()],
             ),
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::desired::tests::wanted;
+    use crate::desired::{DesiredState, Service};
+
+    /// The kernel loads conntrack as soon as any rule uses it.
+    #[test]
+    fn accepts_the_replies_of_ipvs_without_conntrack() {
+        let interface = GuardedInterface {
+            name: "eth1".into(),
+            is_v4: true,
+            bridge_mac: None,
+        };
+        let wanted = DesiredState {
+            services: vec![Service::catch_all("default", false)],
+            forwarding_guard: ForwardingGuard {
+                interfaces: [interface].into(),
+                has_other_instances: false,
+                has_ipvs: true,
+            },
+            ..wanted()
+        };
+
+        let chain = Plan::new(&wanted).forwarding_guard_chain().unwrap();
+        let rules: Vec<String> = chain.rules.iter().map(Rule::to_nft).collect();
+        assert_eq!(rules[0], "fib saddr type local accept");
+        assert!(
+            !rules.iter().any(|rule| rule.starts_with("ct ")),
+            "{rules:?}"
+        );
     }
 }

@@ -103,6 +103,7 @@ pub(super) async fn guard(
     Ok(ForwardingGuard {
         interfaces: candidates.into_iter().collect(),
         has_other_instances: !others.is_empty(),
+        has_ipvs: has_ipvs_engine(),
     })
 }
 
@@ -139,6 +140,11 @@ fn is_gateway(interface: &GuardedInterface, wanted: &DesiredState) -> bool {
         gateway.interface == interface.name
             && addresses.any(|address| address.is_ipv4() == interface.is_v4)
     })
+}
+
+/// Whether any agent on this host has started its IPVS engine, which always sets this sysctl.
+fn has_ipvs_engine() -> bool {
+    matches!(sysctl::read("net/ipv4/vs/expire_nodest_conn"), Ok(1))
 }
 
 fn is_off(path: &str) -> bool {

@@ -814,5 +814,6 @@ pub fn forwarding_guard() -> ForwardingGuard {
     ForwardingGuard {
         interfaces: [nic, bridge].into(),
         has_other_instances: false,
+        has_ipvs: true,
     }
 }

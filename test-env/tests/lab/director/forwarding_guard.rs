@@ -1,11 +1,11 @@
 //! Tests that the forwarding which a NAT director switches on does not make it a router.
 
-use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_test_env::{
-    GATEWAY4, Host, Lab, PATIENCE, Plan, RealServer, Server, addr, client_v4, client_v6,
+    GATEWAY4, Host, Lab, PATIENCE, Plan, Process, RealServer, Server, addr, client_v4, client_v6,
     connect_from, fetch_tcp,
 };
 
@@ -19,6 +19,9 @@ const SNAT: &str = "snat: true, servers: [{ address: 10.77.0.151 }, \
                     { address: '2001:db8:77::2:1' }]";
 const GATEWAY: &str = "gateway: { address: 10.77.0.254, interface: eth1 }, \
                        servers: [{ address: 10.77.0.151 }]";
+
+/// A second instance, which forwards from the real server's network to the neighbour.
+const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 80);
 
 /// One director with a real server behind it, and a neighbour that routes through the director.
 struct Site {
@@ -108,6 +111,40 @@ impl Site {
         };
         self.lab
             .wait_until(&what, PATIENCE, is_as_expected)
+            .map(drop)
+    }
+
+    fn start_second_instance(&self) -> Result<Process> {
+        let host = self.host();
+        let config = host.dir().join("second.yaml");
+        let text = format!(
+            "cluster: second\nsecret_file: secret.key\nvips: [{SECOND_VIP}]\n\
+             timing: {{ lease: 3s }}\n\
+             hosts: [{{ name: h1, gossip: '10.77.0.11:7947', interface: eth1 }}]\n\
+             services: [{{ name: web, ports: [{SERVICE_PORT}], backends: {{ method: nat, \
+             snat: true, servers: [{{ address: {} }}] }} }}]\n",
+            addr::NEIGHBOUR4
+        );
+        std::fs::write(&config, text)?;
+
+        let binary = host.binary_path()?.display().to_string();
+        let mut command = host.netns().command(&binary);
+        command
+            .args(["run", "--host", "h1", "--config"])
+            .arg(config);
+        command
+            .arg("--run-dir")
+            .arg(host.dir().join("onemac@second"));
+        let log = host.dir().join("second.log");
+        Process::start(command, "the second instance", &log, false)
+    }
+
+    fn wait_until_second_instance_serves(&self) -> Result<()> {
+        let (netns, client) = (self.server.netns(), self.server.v4());
+        let vip = SocketAddr::from((SECOND_VIP, SERVICE_PORT));
+        let is_served = || Ok(fetch_tcp(netns, client, vip, 1, CROSSING)? == "neighbour");
+        self.lab
+            .wait_until("the second instance to serve", PATIENCE, is_served)
             .map(drop)
     }
 
@@ -205,6 +242,39 @@ fn gateway_routes_only_for_the_real_servers() -> Result<()> {
         site.server.netns().within(connect).map(|_| true)
     })?;
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn real_servers_can_reply_through_the_directors_own_address() -> Result<()> {
+    let site = Site::build("servers: [{ address: 10.77.0.151 }]")?;
+    site.server
+        .netns()
+        .ip("route replace default via 10.77.0.11")?;
+
+    site.start()?;
+    site.ensure_closed(site.server.v4(), "through the director")
+}
+
+/// Only the first instance finds forwarding off, and records that it has switched it on.
+#[test]
+#[ignore = "needs root"]
+fn second_instance_passes_the_guard_and_inherits_it() -> Result<()> {
+    let site = Site::build(SNAT)?;
+    let private = site.server.v4();
+    let address = [addr::NEIGHBOUR4.into()];
+    let _service = Server::start(site.lab.neighbour(), "neighbour", &address, SERVICE_PORT)?;
+
+    site.start()?;
+    let _second = site.start_second_instance()?;
+    site.wait_until_second_instance_serves()?;
+    site.ensure_closed(private, "beside a second instance")?;
+
+    site.host().stop_agent()?;
+    let is_closed = || Ok(!site.arrives(private)?);
+    site.lab
+        .wait_until("the second instance to guard", PATIENCE, is_closed)?;
+    site.wait_until_second_instance_serves()
 }
 
 /// Before Linux 6.17, the agent switches no IPv6 forwarding on.
