@@ -49,6 +49,7 @@ pub(super) fn boundaries(ranges: Vec<RawElement>) -> Vec<RawElement> {
             elements.push(RawElement {
                 key: end,
                 timeout_ms: None,
+                left_ms: None,
                 data: None,
                 ends_interval: true,
             });

@@ -12,6 +12,7 @@ pub(crate) fn raw_elements(elements: &[Element], key: KeyType) -> Vec<RawElement
         .map(|element| RawElement {
             key: raw_key(&element.key, key),
             timeout_ms: element.timeout.map(|t| t.as_millis() as u64),
+            left_ms: None,
             data: element.data.clone(),
             ends_interval: false,
         })

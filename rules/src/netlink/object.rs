@@ -479,6 +479,8 @@ pub(crate) fn set(
 pub(crate) struct RawElement {
     pub key: Vec<u8>,
     pub timeout_ms: Option<u64>,
+    /// Time until it expires, if that is less than its timeout.
+    pub left_ms: Option<u64>,
     pub data: Option<Data>,
     /// Whether this is the key after a range, in an interval set.
     pub ends_interval: bool,
@@ -543,6 +545,9 @@ fn add_element(object: &mut Owned<sys::nftnl_set>, element: &RawElement) -> Resu
         }
         if let Some(ms) = element.timeout_ms {
             sys::nftnl_set_elem_set_u64(raw.as_ptr(), sys::NFTNL_SET_ELEM_TIMEOUT as u16, ms);
+        }
+        if let Some(ms) = element.left_ms {
+            sys::nftnl_set_elem_set_u64(raw.as_ptr(), sys::NFTNL_SET_ELEM_EXPIRATION as u16, ms);
         }
 
         if !data.is_empty() {

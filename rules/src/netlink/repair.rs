@@ -221,6 +221,7 @@ impl ExistingTable for FoundTable {
             .map(|key| RawElement {
                 key: key.clone(),
                 timeout_ms: None,
+                left_ms: None,
                 data: None,
                 ends_interval: false,
             })

@@ -207,11 +207,16 @@ impl Netfilter {
 
 fn raw_element(key: Vec<u8>, server: u32, left: Option<Duration>) -> RawElement {
     // The kernel rounds a timeout down to its tick, and takes zero for no timeout.
-    const MIN_TIMEOUT_MS: u64 = 10;
+    const MIN_LEFT_MS: u64 = 10;
+    // Packets extend an element's life, but not its timeout. The kernel refuses a saved ruleset in
+    // which an element has more time left than that.
+    const AMPLE_TIMEOUT_MS: u64 = 365 * 24 * 3600 * 1000;
 
+    let left_ms = left.map(|left| (left.as_millis() as u64).max(MIN_LEFT_MS));
     RawElement {
         key,
-        timeout_ms: left.map(|left| (left.as_millis() as u64).max(MIN_TIMEOUT_MS)),
+        timeout_ms: left_ms.map(|left_ms| left_ms.max(AMPLE_TIMEOUT_MS)),
+        left_ms,
         data: Some(Data::Mark(server)),
         ends_interval: false,
     }

@@ -82,7 +82,8 @@ struct SavedCopy {
     /// The interfaces to which chains are attached, except `lo`.
     hooked: BTreeSet<String>,
     /// Whether a set fails on every kernel. nft 1.0.2 lists the slice maps in a form that it cannot
-    /// load, and release 0.11.0 had a set of the guests' interfaces, which must exist.
+    /// load, and release 0.11.0 had a set of the guests' interfaces, which must exist. An element
+    /// can also [outlive its timeout](outlives_its_timeout).
     has_unloadable_set: bool,
 }
 
@@ -98,6 +99,7 @@ impl SavedCopy {
                 .filter(|word| !word.is_empty())
                 .collect();
 
+            copy.has_unloadable_set |= is_ours && words.windows(4).any(outlives_its_timeout);
             match words[..] {
                 ["table", _, name, ..] => is_ours = is_agent_table(name),
                 ["table", ..] => is_ours = false,
@@ -129,6 +131,18 @@ impl SavedCopy {
             }
         }
         true
+    }
+}
+
+/// Whether these words are of an element that has more time left than its timeout. Release 0.11.0
+/// stored connections like that, and a longer `persistence` does it to the known clients.
+fn outlives_its_timeout(words: &[&str]) -> bool {
+    let ["timeout", timeout, "expires", left] = words else {
+        return false;
+    };
+    match [timeout, left].map(|time| humantime::parse_duration(time)) {
+        [Ok(timeout), Ok(left)] => left > timeout,
+        _ => false,
     }
 }
 
@@ -182,6 +196,8 @@ mod tests {
     fn finds_sets_that_no_kernel_loads() {
         for (sets, is_unloadable) in [
             ("map a {\nelements = { 0 : 0x0 [invalid type] }\n}", true),
+            ("elements = { 1 timeout 1m expires 14m59s496ms : 2 }", true),
+            ("elements = { 1 timeout 1m expires 59s496ms : 2 }", false),
             ("map ports {\ntypeof @th,0,32 : verdict\n}", false),
             ("set a {\ntype iface_index\nelements = { \"br0\" }\n}", true),
             ("set a {\ntype ifname\nelements = { \"br0\" }\n}", false),
@@ -214,17 +230,5 @@ mod tests {
         let expected = in_table("netdev onemac", HOOKED);
         assert_eq!(expected.hooked.len(), 1);
         assert_eq!(find_copies(root.path()), [(BOOT_FILES[1], expected)]);
-    }
-
-    #[test]
-    fn advice_lists_all_tables() {
-        let warnings = Warnings::default();
-        let file = BOOT_FILES[0];
-        warnings.raise(KernelFault::RulesSavedForBoot { file });
-
-        let advice = warnings.list().remove(0).advice;
-        for table in ["`netdev onemac`", "`inet onemac`", "`arp onemac`"] {
-            assert!(advice.contains(table), "{table}: {advice}");
-        }
     }
 }

@@ -218,8 +218,8 @@ impl KernelFault {
                     "{file} contains a saved copy of onemac's nftables tables that cannot be \
                      loaded at boot"
                 ),
-                "remove the tables `netdev onemac`, `inet onemac` and `arp onemac` from the file; \
-                 otherwise nft rejects the whole file, including this host's own firewall",
+                "remove every table whose name starts with `onemac` from the file; otherwise nft \
+                 rejects the whole file, including this host's own firewall",
             ),
             Self::TcFiltersRefused { interface, error } => Text::new(
                 format!(
