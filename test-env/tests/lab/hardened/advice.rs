@@ -71,7 +71,12 @@ fn firewalld_advice_names_the_zone_of_each_source() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn ufw_advice_opens_both_directions() -> Result<()> {
-    let lab = Lab::build(&plan())?;
+    // Only untracked replies need a rule of their own.
+    let mut plan = plan();
+    plan.config.more = "services: [{ name: default }, { name: app, ports: [9000-9001], \
+                        protocols: [udp, tcp], track: never }]\n"
+        .into();
+    let lab = Lab::build(&plan)?;
     let host = lab.host(1);
     let files = ufw_files(host)?;
     files.run(
