@@ -11,10 +11,9 @@ use onemac_core::attempt::Ending;
 use crate::bounded::{BoundedStream, Endpoints};
 use crate::deadline::Deadline;
 use crate::dns::Signatures;
-use crate::exec::{self, CommandInput};
+use crate::exec::{self, CommandInput, EarlierRuns};
 use crate::failure::{Cause, Failure};
 use crate::feedback::percentage;
-use crate::running::KilledRuns;
 use crate::zone::{ZoneVersion, checked_zone};
 use crate::{dns, http, smtp, tcp, tls, udp};
 
@@ -73,7 +72,7 @@ pub async fn check_once(check: &CheckKind, target: &Target) -> Result<(), Failur
 pub struct Checker {
     kind: CheckKind,
     target: Target,
-    killed: KilledRuns,
+    earlier_runs: EarlierRuns,
     percentage: Option<u8>,
     zone_version: Option<ZoneVersion>,
     /// Whether the next query asks for DNSSEC signatures. Only a server that has just answered with
@@ -89,7 +88,7 @@ impl Checker {
         Checker {
             kind,
             target,
-            killed: KilledRuns::default(),
+            earlier_runs: EarlierRuns::default(),
             percentage: None,
             zone_version: None,
             signatures: Signatures::NotWanted,
@@ -137,8 +136,14 @@ impl Checker {
                 Some(&address) => CommandInput::Server(SocketAddr::new(address, self.target.port)),
                 None => CommandInput::Nothing,
             };
-            let result =
-                exec::run(command, user.as_deref(), input, deadline, &mut self.killed).await;
+            let result = exec::run(
+                command,
+                user.as_deref(),
+                input,
+                deadline,
+                &mut self.earlier_runs,
+            )
+            .await;
             let output = result.map_err(|failure| match failure.exit_code() {
                 None if deadline.has_reached(1.0) => failure.with_ending(Ending::TimedOut),
                 _ => failure,

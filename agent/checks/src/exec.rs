@@ -21,7 +21,7 @@ use crate::failure::{Cause, CommandError, Failure, MAX_EXCERPT_LEN, Note, Step, 
 use crate::hook_log::HookLog;
 use crate::launch::{Launch, USER, command_environment, command_path, unsplit_command};
 use crate::local_output::{self, Output, Source};
-use crate::permissions::{Exposure, runs_as_root};
+use crate::permissions::Examiner;
 use crate::running::{KilledRuns, Running};
 use crate::sandbox::{Sandbox, scripts_are_unrestricted};
 use crate::spare_reader::SpareReader;
@@ -44,7 +44,7 @@ const NEUTRAL_OOM_SCORE: &str = "0";
 #[derive(Debug)]
 pub struct Hook {
     command: Vec<String>,
-    killed: KilledRuns,
+    earlier: EarlierRuns,
 }
 
 impl Hook {
@@ -53,7 +53,7 @@ impl Hook {
     pub fn new(command: Vec<String>) -> Self {
         Hook {
             command,
-            killed: KilledRuns::default(),
+            earlier: EarlierRuns::default(),
         }
     }
 
@@ -71,7 +71,7 @@ impl Hook {
             Some(&user),
             input,
             deadline,
-            &mut self.killed,
+            &mut self.earlier,
         )
         .await;
         result.map(drop).map_err(|failure| failure.to_string())
@@ -87,9 +87,9 @@ pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result
     let user = user_of(hook);
     let input = CommandInput::Role(service, role);
     let deadline = Deadline::start(hook.timeout);
-    let mut killed = KilledRuns::default();
+    let mut earlier = EarlierRuns::default();
 
-    let result = run(&hook.command, Some(&user), input, deadline, &mut killed).await;
+    let result = run(&hook.command, Some(&user), input, deadline, &mut earlier).await;
     result.map(drop).map_err(|failure| failure.to_string())
 }
 
@@ -163,21 +163,32 @@ impl CommandInput<'_> {
     }
 }
 
-/// Runs a command and returns the start of its output if it succeeds. A run that was killed but has
-/// not exited yet is stored in `killed`, and later runs fail while there are too many.
+/// What the earlier runs of a command have left unfinished. Keeping it prevents processes and
+/// threads from piling up.
+#[derive(Debug, Default)]
+pub(crate) struct EarlierRuns {
+    killed: KilledRuns,
+    examiner: Examiner,
+}
+
+/// Runs a command and returns the start of its output if it succeeds.
 pub(crate) async fn run(
     command: &[String],
     user: Option<&str>,
     input: CommandInput<'_>,
     deadline: Deadline,
-    killed: &mut KilledRuns,
+    earlier: &mut EarlierRuns,
 ) -> Result<Vec<u8>, Failure> {
-    if !killed.has_room() {
+    earlier.killed.reap();
+    if earlier.killed.has_stuck_run() {
         return Err(Cause::Command(CommandError::Lingering).into());
     }
 
+    let approval = earlier.examiner.approve(command, user);
+    deadline.step(Step::Examination, approval).await??;
+
     let execution = Execution::start(command, user, input, Lifetime::Until(deadline))?;
-    execution.finish(killed).await
+    execution.finish(&mut earlier.killed).await
 }
 
 /// How long a command may run.
@@ -200,19 +211,13 @@ pub(crate) struct Execution<'a> {
 }
 
 impl<'a> Execution<'a> {
+    /// Starts a command that an [`Examiner`] has approved.
     pub(crate) fn start(
         command: &'a [String],
         user: Option<&'a str>,
         input: CommandInput<'a>,
         lifetime: Lifetime,
     ) -> Result<Self, Failure> {
-        if runs_as_root(user)
-            && let Some(exposure) = Exposure::of(command, &command_path(None))
-        {
-            let file = exposure.file().to_owned();
-            return Err(Cause::Command(CommandError::Refused { file }).into());
-        }
-
         let mut running = launch(command, user, input).map_err(Cause::Setup)?;
 
         // Checks run too often to prepare for the agent's end every time.

@@ -8,9 +8,14 @@ use onemac_config::{Role, RoleHook};
 use onemac_linux::sys::drop_realtime_priority;
 use tokio::runtime;
 
+use crate::deadline::Deadline;
 use crate::exec::{self, CommandInput, Execution, Lifetime};
-use crate::failure::{Cause, CommandError, Failure, io_text};
+use crate::failure::{Cause, CommandError, Failure, Step, io_text};
+use crate::permissions::Examiner;
 use crate::running::KilledRuns;
+
+/// How long the hook's files may take to respond. Its `timeout` may be too short for a busy host.
+const EXAMINATION_LIMIT: Duration = Duration::from_secs(10);
 
 /// A role hook that runs until it exits by itself, however long that takes and however much it
 /// prints. Dropping this value does not affect it, and neither does the end or restart of the agent.
@@ -89,6 +94,11 @@ fn run(
     let user = exec::user_of(hook);
     let input = CommandInput::Role(service, role);
     runtime.block_on(async {
+        let mut examiner = Examiner::default();
+        let approval = examiner.approve(&hook.command, Some(&user));
+        let deadline = Deadline::start(EXAMINATION_LIMIT);
+        deadline.step(Step::Examination, approval).await??;
+
         let execution = Execution::start(&hook.command, Some(&user), input, Lifetime::Unlimited)?;
         on_start(execution.process_id());
         execution.finish(&mut KilledRuns::default()).await.map(drop)

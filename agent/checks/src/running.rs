@@ -2,6 +2,7 @@
 
 use std::os::fd::OwnedFd;
 use std::process::{Child, ExitStatus};
+use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use onemac_linux::sys::Watched;
@@ -158,19 +159,33 @@ fn in_reaper_thread(reap: impl FnOnce() + Send + 'static) {
 
 /// The earlier runs of a command that were killed but may not have exited yet.
 #[derive(Debug, Default)]
-pub(crate) struct KilledRuns(Vec<Running>);
+pub(crate) struct KilledRuns(Vec<KilledRun>);
+
+#[derive(Debug)]
+struct KilledRun {
+    running: Running,
+    killed_at: Instant,
+}
 
 impl KilledRuns {
-    /// One run that takes its time to exit must not fail the next ones. More would pile up.
-    const MAX: usize = 2;
+    /// Leaves a busy host time to deliver SIGKILL, which is due after two seconds.
+    const STUCK_AFTER: Duration = Duration::from_secs(4);
 
-    pub(crate) fn add(&mut self, run: Running) {
-        self.0.push(run);
+    pub(crate) fn add(&mut self, running: Running) {
+        let killed_at = Instant::now();
+        self.0.push(KilledRun { running, killed_at });
     }
 
-    /// Reaps those that have exited, and returns whether another run may start.
-    pub(crate) fn has_room(&mut self) -> bool {
-        self.0.retain_mut(|run| run.try_reap().is_none());
-        self.0.len() < Self::MAX
+    /// Forgets the runs that have exited.
+    pub(crate) fn reap(&mut self) {
+        self.0.retain_mut(|run| run.running.try_reap().is_none());
+    }
+
+    /// Whether a run has survived SIGKILL, so that further ones would pile up. A run that only
+    /// ignores SIGTERM must not fail the next ones.
+    pub(crate) fn has_stuck_run(&self) -> bool {
+        self.0
+            .iter()
+            .any(|run| run.killed_at.elapsed() > Self::STUCK_AFTER)
     }
 }

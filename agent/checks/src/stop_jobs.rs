@@ -14,9 +14,8 @@ use onemac_linux::processes;
 use rustix::process::{Pid, getpgid};
 
 use crate::deadline::Deadline;
-use crate::exec::{self, CommandInput};
+use crate::exec::{self, CommandInput, EarlierRuns};
 use crate::failure::Failure;
-use crate::running::KilledRuns;
 use crate::sandbox::is_systemd_unit;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -122,14 +121,14 @@ async fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
         .map(|word| (*word).to_owned())
         .collect();
     let deadline = Deadline::start(SYSTEMCTL_TIMEOUT);
-    let mut killed = KilledRuns::default();
+    let mut earlier = EarlierRuns::default();
 
     let output = Box::pin(exec::run(
         &command,
         Some("root"),
         CommandInput::Nothing,
         deadline,
-        &mut killed,
+        &mut earlier,
     ))
     .await?;
     Ok(String::from_utf8_lossy(&output).into_owned())

@@ -2,13 +2,18 @@
 //! another user can change their files.
 
 use std::collections::BTreeMap;
+use std::sync::mpsc::channel;
+use std::time::Duration;
 
 use nix::unistd::Uid;
 use onemac_checks::{Exposure, is_root};
 use onemac_config::{Check, CheckKind, ClusterConfig, Service};
 
-use crate::observe::conditions::Text;
 use crate::util::error::Result;
+use crate::util::runtime::thread;
+
+/// How long a change waits for the files, which may be on a mount that hangs.
+const EXAMINATION_LIMIT: Duration = Duration::from_secs(2);
 
 /// A command that runs as root.
 pub struct RootCommand<'a> {
@@ -54,20 +59,26 @@ impl RefusedCommand {
         )
     }
 
-    pub fn text(&self) -> Text {
-        Text {
-            what: format!("{} ({})", self.headline(), self.why),
-            advice: self.advice.clone(),
-        }
+    pub fn description(&self) -> String {
+        format!("{} ({})", self.headline(), self.why)
     }
 }
 
 /// Fails if an agent that runs as `agent` and has this `PATH` would refuse one of the commands.
+///
+/// Files that do not respond are no obstacle, because they are examined again before each run.
 pub fn ensure_none_refused(config: &ClusterConfig, agent: Uid, search_path: &str) -> Result<()> {
-    let refusals: Vec<String> = refused(config, agent, search_path)
+    let (report, result) = channel();
+    let config = config.clone();
+    let search_path = search_path.to_owned();
+    thread("examiner", move || {
+        let _ = report.send(refused(&config, agent, &search_path));
+    })?;
+
+    let refused = result.recv_timeout(EXAMINATION_LIMIT).unwrap_or_default();
+    let refusals: Vec<String> = refused
         .iter()
-        .map(RefusedCommand::text)
-        .map(|Text { what, advice }| format!("{what}; {advice}"))
+        .map(|command| format!("{}; {}", command.description(), command.advice))
         .collect();
 
     if refusals.is_empty() {

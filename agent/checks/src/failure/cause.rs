@@ -62,6 +62,8 @@ pub(crate) enum Step {
     Greeting,
     SendingEhlo,
     EhloReply,
+    /// The owners and modes of a command's files.
+    Examination,
     Exit,
 }
 
@@ -138,7 +140,7 @@ pub(crate) enum CommandError {
     Refused {
         file: String,
     },
-    /// Earlier runs have been killed, but have not exited.
+    /// An earlier run has survived SIGKILL.
     Lingering,
     Exited(ExitStatus),
     UnknownStatus,

@@ -53,6 +53,7 @@ impl Display for Step {
             Self::Greeting => "no greeting",
             Self::SendingEhlo => "could not send EHLO",
             Self::EhloReply => "no reply to EHLO",
+            Self::Examination => "the command's files could not be read",
             Self::Exit => "did not finish",
         })
     }

@@ -1,5 +1,6 @@
 //! Finds out whether another user can change the files that a command would run as root.
 
+mod examiner;
 mod files;
 mod mounts;
 mod users;
@@ -11,6 +12,7 @@ use std::path::Path;
 use onemac_import::scripts::{File, analyse};
 use rustix::process::geteuid;
 
+pub(crate) use self::examiner::Examiner;
 pub use self::files::find_program;
 use self::files::locate;
 use self::mounts::Mounts;
@@ -29,6 +31,8 @@ pub struct Exposure {
 impl Exposure {
     /// Examines the program, the script behind a wrapper, the scripts that it sources or calls, and
     /// the directories and links on the way to them. `search_path` is the command's `PATH`.
+    ///
+    /// This blocks for as long as a mount with one of these files hangs.
     #[must_use]
     pub fn of(command: &[String], search_path: &str) -> Option<Self> {
         let mounts = Mounts::default();
@@ -39,6 +43,8 @@ impl Exposure {
             let Some(path) = locate(&file, search_path) else {
                 continue;
             };
+            mounts.await_response(&path);
+
             for flaw in writers::find(&path) {
                 if !flaws.contains(&flaw) && !mounts.is_read_only(&flaw.path) {
                     first_file.get_or_insert_with(|| file.clone());
@@ -92,7 +98,7 @@ pub fn is_root(user: &str) -> bool {
 }
 
 /// Whether this process would run a command as root. `user` is as in [`crate::Launch`].
-pub(crate) fn runs_as_root(user: Option<&str>) -> bool {
+fn runs_as_root(user: Option<&str>) -> bool {
     geteuid().is_root() && user.is_some_and(is_root)
 }
 
@@ -101,8 +107,13 @@ pub(crate) fn runs_as_root(user: Option<&str>) -> bool {
 fn files_to_run(command: &[String], search_path: &str, mounts: &Mounts) -> Vec<String> {
     let analyse_with = |may_be_remote: &dyn Fn(&str) -> bool| {
         let find = |name: &str| -> Option<File> {
-            let may_open = !mounts.is_remote(Path::new(name)) || may_be_remote(name);
-            may_open.then(|| find_program(name, search_path))?
+            let path = Path::new(name);
+            if mounts.is_remote(path) && !may_be_remote(name) {
+                return None;
+            }
+
+            mounts.await_response(path);
+            find_program(name, search_path)
         };
         analyse(command, Some(find))
     };

@@ -1,9 +1,12 @@
-//! Tells which kind of mount a path is on, without touching that mount.
+//! Tells which kind of mount a path is on without touching that mount, which may hang.
 
 use std::cell::{Cell, OnceCell};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
+use super::writers::visited_paths;
+use crate::helper_shell;
 use crate::sandbox::is_systemd_unit;
 
 /// Beginnings of the types of file systems that hang when their server does.
@@ -22,16 +25,39 @@ pub(super) struct Mounts {
 }
 
 impl Mounts {
-    /// Whether a path is on a network file system. Symbolic links are not followed.
+    /// Whether a path is on a network file system, or leads to one through a symbolic link.
     pub(super) fn is_remote(&self, path: &Path) -> bool {
-        if path.is_relative() || SYSTEM.iter().any(|system| path.starts_with(system)) {
+        if path.is_relative() {
             return false;
         }
 
-        let is_remote = self.own().find(path).is_some_and(|mount| mount.is_remote);
+        let visited = visited_paths(path, |step| self.is_on_remote_mount(step));
+        let is_remote = visited
+            .last()
+            .is_some_and(|last| self.is_on_remote_mount(last));
         self.has_found_remote
             .set(self.has_found_remote.get() || is_remote);
         is_remote
+    }
+
+    /// Waits until a file on a network file system responds. Another process tries it first, because
+    /// a thread that hangs on a mount may keep the agent from restarting or exiting.
+    pub(super) fn await_response(&self, path: &Path) {
+        if !self.is_remote(path) {
+            return;
+        }
+
+        let _ = helper_shell::prepare(r#"test -f "$0" && read -r line <"$0""#)
+            .arg(path)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status();
+    }
+
+    fn is_on_remote_mount(&self, path: &Path) -> bool {
+        let is_system = path.parent().is_none() || SYSTEM.iter().any(|it| path.starts_with(it));
+        !is_system && self.own().find(path).is_some_and(|mount| mount.is_remote)
     }
 
     /// Whether [`Self::is_remote`] has held for any path.
@@ -140,5 +166,14 @@ mod tests {
         let mounts = mounts("rw", "rw");
         assert!(!mounts.is_remote(Path::new("/mnt/shared")) && !mounts.has_found_remote());
         assert!(mounts.is_remote(Path::new("/mnt/share/a")) && mounts.has_found_remote());
+    }
+
+    #[test]
+    fn follows_a_link_to_a_network_file_system() {
+        let directory = tempfile::tempdir().unwrap();
+        let link = directory.path().join("data");
+        std::os::unix::fs::symlink("/mnt/share", &link).unwrap();
+
+        assert!(mounts("rw", "rw").is_remote(&link.join("a")));
     }
 }

@@ -68,7 +68,7 @@ impl fmt::Display for Flaw {
 /// Returns the flaws of an absolute path, from the root directory downwards.
 pub(super) fn find(file: &Path) -> Vec<Flaw> {
     let mut flaws = Vec::new();
-    for path in visited_paths(file) {
+    for path in visited_paths(file, |_| false) {
         let Ok(metadata) = fs::symlink_metadata(&path) else {
             continue;
         };
@@ -82,8 +82,9 @@ pub(super) fn find(file: &Path) -> Vec<Flaw> {
     flaws
 }
 
-/// Returns each directory, link and file through which the kernel resolves a path.
-fn visited_paths(file: &Path) -> Vec<PathBuf> {
+/// Returns each directory, link and file through which the kernel resolves a path. The first one
+/// for which `is_last` holds ends the list, and is not touched.
+pub(super) fn visited_paths(file: &Path, is_last: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let mut visited = Vec::new();
     let mut current = PathBuf::new();
     let mut remaining = file.to_owned();
@@ -102,6 +103,9 @@ fn visited_paths(file: &Path) -> Vec<PathBuf> {
             _ => current.join(component),
         };
         visited.push(next.clone());
+        if is_last(&next) {
+            return visited;
+        }
 
         match fs::read_link(&next) {
             Ok(target) if links < MAX_LINKS => {
@@ -168,7 +172,7 @@ mod tests {
         symlink("releases/2", root.join("current")).unwrap();
         symlink(root.join("current/check"), root.join("check")).unwrap();
 
-        let visited = visited_paths(&root.join("check"));
+        let visited = visited_paths(&root.join("check"), |_| false);
         for path in ["check", "current", "releases", "releases/2"] {
             assert!(visited.contains(&root.join(path)), "{path}: {visited:?}");
         }
@@ -182,7 +186,7 @@ mod tests {
         let link = directory.path().join("loop");
         symlink("loop", &link).unwrap();
 
-        let visits = visited_paths(&link)
+        let visits = visited_paths(&link, |_| false)
             .into_iter()
             .filter(|path| path.ends_with("loop"));
         assert_eq!(visits.count(), MAX_LINKS + 1);

@@ -84,7 +84,7 @@ fn hook_that_ignores_sigterm_fails_at_once_and_is_killed_later() {
 }
 
 #[tokio::test]
-async fn runs_that_ignore_sigterm_do_not_pile_up() {
+async fn runs_that_ignore_sigterm_neither_fail_later_runs_nor_pile_up() {
     let directory = tempfile::tempdir().unwrap();
     let script = "trap '' TERM; echo $$ >>processes; exec sleep 1000";
     let kind = CheckKind::Exec {
@@ -101,13 +101,13 @@ async fn runs_that_ignore_sigterm_do_not_pile_up() {
     };
 
     let mut checker = Checker::new(kind, target);
-    for _ in 0..10 {
-        checker.check_once().await.unwrap_err();
-
-        let processes = fs::read_to_string(directory.path().join("processes")).unwrap_or_default();
-        let running = processes.lines().filter(|process| is_running(process));
-        assert!(running.count() <= 2, "{processes}");
+    for _ in 0..5 {
+        let failure = checker.check_once().await.unwrap_err().to_string();
+        assert!(failure.ends_with("within 200 ms"), "{failure}");
     }
+
+    let processes = fs::read_to_string(directory.path().join("processes")).unwrap_or_default();
+    wait_until("all runs are killed", || !processes.lines().any(is_running));
 }
 
 #[test]

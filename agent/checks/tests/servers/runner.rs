@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Read};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use onemac_checks::{Job, Outcome, Runner};
 use onemac_config::{Check, CheckKind};
 use onemac_core::time::Time;
 use onemac_linux::sys::set_realtime_priority;
+use rustix::process::geteuid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::Receiver;
@@ -295,7 +297,7 @@ fn thread_and_commands_run_at_normal_priority() {
         let own = Arc::new(job(
             "exec",
             CheckKind::Exec {
-                command: ["/bin/sh", "-c", "cut -d ' ' -f 41 /proc/self/stat; exit 1"]
+                command: ["/bin/sh", "-c", "exit 1$(cut -d ' ' -f 41 /proc/self/stat)"]
                     .map(ToOwned::to_owned)
                     .to_vec(),
                 user: None,
@@ -307,6 +309,51 @@ fn thread_and_commands_run_at_normal_priority() {
         let (_runner, mut results) = Runner::start(vec![own.as_ref().clone()], 9, clock).unwrap();
         results.blocking_recv().unwrap().result.unwrap_err()
     });
-    // SCHED_OTHER is policy number 0.
-    assert_eq!(policy.join().unwrap(), "exited with status 1: 0");
+    // The last digit is the policy, which is 0 for SCHED_OTHER.
+    assert_eq!(policy.join().unwrap(), "exited with status 10");
+}
+
+/// A lease on a file makes every `open` of it block, as on a mount that hangs.
+#[tokio::test]
+async fn script_that_cannot_be_opened_fails_only_its_own_check() {
+    const HOLD_LEASE: &str = "$SIG{IO} = 'IGNORE'; open F, '<', shift; \
+                              fcntl F, 1024, 1 or die $!; syswrite STDOUT, 'x'; <STDIN>";
+    let directory = tempfile::tempdir().unwrap();
+    let script = directory.path().join("check").display().to_string();
+    std::fs::write(&script, "true").unwrap();
+
+    let mut holder = Command::new("perl")
+        .args(["-e", HOLD_LEASE, &script])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    holder.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+    let exec = |command: &[&str]| CheckKind::Exec {
+        command: command.iter().map(|word| (*word).to_owned()).collect(),
+        user: Some(geteuid().as_raw().to_string()),
+    };
+    let jobs = vec![
+        job("hung", exec(&["/bin/sh", &script]), 1, 50, 300),
+        job("other", exec(&["/bin/true"]), 1, 50, 30_000),
+    ];
+    let (_runner, mut results) = Runner::start(jobs, 1, clock).unwrap();
+
+    let found = gather(&mut results, 2, 3).await;
+    assert!(found["hung"].iter().all(|it| it.result.is_err()));
+    assert!(found["hung"].iter().all(|it| !it.is_refused));
+    assert!(found["other"].iter().all(|it| it.result.is_ok()));
+
+    // This closes its standard input.
+    holder.wait().unwrap();
+    let recovery = async {
+        loop {
+            let outcome = next(&mut results).await;
+            if outcome.service == "hung" && outcome.result.is_ok() {
+                return;
+            }
+        }
+    };
+    timeout(LONG, recovery).await.unwrap();
 }

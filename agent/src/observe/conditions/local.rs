@@ -241,7 +241,7 @@ impl LocalFault {
                 "check why the log destination (the journal, a pipe or a file) was blocked",
             ),
 
-            Self::ScriptRefused(command) => command.text(),
+            Self::ScriptRefused(command) => Text::new(command.description(), &command.advice),
             Self::EventHookFailed { error, undelivered } => Text::new(
                 format!(
                     "the `on_event` command is failing: {error}; {undelivered} events have not \
