@@ -9,7 +9,16 @@ const WRAPPERS: [&str; 6] = ["env", "timeout", "nice", "nohup", "sudo", "flock"]
 /// Words of the shell that can precede a command.
 const SHELL_PREFIXES: [&str; 8] = ["exec", "!", "if", "elif", "then", "else", "do", "{"];
 /// Programs that never run the files among their arguments.
-const FILE_TOOLS: [&str; 22] = [
+const FILE_TOOLS: [&str; 31] = [
+    "echo",
+    "printf",
+    "logger",
+    "pgrep",
+    "pkill",
+    "pidof",
+    "killall",
+    "fuser",
+    "lsof",
     "test",
     "cat",
     "grep",
@@ -34,7 +43,8 @@ const FILE_TOOLS: [&str; 22] = [
     "mountpoint",
 ];
 
-/// Whether a path that follows these words of a simple command is only tested, read or written.
+/// Whether a path that follows these words of a simple command is only printed, tested, read or
+/// written.
 pub(super) fn introduces_data(before: &[&str]) -> bool {
     if let Some(&(">" | ">>" | "2>" | "2>>" | "open")) = before.last() {
         return true;
@@ -223,12 +233,15 @@ mod tests {
             "if [ ! -f /s ]; then true; fi",
             "grep -q up /s",
             "date >> /s",
+            "pgrep -f /s",
+            "echo \"please run /s\"",
         ] {
             assert!(!is_called(code), "{code}");
         }
         for code in [
             "[ -x /s ] && /s",
             "test \"$(/s)\" = up",
+            "echo \"state: $(/s)\"",
             "sh -e /s",
             "ionice /s",
         ] {
