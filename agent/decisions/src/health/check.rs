@@ -105,6 +105,12 @@ impl CheckState {
         self.has_passed && (self.health.is_healthy() || self.held_down)
     }
 
+    /// Whether the check counts as passing only because its service is new, or its server is still
+    /// to start.
+    pub(super) fn is_assumed_to_pass(&self) -> bool {
+        self.is_awaited || (self.check.active_only && !self.has_passed)
+    }
+
     pub(super) fn is_awaited(&self) -> bool {
         self.is_awaited
     }

@@ -249,13 +249,13 @@ impl HealthTracker {
             .is_some_and(CheckState::is_scheduled)
     }
 
-    /// Whether a service's check with this index counts as passing, even if only because it did in
-    /// the previous agent.
+    /// Whether a service's check with this index has a passing result, which may be one of the
+    /// previous agent.
     pub fn is_check_passing(&self, service: &str, index: usize) -> bool {
         self.checked
             .get(service)
             .and_then(|checks| checks.get(index))
-            .is_some_and(|check| check.health.is_healthy())
+            .is_some_and(|check| check.health.is_healthy() && !check.is_assumed_to_pass())
     }
 
     /// Returns the time at which [`Self::tick`] is due.

@@ -97,3 +97,18 @@ fn uplink_counts_as_lost_only_after_the_other_hosts_could_have_failed_too() {
     healths.record_check_result(at(9), ("default", 0), Ok(()));
     assert!(!is_lost(&healths, 9));
 }
+
+/// A refused check keeps its result, so an assumption would let it pass for good.
+#[test]
+fn check_that_has_never_run_is_not_passing() {
+    let old = "{ name: web, ports: [1], mode: single, check: { type: tcp, active_only: true } }";
+    let new = "{ name: db, ports: [2], mode: single, check: { type: tcp, role: true } }";
+    let mut healths = tracker(old);
+    healths.add_new_services(at(1), &config(old), &config(&format!("{old}, {new}")));
+
+    assert!(!healths.is_check_passing("web", 0));
+    assert!(!healths.is_check_passing("db", 0));
+
+    healths.record_check_result(at(2), ("db", 0), Ok(()));
+    assert!(healths.is_check_passing("db", 0));
+}
