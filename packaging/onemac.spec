@@ -43,7 +43,7 @@ fi
 for dir in /run/onemac /run/onemac@*; do
     onemac status --run-dir "$dir" >/dev/null 2>&1 || continue
     onemac restart --run-dir "$dir" ||
-        echo "onemac: ${dir#/run/} is still running the old binary. To upgrade it, run: systemctl restart ${dir#/run/}" >&2
+        echo "onemac: ${dir#/run/} is still running the old binary. The message above says why. To retry, run: onemac restart --run-dir $dir" >&2
 done
 
 %preun
