@@ -124,7 +124,7 @@ pub enum Command {
         #[command(flatten)]
         run_dir: RunDir,
     },
-    /// Set up the first host of a new cluster, and print the command that sets up the others.
+    /// Set up the first host of a new cluster, and print the token that sets up the others.
     ///
     /// This detects the interface, writes a commented config file and a new secret, and runs
     /// `onemac doctor`. It never overwrites a file and does not start the agent. The exit code is 1
