@@ -124,14 +124,15 @@ pub(crate) fn adopts_orphans() -> bool {
     std::process::id() == 1
 }
 
-/// Reaps the commands that the previous agent left behind when it executed this one. Call this
-/// before any process is started.
-pub fn reap_inherited_children() {
+/// Reaps the commands that the previous agent left behind when it executed this one, except those
+/// in `awaited`, whose exit status the caller needs. Call this before any process is started.
+pub fn reap_inherited_children(awaited: &[u32]) {
     let list = format!("/proc/self/task/{}/children", std::process::id());
     let children = fs::read_to_string(list).unwrap_or_default();
 
     let ids = children.split_whitespace().flat_map(str::parse);
-    for child in ids.filter_map(Pid::from_raw) {
+    let others = ids.filter(|id: &i32| !awaited.contains(&id.unsigned_abs()));
+    for child in others.filter_map(Pid::from_raw) {
         in_reaper_thread(move || {
             let _ = retry_on_intr(|| waitpid(Some(child), WaitOptions::empty()));
         });

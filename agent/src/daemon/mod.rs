@@ -124,7 +124,7 @@ pub async fn run(
     let _short_run = short_runs::Guard::begin(run_dir, clock::now());
 
     onemac_checks::set_host_name(&host.name);
-    onemac_checks::reap_inherited_children();
+    onemac_checks::reap_inherited_children(&roles::running_hook_processes(run_dir));
 
     let events = Events::open(run_dir, &config.cluster, &host.name)?;
     let warnings = Warnings::new(events.clone());
