@@ -167,6 +167,11 @@ impl State {
 
     /// Installs the desired rules, or takes the macvlan interface down if that fails.
     pub(super) fn install(&mut self) -> bool {
+        // A change of the guard queues a check, which would repeat a refused installation at once.
+        if self.refused.is_some() {
+            return self.install_with(Rules::install_in_batches);
+        }
+
         // A packet that has arrived while the rules were missing may cause its reset after they
         // are back.
         self.guard.hold();

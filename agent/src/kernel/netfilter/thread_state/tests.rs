@@ -127,6 +127,20 @@ fn cold_start_does_not_compare_the_rules_again() {
     assert!(!state.shared.has_foreign_commit.load(Ordering::Acquire));
 }
 
+/// Each commit queues another check, so the thread would never rest.
+#[test]
+#[ignore = "needs root"]
+fn retry_of_a_refused_installation_commits_nothing() {
+    let mut state = opened(wanted());
+    state.wanted.interface = "missing0".into();
+    assert!(!state.install());
+    state.lease.flush().unwrap();
+
+    let generation = state.rules.generation().unwrap();
+    state.check();
+    assert_eq!(state.rules.generation().unwrap(), generation);
+}
+
 /// Creates the thread's state in a new network namespace.
 fn opened(wanted: DesiredState) -> State {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
