@@ -18,10 +18,31 @@ use onemac_test_env::{
 
 use super::support::*;
 
-const LOAD: Load = Load {
-    v4: 30,
-    v6: 30,
-    interval: Duration::from_millis(40),
+/// What the clients send during a disturbance.
+#[derive(Clone, Copy)]
+struct Traffic {
+    queries: Load,
+    /// Pause between two requests on a connection.
+    talk_interval: Duration,
+}
+
+/// Hits the few milliseconds in which a running agent restores its rules.
+const DENSE: Traffic = Traffic {
+    queries: Load {
+        v4: 30,
+        v6: 30,
+        interval: Duration::from_millis(40),
+    },
+    talk_interval: Duration::from_millis(20),
+};
+/// For rules that stay away for longer. [`DENSE`] can overload the one CPU of User Mode Linux.
+const LIGHT: Traffic = Traffic {
+    queries: Load {
+        v4: 10,
+        v6: 10,
+        interval: Duration::from_millis(100),
+    },
+    talk_interval: Duration::from_millis(100),
 };
 /// The beginning of Debian's `/etc/nftables.conf`.
 const RELOAD: &str =
@@ -31,8 +52,6 @@ const STATEFUL_RELOAD: &str = "flush ruleset; table inet filter { chain input { 
                                type filter hook input priority filter; ct state invalid drop; }; }";
 /// The table that a flush skips.
 const GUARD: &str = "onemac_guard";
-/// Pause between two requests on a connection.
-const TALK_INTERVAL: Duration = Duration::from_millis(20);
 
 fn has_guard(host: &Host) -> Result<bool> {
     let tables = host.netns().run("nft", &["list", "tables"])?;
@@ -53,11 +72,12 @@ fn wait_rules(lab: &Lab, host: &Host) -> Result<()> {
 /// and the switch must not learn the cluster MAC.
 fn ensure_unnoticed(
     lab: &Lab,
+    traffic: Traffic,
     connections: &mut [Connection],
     disturb: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let mut switch = lab.switch().watch(lab.dir())?;
-    let clients = Clients::start(lab.clients(), LOAD)?;
+    let clients = Clients::start(lab.clients(), traffic.queries)?;
     // This generator sends from the unicast cluster MAC, which the other link modes do not use.
     let _chatter =
         (!lab.config().more.contains("link:")).then(|| BackgroundSender::start(lab.host(1)));
@@ -66,7 +86,7 @@ fn ensure_unnoticed(
         let talk = |connection: &mut Connection| {
             while !is_over.load(Ordering::Relaxed) {
                 connection.transfer(10)?;
-                thread::sleep(TALK_INTERVAL);
+                thread::sleep(traffic.talk_interval);
             }
             connection.transfer(10)
         };
@@ -104,7 +124,7 @@ fn ensure_reloads_are_harmless(plan: &Plan, number: usize, firewall: &str) -> Re
     let _servers = serve(&lab)?;
     let host = lab.host(number);
     let (incarnation, slices) = (host.incarnation()?, owned_slices(&host.status()?)?);
-    ensure_unnoticed(&lab, &mut connect_clients(&lab)?, || {
+    ensure_unnoticed(&lab, DENSE, &mut connect_clients(&lab)?, || {
         (0..20).try_for_each(|_| {
             host.netns().run("nft", &[firewall])?;
             thread::sleep(Duration::from_millis(150));
@@ -164,11 +184,11 @@ fn ensure_slow_reloads_are_harmless(plan: &Plan) -> Result<()> {
     let mut connections = connect_local_clients_to_peer(&lab)?;
     connections.extend(connect_clients(&lab)?);
 
-    ensure_unnoticed(&lab, &mut connections, || {
+    ensure_unnoticed(&lab, LIGHT, &mut connections, || {
         for host in lab.hosts() {
             host.with_agent_paused(|| {
                 host.netns().run("nft", &[STATEFUL_RELOAD])?;
-                thread::sleep(TALK_INTERVAL * 10);
+                thread::sleep(LIGHT.talk_interval * 4);
                 Ok(())
             })?;
             wait_rules(&lab, host)?;
@@ -220,7 +240,7 @@ fn flush_during_a_restart_resets_no_relayed_connection() -> Result<()> {
     let mut connections = connect_clients(&lab)?;
     connections.retain(|connection| connection.host == "h2");
 
-    ensure_unnoticed(&lab, &mut connections, || {
+    ensure_unnoticed(&lab, LIGHT, &mut connections, || {
         command(lab.host(1), "restart")?;
         lab.wait_settled().map(drop)
     })?;
@@ -337,7 +357,7 @@ fn ensure_fenced_without_agent(plan: &Plan, signal: Signal) -> Result<(Lab, Vec<
         Signal::SIGKILL => lab.host(1).kill_agent(),
         signal => lab.host(1).signal_agent(signal)?,
     }
-    ensure_unnoticed(&lab, &mut connections, || {
+    ensure_unnoticed(&lab, DENSE, &mut connections, || {
         lab.host(1).netns().run("nft", &[RELOAD])?;
         lab.router().ip("neigh flush all")?;
         lab.wait_settled().map(drop)
@@ -405,7 +425,7 @@ fn loading_a_saved_ruleset_does_not_revive_its_slices() -> Result<()> {
     command(lab.host(2), "resume")?;
     lab.wait_settled()?;
     thread::sleep(lease_ends.saturating_duration_since(Instant::now()));
-    ensure_unnoticed(&lab, &mut connect_clients(&lab)?, || {
+    ensure_unnoticed(&lab, DENSE, &mut connect_clients(&lab)?, || {
         (0..5).try_for_each(|_| {
             host.netns()
                 .run("nft", &["-f", &saved.display().to_string()])?;
