@@ -1,5 +1,6 @@
 //! Recognises that VIP traffic bypasses this host's ingress rules, as it does if tc passes it
-//! through an ifb device. Such frames arrive, but no client is served.
+//! through an ifb device. With flooding, the host drops such frames. In relay mode, it accepts them
+//! all, and relays none.
 
 use std::time::Duration;
 
@@ -11,9 +12,8 @@ use onemac_core::time::Time;
 const CONFIRMING_TICKS: u8 = 3;
 /// How long such a frame casts doubt on the client frames, before the fault is confirmed.
 const DOUBT: Duration = Duration::from_millis(500);
-/// Time without such frames after which they are forgotten. A lone host gets no probes, and its
-/// clients may be rare.
-const MEMORY: Duration = Duration::from_secs(30);
+/// Time without such frames after which they are forgotten. The clients that send them may be rare.
+const MEMORY: Duration = Duration::from_secs(15);
 
 /// The recent frames that have bypassed the rules.
 #[derive(Debug, Default)]

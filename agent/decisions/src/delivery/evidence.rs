@@ -27,8 +27,6 @@ pub struct WantedEvidence {
     pub trace: bool,
     /// Watch for client frames that are sent to the cluster MAC.
     pub client_frames: bool,
-    /// Watch for VIP traffic that bypasses the ingress rules.
-    pub bypassing_frames: bool,
     /// The IP versions in which a route or address that the previous agent has lost counts for
     /// [`Evidence::cannot_serve`].
     pub earlier_loss: PerVersion<bool>,
@@ -43,7 +41,7 @@ pub struct Evidence {
     /// watching.
     pub client_frames: Option<PerVersion<bool>>,
     /// The IP versions of the VIP traffic that has bypassed the ingress rules since the previous
-    /// tick, or `None` if the driver is not watching, or has just restored the rules.
+    /// tick, or `None` if the packet path is down, or the rules have just been installed.
     pub bypassing_frames: Option<PerVersion<bool>>,
     /// The IP versions whose clients this host cannot serve for a reason that probes do not detect,
     /// such as a broken return path.

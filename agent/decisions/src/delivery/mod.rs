@@ -191,7 +191,7 @@ impl DeliveryMonitor {
         &self.reported
     }
 
-    /// Returns whether VIP traffic bypasses this host's ingress rules, and so is not served.
+    /// Returns whether VIP traffic bypasses this host's ingress rules.
     pub fn are_rules_bypassed(&self) -> bool {
         let mut versions = IpVersion::BOTH.into_iter();
         versions.any(|version| self.bypass.is_confirmed(version))
@@ -287,8 +287,11 @@ impl DeliveryMonitor {
             }
         }
 
-        let has_all_packets = reception.test_packets.is_some();
         for probe in &reception.probes {
+            // Only the rules pass test packets on to the agent.
+            let has_all_packets = reception.test_packets.is_some()
+                && !self.bypass.is_suspected(now, probe.ip_version());
+
             let report = around.node.probing_peer(now, &probe.host);
             let incarnation = report.map(|report| report.stamp.incarnation);
 
@@ -368,7 +371,6 @@ impl DeliveryMonitor {
             // With only two hosts, client frames are the only way to determine which one is
             // unreachable.
             client_frames: peers == 1 && (is_silent || is_missing || node.peer_misses_our_probes()),
-            bypassing_frames: peers == 0 || is_silent || is_missing,
             earlier_loss: self.peer_routers.exist(now),
         }
     }
@@ -425,7 +427,7 @@ impl DeliveryMonitor {
                 continue;
             }
 
-            if self.bypass.is_confirmed(version) {
+            if self.bypass.is_confirmed(version) && !around.is_relay_mode() {
                 losses.push(Arrival::Dropped);
             } else {
                 let counters = evidence.counters?;
@@ -451,14 +453,14 @@ impl DeliveryMonitor {
         let mut peers = self.history.live_hosts();
         let is_explained = around.is_relay_mode() && peers.any(|peer| around.has_worse_link(peer));
 
-        // Frames prove delivery only if the rules see them.
+        // Flooded frames prove delivery only if the rules see them.
         let may_bypass_rules = IpVersion::BOTH
             .into_iter()
             .any(|version| *versions.get(version) && self.bypass.is_suspected(now, version));
 
         match arrival {
             Arrival::Nothing if is_explained => Arrival::Unknown,
-            Arrival::Clients if may_bypass_rules => Arrival::Unknown,
+            Arrival::Clients if may_bypass_rules && !around.is_relay_mode() => Arrival::Unknown,
             _ => arrival,
         }
     }

@@ -108,8 +108,8 @@ pub enum ClientFault {
         is_router: bool,
     },
     RulesBypassed {
-        /// Whether other hosts have taken over this host's clients.
-        have_clients_moved: bool,
+        /// Whether this host serves its clients all the same, or other hosts have taken them over.
+        are_clients_served: bool,
     },
 }
 
@@ -253,7 +253,7 @@ impl ClientFault {
             ),
             Self::RulesBypassed { .. } => Text::new(
                 "VIP traffic bypasses onemac's rules, probably because tc shapes inbound traffic \
-                 through an ifb device, so this host cannot serve it",
+                 through an ifb device",
                 "look for `mirred` in `tc filter show dev INTERFACE ingress`, and exempt ARP, \
                  ICMPv6 and the VIPs from that filter; see `onemac explain rules-bypassed`",
             ),

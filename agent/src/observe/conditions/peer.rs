@@ -272,7 +272,7 @@ mod tests {
             (Ipv6NotForwarded { is_router: true }, b"\x12\x01"),
             (
                 RulesBypassed {
-                    have_clients_moved: true,
+                    are_clients_served: true,
                 },
                 b"\x13\x01",
             ),

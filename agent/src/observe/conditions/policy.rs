@@ -21,7 +21,7 @@ impl Condition {
                 is_relayed: true, ..
             })
             | Self::Client(ClientFault::RulesBypassed {
-                have_clients_moved: true,
+                are_clients_served: true,
             }) => Severity::Warning,
 
             Self::Held { outage: true, .. }

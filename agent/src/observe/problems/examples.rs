@@ -118,7 +118,7 @@ fn client_faults() -> Vec<ClientFault> {
         InboundLoss,
         Misdirected { sender: [2; 6], cluster_mac: [2; 6], is_relayed: false },
         Misdirected { sender: [2; 6], cluster_mac: [2; 6], is_relayed: true },
-        RulesBypassed { have_clients_moved: false },
+        RulesBypassed { are_clients_served: false },
         ReversePathFilter { interface: text(), reply_interface: text() },
         VipConflict(LocalConflict::OtherInterface { vip: VIP.into(), prefix: 24, interface: text() }),
         ReturnPathLost { is_ipv6: false, interface: text(), missing: Missing::Address },

@@ -1,6 +1,8 @@
 //! Tests hosts that shape inbound traffic through an ifb device. Frames that return from it skip
 //! nftables' ingress hook.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr, client_v4, has_warning, owned_slices};
 
@@ -10,10 +12,14 @@ const WARNING: &str = "rules-bypassed";
 
 /// Passes the frames of one protocol, or `all`, through an ifb device.
 fn shape(host: &Host, protocol: &str) -> Result<()> {
+    shape_matching(host, protocol, "u32 0 0")
+}
+
+fn shape_matching(host: &Host, protocol: &str, selector: &str) -> Result<()> {
     let script = format!(
         "ip link add ifb0 up type ifb
          tc qdisc add dev eth0 handle ffff: ingress
-         tc filter add dev eth0 parent ffff: pref 9 protocol {protocol} u32 match u32 0 0 \
+         tc filter add dev eth0 parent ffff: pref 9 protocol {protocol} u32 match {selector} \
              action mirred egress redirect dev ifb0"
     );
     shell(host.netns(), &script).map(drop)
@@ -98,6 +104,52 @@ fn nothing_moves_if_all_hosts_are_shaped() -> Result<()> {
         after == before,
         "the shares were {before:?}, and are {after:?}"
     );
+    Ok(())
+}
+
+/// The probes arrive, so nothing moves.
+#[test]
+#[ignore = "needs root"]
+fn host_that_shapes_only_client_packets_names_the_cause() -> Result<()> {
+    let lab = Lab::build(&two_host_plan(""))?;
+    let _servers = serve(&lab)?;
+    let host = lab.host(1);
+    let share = owned_slices(&host.status()?)?;
+
+    shape_matching(host, "ip", "ip protocol 1 0xff")?;
+    lab.wait_until("the warning", PATIENCE, || {
+        let vip = addr::VIP4.to_string();
+        let _ = lab.router().run("ping", &["-c", "1", "-W", "0.3", &vip]);
+        warns(host)
+    })?;
+    ensure!(owned_slices(&host.status()?)? == share, "slices have moved");
+    Ok(())
+}
+
+/// The packets of the relay test bypass the rules too, which must not be blamed on the network.
+#[test]
+#[ignore = "needs root"]
+fn shaped_hosts_in_relay_mode_serve_and_name_the_cause() -> Result<()> {
+    /// Longer than the relay test takes to fail.
+    const OBSERVATION: Duration = Duration::from_secs(10);
+
+    let lab = Lab::build(&two_host_plan("").link("relay"))?;
+    let _servers = serve(&lab)?;
+    for host in lab.hosts() {
+        shape(host, "all")?;
+    }
+    std::thread::sleep(OBSERVATION);
+
+    for host in lab.hosts() {
+        lab.wait_until("the warning", PATIENCE, || warns(host))?;
+        let status = host.status()?;
+        let mut hosts = status["hosts"].as_array().into_iter().flatten();
+        let blames_network = hosts.any(|peer| peer["relay_test"] == "source-filter");
+        ensure!(!blames_network, "{status}");
+    }
+    for client in client_v4(20) {
+        Connection::open(lab.clients(), client, (VIPS[0], PORT).into())?;
+    }
     Ok(())
 }
 

@@ -1,6 +1,8 @@
-//! A tap on the macvlan interface that watches for VIP traffic which our ingress rules have not
-//! seen. They drop each frame for the cluster MAC or give it to the service interface, so no other
-//! VIP traffic arrives there, and the tap costs a healthy host's clients nothing.
+//! Watches for VIP traffic that our ingress rules have not seen.
+//!
+//! With flooding, a tap on the macvlan interface shows it. The rules drop each frame for the cluster
+//! MAC or give it to the service interface, so the tap costs a healthy host's clients nothing. In
+//! relay mode, the relay test shows it, because the rules let none of its datagrams reach a socket.
 
 use nix::libc;
 use nix::net::if_::if_nametoindex;
@@ -12,6 +14,7 @@ use onemac_rules::{MacAddr, macvlan_mac};
 use super::tap::{destination, frames, frames_to};
 use crate::config::instance::names;
 use crate::gossip::probe;
+use crate::kernel::PathState;
 use crate::kernel::frames::filter::ICMPV6;
 use crate::kernel::frames::socket::PacketSocket;
 
@@ -31,20 +34,32 @@ struct OpenTap {
 }
 
 impl BypassTap {
-    /// Opens or closes the tap according to `wanted`. Returns the IP versions of the frames that
-    /// have bypassed the rules, or `None` if it is closed or the rules have just been missing.
+    /// Returns the IP versions of the frames that have bypassed the rules, or `None` if that is
+    /// unknown or the rules may just have been missing. `test_datagrams` are the IP versions in
+    /// which the probe sockets have received a datagram of the relay test.
     pub(super) fn poll(
         &mut self,
-        wanted: bool,
+        path: &PathState,
         config: &ClusterConfig,
+        test_datagrams: PerVersion<bool>,
         installs: u64,
     ) -> Option<PerVersion<bool>> {
-        // In relay mode, clients send to the service interface, and are served without the rules.
-        if !wanted || config.link == Link::Relay {
+        if !path.up {
             self.open = None;
             return None;
         }
 
+        let arrived = if config.link == Link::Relay {
+            test_datagrams
+        } else {
+            self.read(config)?
+        };
+
+        let earlier_installs = std::mem::replace(&mut self.installs, installs);
+        (installs == earlier_installs).then_some(arrived)
+    }
+
+    fn read(&mut self, config: &ClusterConfig) -> Option<PerVersion<bool>> {
         let is_bound = |tap: &OpenTap| tap.socket.is_bound_to(tap.index);
         if !self.open.as_ref().is_some_and(is_bound) {
             self.open = open(config);
@@ -58,9 +73,7 @@ impl BypassTap {
                 *arrived.get_mut(version_of(&vip)) = true;
             }
         }
-
-        let earlier_installs = std::mem::replace(&mut self.installs, installs);
-        (installs == earlier_installs).then_some(arrived)
+        Some(arrived)
     }
 }
 

@@ -110,7 +110,7 @@ impl Probes {
         let [v4, v6] = IpVersion::BOTH.map(|version| kernel.cannot_serve(version));
         self.cannot_serve = PerVersion { v4, v6 };
 
-        let watches_bypass = wanted.bypassing_frames && path.up;
+        let test_datagrams = self.sockets.take_test_datagrams();
         let installs = kernel.netfilter.installs();
 
         Evidence {
@@ -118,7 +118,7 @@ impl Probes {
             client_frames: self
                 .tap
                 .poll(wanted.client_frames, path, config, &self.own_addresses),
-            bypassing_frames: self.bypass_tap.poll(watches_bypass, config, installs),
+            bypassing_frames: self.bypass_tap.poll(path, config, test_datagrams, installs),
             cannot_serve: self.cannot_serve,
         }
     }

@@ -114,7 +114,7 @@ pub fn warn_about_loss(agent: &Agent, warnings: &Warnings) {
 
 fn bypass_fault(agent: &Agent) -> Option<ClientFault> {
     let fault = ClientFault::RulesBypassed {
-        have_clients_moved: agent.has_delivery_failure(),
+        are_clients_served: agent.is_relay_mode() || agent.has_delivery_failure(),
     };
     agent.delivery().are_rules_bypassed().then_some(fault)
 }

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 use onemac_decisions::delivery::Probe;
+use onemac_rules::{TEST_CLIENT4, TEST_CLIENT6};
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
@@ -40,6 +41,8 @@ pub(super) struct Sockets {
     /// The addresses of the last attempt, and when it may be repeated if it has failed.
     wanted: [Option<SocketAddr>; 2],
     next_try: Time,
+    /// The IP versions in which a datagram of the relay test has been read.
+    test_datagrams: PerVersion<bool>,
 }
 
 impl Sockets {
@@ -83,14 +86,17 @@ impl Sockets {
     }
 
     /// Reads and returns the queued probes.
-    pub(super) fn read(&self, keys: &[Key]) -> Vec<Probe> {
+    pub(super) fn read(&mut self, keys: &[Key]) -> Vec<Probe> {
         let mut probes = Vec::new();
         let mut buffer = [0; probe::SIGNED_MAX];
 
         for (at, socket) in &self.open {
             for _ in 0..READ_MAX {
-                match socket.recv(&mut buffer) {
-                    Ok(length) => {
+                match socket.recv_from(&mut buffer) {
+                    Ok((_, from)) if from.ip() == TEST_CLIENT4 || from.ip() == TEST_CLIENT6 => {
+                        *self.test_datagrams.get_mut(version_of(&at.ip())) = true;
+                    }
+                    Ok((length, _)) => {
                         let probe = probe::verify(&buffer[..length], keys);
                         probes.extend(probe.filter(|probe| probe.v6 == at.is_ipv6()));
                     }
@@ -100,6 +106,11 @@ impl Sockets {
             }
         }
         probes
+    }
+
+    /// Returns the IP versions of the relay test's datagrams that were read since the last call.
+    pub(super) fn take_test_datagrams(&mut self) -> PerVersion<bool> {
+        std::mem::take(&mut self.test_datagrams)
     }
 }
 

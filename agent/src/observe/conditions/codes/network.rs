@@ -50,8 +50,7 @@ codes! {
          no reply."
         "Change the platform's setting that the warning names, or run active/standby with `mode: \
          single`, which relays only in a handover. A firewall outside the hosts must admit the \
-         test addresses 192.0.0.8 and 100::8 like any client. If a host shapes inbound traffic \
-         through an ifb device, exempt the VIPs as for `rules-bypassed`.";
+         test addresses 192.0.0.8 and 100::8 like any client.";
 
     TRAFFIC_NOT_MOVED "traffic-not-moved" ["traffic not moved"]
         { delay: None, effect: Failing, nature: Cause, detection: Fast }
@@ -226,10 +225,11 @@ codes! {
     RULES_BYPASSED "rules-bypassed" ["rules bypassed"]
         { delay: None, effect: Failing, nature: Cause, detection: Slow }
         "VIP traffic bypasses onemac's rules"
-        "Frames for the VIPs arrive, but skip the nftables ingress hook, so the host drops them. \
-         That happens if a tc filter passes them through an ifb device, as wondershaper, SQM and \
-         tcconfig do to shape inbound traffic. The clients move to the hosts without that fault, if \
-         there are any. Relay mode does not raise this warning."
+        "Frames for the VIPs arrive, but skip the nftables ingress hook. That happens if a tc \
+         filter passes them through an ifb device, as wondershaper, SQM and tcconfig do to shape \
+         inbound traffic. With flooding, the host drops them. If that includes the delivery probes, \
+         its clients move to the hosts without that fault. In relay mode, a receiver serves all \
+         clients itself, whatever its health checks say."
         "Put filters without an action in front of the one that redirects: for ARP, for ICMPv6 \
          and for each VIP, such as `tc filter add dev eth0 parent ffff: pref 1 protocol ip u32 \
          match ip dst 192.0.2.80 flowid :1`. Or limit the rate with tc's `police` action, which \

@@ -97,6 +97,9 @@ pub struct Host {
     pub(super) uplink_blocks: bool,
     /// Number of active faults that prevent client frames from reaching the host.
     pub no_delivery: u32,
+    /// Whether the frames that [`Self::no_delivery`] takes away arrive, but bypass the rules. This
+    /// applies only with flooding.
+    pub has_shaper: bool,
     /// Number of active faults that prevent other hosts' messages from reaching the service
     /// interface, while they still arrive by other paths.
     pub off_segment: u32,
@@ -233,6 +236,11 @@ impl Host {
     /// host.
     pub(super) fn receives_vip_frames(&self) -> bool {
         self.cannot_receive == 0 && self.no_delivery == 0 && !self.unplugged
+    }
+
+    /// Returns whether frames for the cluster MAC arrive without passing the rules.
+    pub(super) fn are_rules_bypassed(&self) -> bool {
+        self.has_shaper && self.no_delivery > 0 && self.receives_segment_frames()
     }
 
     /// Returns whether the frames of peers and neighbours reach the service interface.

@@ -75,12 +75,13 @@ pub(super) struct EvidenceCollector {
 impl EvidenceCollector {
     /// Returns the evidence that the monitor asked for in its previous tick and still wants, and
     /// starts to collect the next. `tapped` are the IP versions whose client frames the tap has
-    /// seen.
+    /// seen, and `bypassing` those whose frames have bypassed the rules.
     pub(super) fn collect(
         &mut self,
         now: Time,
         wanted: WantedEvidence,
         tapped: PerVersion<bool>,
+        bypassing: PerVersion<bool>,
     ) -> Evidence {
         // The simulated faults drop probes before they reach the host, so its counters see none of
         // them.
@@ -99,7 +100,7 @@ impl EvidenceCollector {
         Evidence {
             counters,
             client_frames: wanted.client_frames.then_some(tapped),
-            bypassing_frames: wanted.bypassing_frames.then(PerVersion::default),
+            bypassing_frames: Some(bypassing),
             cannot_serve: PerVersion::default(),
         }
     }

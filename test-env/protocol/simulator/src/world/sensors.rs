@@ -24,6 +24,7 @@ impl World {
     /// Returns an agent's next output.
     pub(super) fn poll(&mut self, host: usize) -> Option<Output> {
         let tapped_clients = self.tapped_clients(host);
+        let bypassing_frames = self.bypassing_frames(host);
 
         let machine = &mut self.hosts[host];
         let agent = machine.node.as_mut()?;
@@ -39,6 +40,7 @@ impl World {
             has_return_path: machine.no_return_path == 0,
             default_routes: &machine.default_routes,
             tapped_clients,
+            bypassing_frames,
             probes: &mut machine.probes,
             arp_replies: &mut machine.arp_replies,
             arp_budget: &mut machine.arp_budget,
@@ -49,9 +51,20 @@ impl World {
     /// Returns the IP versions of the client frames that an agent's tap sees, if it is open.
     fn tapped_clients(&self, host: usize) -> PerVersion<bool> {
         let is_open = self.hosts[host].probes.collector.is_tap_open;
-        let [v4, v6] =
-            IpVersion::BOTH.map(|version| is_open && self.gets_client_frames(host, version));
+        let bypassing = self.bypassing_frames(host);
+        let arrives = |version| *bypassing.get(version) || self.gets_client_frames(host, version);
+
+        let [v4, v6] = IpVersion::BOTH.map(|version| is_open && arrives(version));
         PerVersion { v4, v6 }
+    }
+
+    /// Returns the IP versions whose frames arrive at a host without passing its rules.
+    fn bypassing_frames(&self, host: usize) -> PerVersion<bool> {
+        let is_bypassed = self.hosts[host].are_rules_bypassed();
+        PerVersion {
+            v4: is_bypassed,
+            v6: is_bypassed && self.config.is_dual_stack,
+        }
     }
 }
 
@@ -62,6 +75,7 @@ struct HostSensors<'a> {
     has_return_path: bool,
     default_routes: &'a PerVersion<Option<DefaultRoutes>>,
     tapped_clients: PerVersion<bool>,
+    bypassing_frames: PerVersion<bool>,
     probes: &'a mut ProbeSockets,
     arp_replies: &'a mut Vec<Reply>,
     arp_budget: &'a mut ArpBudget,
@@ -87,7 +101,8 @@ impl Sensors for HostSensors<'_> {
 
     fn evidence(&mut self, now: Time, wanted: WantedEvidence) -> Evidence {
         let collector = &mut self.probes.collector;
-        let mut evidence = collector.collect(now, wanted, self.tapped_clients);
+        let mut evidence =
+            collector.collect(now, wanted, self.tapped_clients, self.bypassing_frames);
         evidence.cannot_serve.v4 = !self.has_return_path;
         evidence
     }

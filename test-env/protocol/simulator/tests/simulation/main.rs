@@ -28,6 +28,7 @@ mod relay;
 mod returns;
 mod roles;
 mod scenarios;
+mod shaping;
 mod shares;
 mod stops;
 mod successors;
