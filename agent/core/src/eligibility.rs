@@ -91,6 +91,15 @@ impl Service {
         });
 
         let is_unhealthy = |_: &str, member: &Member| member.unhealthy.contains(&self.name);
+
+        // A second primary is no last resort, not even for a service that is healthy there.
+        hosts.exclude(Ineligible::Unhealthy, |host, member| {
+            member.is_barred_from(&leader.name) && is_unhealthy(host, member)
+        });
+        hosts.exclude(Ineligible::LinkedService, |_, member| {
+            member.is_barred_from(&leader.name)
+        });
+
         if self.serve_when_all_unhealthy {
             hosts.avoid(Ineligible::Unhealthy, is_unhealthy);
             // A server that fails its check may still answer some clients, but a stopped one cannot.

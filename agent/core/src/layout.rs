@@ -33,7 +33,7 @@ pub struct Layout {
     #[serde(default, deserialize_with = "crate::recording::appended")]
     staying: BTreeSet<String>,
     #[serde(default, deserialize_with = "crate::recording::appended")]
-    second_primaries: BTreeSet<String>,
+    barred: BTreeSet<String>,
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pending_hooks: BTreeMap<String, u32>,
 }
@@ -70,7 +70,7 @@ impl From<Details> for Layout {
             default_routers,
             unclaimed_since,
             staying,
-            second_primaries,
+            barred,
             pending_hooks,
         } = details;
 
@@ -94,7 +94,7 @@ impl From<Details> for Layout {
             default_routers,
             unclaimed_since,
             staying,
-            second_primaries,
+            barred,
             pending_hooks,
         }
     }
@@ -117,7 +117,7 @@ impl From<Layout> for Details {
             default_routers,
             unclaimed_since,
             staying,
-            second_primaries,
+            barred,
             pending_hooks,
         } = layout;
 
@@ -133,7 +133,7 @@ impl From<Layout> for Details {
             default_routers,
             unclaimed_since,
             staying,
-            second_primaries,
+            barred,
             pending_hooks,
         }
     }

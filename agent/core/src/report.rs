@@ -250,10 +250,9 @@ pub struct Details {
     /// The services in which the host stays active despite a drain or `preempt`.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub staying: BTreeSet<String>,
-    /// The services in which the host is barred, unless their role check fails. Only operators see
-    /// this.
+    /// The services in which the host is barred as a second primary.
     #[serde(default, deserialize_with = "crate::recording::appended")]
-    pub second_primaries: BTreeSet<String>,
+    pub barred: BTreeSet<String>,
     /// The services whose next host must not start its `active` hooks yet, each with the seconds
     /// that this host's hooks may take. That is 0 while this host is still active.
     #[serde(default, deserialize_with = "crate::recording::appended")]
@@ -281,7 +280,7 @@ impl Details {
         },
         unclaimed_since: BTreeMap::new(),
         staying: BTreeSet::new(),
-        second_primaries: BTreeSet::new(),
+        barred: BTreeSet::new(),
         pending_hooks: BTreeMap::new(),
     };
 }

@@ -78,6 +78,8 @@ const SERVES_SOME_CLIENTS: &str = "some clients";
 const KEEPS_ROLES: &str = "keeps roles";
 /// Starts the marker `stays SERVICE`, for a host that remains active despite a drain or `preempt`.
 const STAYS: &str = "stays ";
+/// Starts the marker `barred SERVICE`, for a host that must not serve it or any of its followers.
+const BARRED: &str = "barred ";
 /// Starts the marker `closed SERVICE`, for an unhealthy service on whose port nothing listens.
 const PORT_CLOSED: &str = "closed ";
 /// Starts the marker `share SERVICE SLOW_START BALANCE`, for a reduced [`Share`].
@@ -168,6 +170,26 @@ impl Member {
 
     pub(crate) fn staying(&self) -> impl Iterator<Item = &str> {
         self.markers(STAYS)
+    }
+
+    /// Keeps a service and its followers off the host, even if no other host can serve them.
+    pub fn set_barred_from(&mut self, leader: &str) {
+        self.drained.insert(format!("{BARRED}{leader}"));
+    }
+
+    /// Returns whether [`Self::set_barred_from`] applies to a service.
+    pub fn is_barred_from(&self, leader: &str) -> bool {
+        self.bars().any(|name| name == leader)
+    }
+
+    /// Undoes [`Self::set_barred_from`], except for the matching services.
+    pub fn retain_bars(&mut self, matches: impl Fn(&str) -> bool) {
+        self.drained
+            .retain(|entry| entry.strip_prefix(BARRED).is_none_or(&matches));
+    }
+
+    pub(crate) fn bars(&self) -> impl Iterator<Item = &str> {
+        self.markers(BARRED)
     }
 
     /// Returns whether the host's delivery failure affects all clients.

@@ -174,6 +174,7 @@ impl Node {
                 .collect();
             self.holds = me.holds.clone();
             self.staying = me.staying().map(String::from).collect();
+            self.barred = me.bars().map(String::from).collect();
             self.delivery.has_failed = me.no_delivery;
             self.restore_loads(me);
         }

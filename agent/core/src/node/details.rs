@@ -19,6 +19,7 @@ impl Node {
             grade: self.own_grade(),
             loads: self.loads.clone(),
             staying: self.staying.clone(),
+            barred: self.barred.clone(),
             ..Details::UNKNOWN
         }
     }
@@ -60,11 +61,18 @@ impl Node {
         self.details_of(peer).protocol >= PROTOCOL_VERSION
     }
 
+    /// Returns whether all other members are known to have the current protocol version.
+    pub(super) fn all_have_current_protocol(&self, members: &BTreeMap<String, Member>) -> bool {
+        let mut peers = members.keys().filter(|host| **host != self.me);
+        peers.all(|peer| self.has_current_protocol(peer))
+    }
+
     pub(super) fn set_details(&mut self, peer: String, details: Details) {
         let before = self.details_of(&peer);
         self.agreement.stale |= before.protocol != details.protocol
             || before.grade != details.grade
             || before.staying != details.staying
+            || before.barred != details.barred
             || marks_differ(&before.loads, &details.loads);
         self.membership.details.insert(peer, details);
     }

@@ -208,6 +208,8 @@ pub enum Input {
     /// The active/standby services whose active host is chosen by a check for the primary. Such a
     /// host keeps its service despite `preempt`.
     PrimaryServices(BTreeSet<String>),
+    /// The services in which this host is barred as a second primary.
+    Barred(BTreeSet<String>),
     /// Hooks for which another host may be waiting have been queued, or have ended.
     StepDown {
         /// Whether any such hooks remain. A leave does not complete until they have ended.

@@ -22,6 +22,7 @@
 
 mod admin;
 mod agreement;
+mod barred;
 mod checkpoint;
 mod config_groups;
 mod connections;
@@ -183,6 +184,8 @@ pub struct Node {
     staying: BTreeSet<String>,
     /// The `mode: single` services whose active host is chosen by a check for the primary.
     primary_services: BTreeSet<String>,
+    /// The services in which this host is barred as a second primary.
+    barred: BTreeSet<String>,
     /// The load on this host's services, and the shares that it asks for.
     loads: Loads,
     /// This host's probe results for the service network.
@@ -403,6 +406,7 @@ impl Node {
             Input::ConfigInstalled => self.handle_config_installed(now),
             Input::Checked { service } => self.handle_checked(&service),
             Input::DropObsoleteHolds => self.drop_obsolete_holds(),
+            Input::Barred(services) => self.set_barred(services),
             Input::StepDown { is_pending } => self.handle_step_down(is_pending),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed {

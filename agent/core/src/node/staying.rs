@@ -33,13 +33,8 @@ impl Node {
         member.is_some_and(|member| member.stays_in(leader))
     }
 
-    /// Marks the members that stay, unless one of them runs a release that lacks this rule.
+    /// Marks the members that stay.
     pub(super) fn mark_staying(&self, members: &mut BTreeMap<String, Member>) {
-        let mut peers = members.keys().filter(|host| **host != self.me);
-        if !peers.all(|peer| self.has_current_protocol(peer)) {
-            return;
-        }
-
         for (host, member) in members {
             let services = if *host == self.me {
                 &self.staying

@@ -65,6 +65,7 @@ impl Agent {
         }
 
         let inputs = self.healths.inherit_bars(bars);
+        self.report_bars(now);
         self.handle_all(now, inputs);
     }
 

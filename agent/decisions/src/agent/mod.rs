@@ -602,7 +602,16 @@ impl Agent {
         let config = self.configs.active();
         let me = &self.configs.me.name;
         let inputs = self.healths.update_bars(now, &self.node, config, me);
+        self.report_bars(now);
         self.handle_all(now, inputs);
+    }
+
+    /// Tells the core of any change to this host's bars.
+    fn report_bars(&mut self, now: Time) {
+        let bars = self.healths.bars();
+        if bars != self.node.bars_of(&self.configs.me.name) {
+            self.handle(now, Input::Barred(bars.clone()));
+        }
     }
 
     /// Lets the core acquire the slices of the new services whose checks have results.
@@ -656,7 +665,6 @@ impl Agent {
             faults: self.faults.clone(),
             retry_times: self.retry_times(),
             unclaimed_since: self.cutting.unclaimed_since.clone(),
-            second_primaries: self.healths.second_primaries(),
             pending_hooks: self.pending_hooks(),
             ..self.node.own_details()
         }

@@ -85,11 +85,11 @@ mod tests {
         list[1][0] = length + 1;
         assert_eq!(decode(&list), Some(EMPTY));
 
-        // The previous release lacks the last three fields.
-        list[1][0] = length - 3;
+        // The previous release lacks the last four fields.
+        list[1][0] = length - 4;
         assert_eq!(decode(&list), Some(EMPTY));
 
-        list[1][0] = length - 4;
+        list[1][0] = length - 5;
         assert_eq!(decode(&list), None);
     }
 
@@ -160,7 +160,7 @@ mod tests {
     fn staying_and_barred_services_follow_the_unclaimed_ones() {
         let details = Details {
             staying: ["db".into()].into(),
-            second_primaries: ["mq".into()].into(),
+            barred: ["mq".into()].into(),
             ..EMPTY
         };
 

@@ -211,7 +211,7 @@ impl Exchange {
             details.protocol = details.protocol.min(self.protocol);
             details.unclaimed_since.clear();
             details.staying.clear();
-            details.second_primaries.clear();
+            details.barred.clear();
             details.pending_hooks.clear();
         }
         details

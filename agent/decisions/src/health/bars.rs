@@ -50,15 +50,6 @@ impl HealthTracker {
         &self.bars.barred
     }
 
-    /// Returns the services in which this host is barred, unless their role check fails.
-    pub fn second_primaries(&self) -> BTreeSet<String> {
-        let barred = self.bars.barred.iter();
-        barred
-            .filter(|service| self.finding(service) != Finding::NotPrimary)
-            .cloned()
-            .collect()
-    }
-
     /// Takes over the bars of an earlier agent, and returns the resulting inputs for the core.
     pub(crate) fn inherit_bars(&mut self, barred: BTreeSet<String>) -> Vec<Input> {
         self.bars.barred.clone_from(&barred);

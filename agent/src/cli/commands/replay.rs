@@ -256,6 +256,7 @@ fn describe(input: &Input) -> String {
         Input::PrimaryServices(_) => {
             "the services with a check for the primary have changed".into()
         }
+        Input::Barred(services) => format!("this host is barred in {} services", services.len()),
         Input::DropObsoleteHolds => "a held service has changed its mode".into(),
         Input::StepDown { is_pending: true } => "another host may wait for role hooks".into(),
         Input::StepDown { is_pending: false } => "the awaited role hooks have ended".into(),

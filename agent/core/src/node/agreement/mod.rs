@@ -127,7 +127,11 @@ impl Node {
                 member.set_keeps_roles();
             }
             self.mark_loads(&mut members);
+        }
+
+        if self.all_have_current_protocol(&members) {
             self.mark_staying(&mut members);
+            self.mark_barred(&mut members);
         }
         members
     }

@@ -72,6 +72,7 @@ impl<'a> Placement<'a> {
                 let is_sticky = new.service(name).is_some_and(|service| !service.preempt);
                 is_sticky || primaries.contains(name)
             });
+            next.retain_bars(|name| primaries.contains(name));
             for service in &new.services {
                 self.carry_over_load(service, member, &mut next);
             }

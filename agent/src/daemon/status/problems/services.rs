@@ -49,18 +49,12 @@ impl Detector<'_> {
     pub(super) fn second_primaries(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
         for host in self.alive() {
-            let services = if host.name == self.host.name {
-                self.agent.healths().second_primaries()
-            } else {
-                self.agent.details_of(&host.name).second_primaries.clone()
-            };
-
-            for service in services {
-                let active = self.agent.eligible_hosts(&service).into_iter().next();
+            for service in self.agent.bars_of(&host.name) {
+                let active = self.agent.eligible_hosts(service).into_iter().next();
                 conditions.push(Condition::TwoPrimaries {
                     barred: host.name.clone(),
                     active: active.filter(|name| *name != host.name).map(String::from),
-                    service,
+                    service: service.clone(),
                 });
             }
         }

@@ -15,6 +15,7 @@ use onemac_sim::world::World;
 use crate::links::with_link_of_seed;
 
 pub const DATABASE: &str = "database";
+pub const FOLLOWER: &str = "default";
 /// Long enough for any change to take effect.
 pub const SETTLING_MS: u64 = 4000;
 pub const STEP_MS: u64 = HEALTH_CHECK_INTERVAL.as_millis() as u64;
@@ -85,6 +86,15 @@ impl Cluster {
     pub fn active(&self) -> Option<usize> {
         (0..self.world.hosts.len())
             .find(|&host| self.is_running(host) && self.world.accepted_slices(host).contains(0))
+    }
+
+    /// Returns whether a host claims clients of the service that follows the database.
+    pub fn serves_follower(&self, host: usize) -> bool {
+        let agent = self.world.hosts[host].node.as_ref();
+        let claims = agent.map(|agent| agent.own_claims()).unwrap_or_default();
+        claims
+            .get(FOLLOWER)
+            .is_some_and(|slices| !slices.is_empty())
     }
 
     pub fn command(&mut self, host: usize, command: AdminCommand) {

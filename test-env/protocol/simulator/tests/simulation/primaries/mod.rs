@@ -13,7 +13,7 @@ use onemac_sim::config::Releases;
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::scenarios::node;
 
-use self::cluster::{Cluster, DATABASE, SETTLING_MS, Setup, lift_bar};
+use self::cluster::{Cluster, DATABASE, FOLLOWER, SETTLING_MS, Setup, lift_bar};
 
 const BAR_MS: u64 = BAR_DELAY.as_millis() as u64;
 
@@ -70,6 +70,25 @@ fn bar_outlasts_a_failing_check_while_no_host_is_active() {
     assert_eq!(cluster.active(), Some(1));
 }
 
+/// A connection pooler there would pass its clients to the outdated server.
+#[test]
+fn barred_host_is_no_last_resort_for_a_follower() {
+    let mut cluster = failure_after_two_primaries(PAIR, BAR_MS + SETTLING_MS);
+    assert!(cluster.serves_follower(0));
+
+    cluster.world.inject_fault(Fault::PowerCut { host: 0 });
+    cluster.run(SETTLING_MS);
+    assert!(!cluster.serves_follower(1));
+
+    cluster.world.inject_fault(Fault::Restart { host: 1 });
+    cluster.run(SETTLING_MS);
+    assert!(!cluster.serves_follower(1));
+
+    cluster.command(1, lift_bar());
+    cluster.run(SETTLING_MS);
+    assert!(cluster.serves_follower(1));
+}
+
 #[test]
 fn bar_ends_when_the_host_becomes_a_replica() {
     let mut cluster = failure_after_two_primaries(PAIR, BAR_MS + SETTLING_MS);
@@ -122,7 +141,7 @@ fn last_resort(preempt: bool, command: AdminCommand) -> Cluster {
 
 #[test]
 fn promoted_host_stays_until_it_is_taken_out_again() {
-    let follower = Some("default".into());
+    let follower = Some(FOLLOWER.into());
     for command in [
         AdminCommand::PersistentDrain { service: None },
         AdminCommand::Drain {

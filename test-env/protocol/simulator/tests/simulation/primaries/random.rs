@@ -190,7 +190,8 @@ impl Run {
                 expected.is_barred = false;
             }
 
-            if expected.is_barred && active == Some(host) {
+            let has_clients = active == Some(host) || cluster.serves_follower(host);
+            if expected.is_barred && has_clients {
                 self.violations.insert(Violation::BarredHostIsActive);
             }
         }
