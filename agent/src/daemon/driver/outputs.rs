@@ -36,7 +36,7 @@ impl Driver {
         self.run_waking();
         self.run_comparison();
         self.store_persistent_drain();
-        self.files.bars.update(&self.agent);
+        self.store_bars();
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
 

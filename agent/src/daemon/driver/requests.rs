@@ -94,9 +94,18 @@ impl Driver {
     }
 
     /// Sends the result of a command to whoever issued it, once any change to the persistent drain
-    /// is on disk.
+    /// or the bars is on disk.
     pub(super) fn reply(&mut self, requester: Requester, result: CommandResult) {
-        if let Some((requester, result)) = self.files.drain.hold(&self.agent, requester, result) {
+        let due = self.files.drain.hold(&self.agent, requester, result);
+        let due = due.and_then(|(to, result)| self.files.bars.hold(&self.agent, to, result));
+        if let Some((requester, result)) = due {
+            self.send_reply(requester, result);
+        }
+    }
+
+    /// Stores any change to the bars, and sends the replies that have waited for that.
+    pub(super) fn store_bars(&mut self) {
+        for (requester, result) in self.files.bars.poll(&self.agent) {
             self.send_reply(requester, result);
         }
     }

@@ -100,6 +100,15 @@ fn former_primary_is_barred_until_a_switchover() -> Result<()> {
     pass_check(promoted)?;
     wait_for_clients(&lab, "h2")?;
     wait_for_check(&lab, 2, "passing")?;
+
+    // A bar that a reboot would bring back is not reported as lifted.
+    let file = former.config_path().with_extension("yaml.bars.json");
+    fs::remove_file(&file)?;
+    fs::create_dir(&file)?;
+    let refusal = promoted.onemac(&["switchover", "h1"])?.stderr;
+    ensure!(refusal.contains("a reboot will undo this"), "{refusal}");
+
+    wait_for_check(&lab, 1, "passing")?;
     let output = run(promoted, &["switchover", "h1"])?;
     ensure!(!output.contains("stays drained"), "{output}");
     ensure_clients_stay_on(&lab, "h1")
