@@ -493,6 +493,8 @@ impl Agent {
         self.uninstalled_configs += 1;
         self.roles
             .handle_reload(&single_services(&before), self.configs.active());
+        self.hook_order
+            .handle_reload(self.configs.active(), sources);
 
         let (cutting, local) = self.cutting_parts();
         let cut = cutting.handle_reload(local, &before);
