@@ -87,9 +87,7 @@ impl Run {
 
         if !self.cluster.is_running(host) {
             TogglePower
-        } else if !self.cluster.passes(host) && rng.chance(700) {
-            ToggleCheck
-        } else if rng.chance(300) {
+        } else if (!self.cluster.passes(host) && rng.chance(700)) || rng.chance(300) {
             ToggleCheck
         } else {
             let commands = [Drain, PersistentDrain, Resume, LiftBar];
