@@ -270,8 +270,9 @@ fn missing_feature(object: Object, errno: Errno) -> Option<&'static str> {
              CONFIG_NF_TABLES_ARP), and the module nft_chain_nat for a NAT chain"
         }
         (Object::InetRules, Errno::EOPNOTSUPP | Errno::ENOENT) => {
-            "this rule needs the module nft_fib_inet, nft_ct (conntrack), nft_nat or nft_masq; \
-             load it with `modprobe`, or reboot if the kernel package was upgraded"
+            "this rule needs the module nft_fib_inet, nft_ct (conntrack), nft_nat, nft_masq, \
+             nft_dup_ipv4 or nft_dup_ipv6; load it with `modprobe`, or reboot if the kernel \
+             package was upgraded"
         }
         // The kernel reports an expression whose module it cannot load as ENOENT.
         (Object::Rules, Errno::EOPNOTSUPP | Errno::ENOENT) => {

@@ -625,7 +625,7 @@ impl Plan<'_> {
 
     fn closing_rules(&self, server: &RealServer) -> Vec<Rule> {
         let closing_id = server.id | CLOSING;
-        let mut rules = Vec::new();
+        let mut rules = Vec::from_iter(self.refuse_closing_syn());
         for (version, map) in self.connection_maps() {
             let was_open = is_not(Expr::Mark, Value::Number(closing_id));
             let forget = Statement::DeleteFromMap(map.into(), version.endpoints(), server.id);

@@ -47,8 +47,8 @@ const IP4_FLAGS: RawField = RawField {
 const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 
 /// How far a packet has come. A tag is a packet priority, because the host's CONNMARK rules would
-/// overwrite a mark. It becomes a mark for a turn through the macvlan interface, which resets the
-/// priority.
+/// overwrite a mark. A copy also has it as its mark, because the host's rules for traffic shaping
+/// and a turn through the macvlan interface change the priority.
 #[derive(Clone, Copy)]
 enum Tag {
     DirectUnchecked = 1,
@@ -83,6 +83,14 @@ impl Plan<'_> {
             && has_local_server(forward)
             && server.at != ServerLocation::Local;
         is_needed.then(check_rule)
+    }
+
+    /// Returns the rule for a server's chain of closing connections. Any client can enter the
+    /// connection maps with a bare ACK, and a SYN that also has FIN or RST then counts as closing.
+    pub(super) fn refuse_closing_syn(&self) -> Option<Rule> {
+        let why = "The input rules have not seen this SYN.";
+        self.checks_new_flows(Forwarding::Direct)
+            .then(|| rule(why, "", join(opens_connection(), [drop()])))
     }
 
     /// Builds the ip and ip6 tables.
@@ -127,9 +135,24 @@ impl Plan<'_> {
         chains
     }
 
-    /// Returns the rules for the egress chain of `lo`. They make an admitted packet of a `nat`
-    /// service arrive once more, because only prerouting can translate it.
+    /// Returns the rules for the egress chain of `lo`.
     pub(crate) fn admitted_loopback_rules(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for tag in self.admitted_tags() {
+            rules.push(rule(
+                "The host's output rules may have changed the priority.",
+                "",
+                vec![self.has_mark(tag), self.set_tag(tag)],
+            ));
+        }
+
+        rules.extend(self.nat_reentry_rules());
+        rules
+    }
+
+    /// Returns the rules that make an admitted packet of a `nat` service arrive once more, because
+    /// only prerouting can translate it.
+    fn nat_reentry_rules(&self) -> Vec<Rule> {
         if !self.checks_new_flows(Forwarding::Nat) {
             return Vec::new();
         }
@@ -166,17 +189,15 @@ impl Plan<'_> {
 
     /// Returns the ingress rules for tagged frames that return from the macvlan interface.
     pub(crate) fn tagged_reentry_rules(&self) -> Vec<Rule> {
-        let is_back = |tag| is(Expr::Mark, Value::Number(self.tag_value(tag)));
-
         let mut rules = Vec::new();
         if self.checks_new_flows(Forwarding::Nat) && !self.vips4.is_empty() {
             rules.push(rule(
                 "Restore the client's flags. Linux 7.3 ignores that write in all other hooks.",
                 "",
                 vec![
-                    is_back(Tag::NatAdmittedFragmentable),
+                    self.has_mark(Tag::NatAdmittedFragmentable),
                     Statement::AllowFragmentation,
-                    Statement::SetMark(self.tag_value(Tag::NatAdmitted)),
+                    self.set_mark(Tag::NatAdmitted),
                 ],
             ));
         }
@@ -185,7 +206,7 @@ impl Plan<'_> {
             rules.push(rule(
                 "A new flow that has passed the slice lookup and the lease already.",
                 "",
-                join([is_back(tag)], self.deliver_with_tag(tag)),
+                join([self.has_mark(tag)], self.deliver_with_tag(tag)),
             ));
         }
         rules
@@ -207,17 +228,9 @@ impl Plan<'_> {
 
     /// Returns the rules that keep the copies out of the chains for local clients.
     pub(crate) fn skip_admitted_rules(&self) -> Vec<Rule> {
-        let mut tags = Vec::new();
-        if self.checks_new_flows(Forwarding::Direct) {
-            tags.push(Tag::DirectAdmitted);
-        }
-        if self.checks_new_flows(Forwarding::Nat) {
-            tags.extend([Tag::NatAdmitted, Tag::NatAdmittedFragmentable]);
-        }
-
         let why = "A copy of a client's packet that the input rules have admitted.";
-        let rules = tags.into_iter().map(|tag| self.accept_tagged(why, tag));
-        rules.collect()
+        let tags = self.admitted_tags().into_iter();
+        tags.map(|tag| self.accept_tagged(why, tag)).collect()
     }
 
     fn after_input_rules_chain(&self, version: &IpTerms) -> Chain {
@@ -253,6 +266,7 @@ impl Plan<'_> {
     ) -> Rule {
         let copy = [
             self.set_tag(tag),
+            self.set_mark(tag),
             Statement::DuplicateByRoute(version.daddr),
             drop(),
         ];
@@ -284,7 +298,7 @@ impl Plan<'_> {
                 "bridge-nf-call: enter again",
                 vec![
                     had_early_pass(),
-                    Statement::SetMark(self.tag_value(Tag::DirectUnchecked)),
+                    self.set_mark(Tag::DirectUnchecked),
                     set_destination_mac(self.shared_mac()),
                     Statement::ForwardTo(macvlan),
                 ],
@@ -317,7 +331,7 @@ impl Plan<'_> {
         );
 
         let mut rules = vec![rule(
-            "The host's firewall may have set a mark, which would hide a persistent client.",
+            "A mark would hide a persistent client.",
             "",
             vec![Statement::SetPriority(0), Statement::SetMark(0)],
         )];
@@ -406,10 +420,23 @@ impl Plan<'_> {
     /// Builds the chain that closes a way around the input rules. Any client can make conntrack
     /// resume a connection with a bare ACK, and its SYN would then skip the NAT chains.
     fn resumed_connections_chain(&self) -> Chain {
+        let allow = [Statement::Assured, accept()];
         let refuse = [
             Statement::HasLabel(Label::Resumed),
             Statement::Counter,
             drop(),
+        ];
+        let rules = vec![
+            rule(
+                "The server has confirmed the connection, so its client was admitted once.",
+                "",
+                join(opens_connection(), allow),
+            ),
+            rule(
+                "The input rules have never seen this connection.",
+                "guard: SYN in a resumed connection",
+                join(opens_connection(), refuse),
+            ),
         ];
 
         hooked(
@@ -417,12 +444,20 @@ impl Plan<'_> {
             HookPoint::Prerouting.with_priority(AFTER_CONNTRACK),
             "drops a SYN that would bypass the input rules",
             "Directly after conntrack, which has forgotten a closed connection from the same port.",
-            vec![rule(
-                "The input rules have never seen this connection.",
-                "guard: SYN in a resumed connection",
-                join(opens_connection(), refuse),
-            )],
+            rules,
         )
+    }
+
+    /// Returns the tags of the copies.
+    fn admitted_tags(&self) -> Vec<Tag> {
+        let mut tags = Vec::new();
+        if self.checks_new_flows(Forwarding::Direct) {
+            tags.push(Tag::DirectAdmitted);
+        }
+        if self.checks_new_flows(Forwarding::Nat) {
+            tags.extend([Tag::NatAdmitted, Tag::NatAdmittedFragmentable]);
+        }
+        tags
     }
 
     /// Returns the tags of the frames that can take a turn through the macvlan interface.
@@ -441,7 +476,7 @@ impl Plan<'_> {
 
     fn enter_again(&self, tag: Tag) -> [Statement; 3] {
         [
-            Statement::SetMark(self.tag_value(tag)),
+            self.set_mark(tag),
             set_macs(self.shared_mac(), self.wanted.interface_mac),
             Statement::ForwardTo(self.wanted.indexes.macvlan),
         ]
@@ -469,10 +504,20 @@ impl Plan<'_> {
         Statement::SetPriority(self.tag_value(tag))
     }
 
+    fn has_mark(&self, tag: Tag) -> Statement {
+        is(Expr::Mark, Value::Number(self.tag_value(tag)))
+    }
+
+    fn set_mark(&self, tag: Tag) -> Statement {
+        Statement::SetMark(self.tag_value(tag))
+    }
+
     /// Returns a value that differs between the agents of a host. Its lowest four bits are zero,
     /// because they select the band of a queue.
     fn tag_value(&self, tag: Tag) -> u32 {
-        (self.conntrack_check_mark() & !0xff) | ((tag as u32) << 4)
+        // Our other marks differ from the check mark only in its lowest byte.
+        let prefix = (self.conntrack_check_mark() ^ 0x100) & !0xff;
+        prefix | ((tag as u32) << 4)
     }
 }
 

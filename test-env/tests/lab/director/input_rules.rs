@@ -114,6 +114,7 @@ fn see_each_packet_once_and_leave_nothing_behind() -> Result<()> {
 
     ensure_datagrams_are_seen_once(&site.lab)?;
     ensure_ack_does_not_admit_a_syn(&site)?;
+    ensure_port_of_resumed_connection_is_reusable(&site)?;
     ensure_datagram_stays_fragmentable(&site)?;
 
     host.kill_agent();
@@ -219,7 +220,8 @@ fn vip_for(client: IpAddr, port: u16) -> SocketAddr {
 }
 
 /// Loads a firewall that admits only the friends, and that would break any connection which it
-/// does not know. It also publishes a container's port, as Docker does for all local addresses.
+/// does not know. It also publishes a container's port, as Docker does for all local addresses, and
+/// changes marks and priorities.
 fn load_firewall(host: &Host) -> Result<()> {
     let list = |clients: Vec<IpAddr>| {
         let addresses: Vec<String> = clients.iter().map(IpAddr::to_string).collect();
@@ -256,6 +258,11 @@ fn load_firewall(host: &Host) -> Result<()> {
             chain marks {{
                 type filter hook prerouting priority mangle;
                 th dport {DIRECT}-{NAT} meta mark set 7
+            }}
+            chain shaping {{
+                type filter hook postrouting priority mangle;
+                th dport {{ {DIRECT}, {MIXED_NAT} }} meta priority set 1:10
+                th dport {{ {NAT}, {MIXED_DIRECT} }} meta mark set 8
             }}
         }}"
     );
@@ -400,23 +407,48 @@ fn ensure_datagrams_are_seen_once(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Conntrack translates a connection that it first sees in the middle, and then all its packets.
+/// A director picks up a connection that it first sees in the middle, and then knows its packets.
 fn ensure_ack_does_not_admit_a_syn(site: &Site) -> Result<()> {
     const CLIENT_PORT: u16 = 4444;
+    const FIN: u8 = 0x01;
     let netns = site.real_server.netns();
     for (name, flag) in [("acks", "ack"), ("syns", "syn")] {
-        let matching = format!("tcp sport {CLIENT_PORT} tcp flags == {flag}");
+        let matching = format!("tcp sport {CLIENT_PORT} tcp flags & {flag} != 0");
         add_counter(netns, name, &matching, "drop")?;
     }
 
     let outsider = SocketAddr::new(outsiders()[0], CLIENT_PORT);
-    for flags in [ACK, SYN, ACK] {
-        site.inject(&tcp_packet(outsider, (addr::VIP4, NAT).into(), flags, &[]))?;
+    for port in [DIRECT, NAT] {
+        for flags in [ACK, SYN | FIN, SYN, ACK] {
+            site.inject(&tcp_packet(outsider, (addr::VIP4, port).into(), flags, &[]))?;
+        }
     }
 
-    site.wait_for_count("acks", 2)?;
+    site.wait_for_count("acks", 4)?;
     ensure!(count(netns, "syns")? == 0, "an outsider's SYN has arrived");
     Ok(())
+}
+
+/// A client that has crashed may connect from the same port again.
+fn ensure_port_of_resumed_connection_is_reusable(site: &Site) -> Result<()> {
+    let mut connections = connect(&site.lab, &[NAT])?;
+    let director = site.lab.host(1).netns();
+    let port = NAT.to_string();
+    let vip = addr::VIP4.to_string();
+    director.run(
+        "conntrack",
+        &["-D", "-p", "tcp", "--dport", &port, "-d", &vip],
+    )?;
+
+    // The first request resumes a connection, and the second one shows conntrack that it works.
+    ensure_alive(&mut connections)?;
+    ensure_alive(&mut connections)?;
+
+    let client = connections[0].get_ref().local_addr()?;
+    let matching = format!("tcp sport {} tcp flags == syn", client.port());
+    add_counter(site.real_server.netns(), "reused", &matching, "drop")?;
+    site.inject(&tcp_packet(client, (addr::VIP4, NAT).into(), SYN, &[]))?;
+    site.wait_for_count("reused", 1)
 }
 
 /// A router on the way to the real server may have to fragment it.
