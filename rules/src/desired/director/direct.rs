@@ -663,14 +663,21 @@ impl Plan<'_> {
         // hit no other rule.
         let mut rules = Vec::new();
         for (version, map) in self.connection_maps() {
-            let store = Statement::UpdateMap(map.into(), version.endpoints(), id, timeout);
+            let store =
+                |timeout| Statement::UpdateMap(map.into(), version.endpoints(), id, timeout);
+            let mut statements = vec![version.match_header()];
+            // An entry keeps the timeout with which it was created. If later packets gave it more
+            // time than that, the kernel would refuse it in a saved ruleset.
+            if flow == Flow::New {
+                statements.push(store(None));
+            }
+            statements.push(store(timeout));
+            statements.extend(forwarding.statements.clone());
+
             rules.push(rule(
                 "The connection stays with this server.",
                 "",
-                join(
-                    [version.match_header(), store],
-                    forwarding.statements.clone(),
-                ),
+                statements,
             ));
         }
 
