@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use nftnl::nftnl_sys::libc;
 
 pub use self::manager::Manager;
-pub use self::packet::Packet;
+pub use self::packet::{Leg, Packet};
 pub use self::ports::PortBoundaries;
 use self::step::{Match, Step, Verdict};
 

@@ -7,12 +7,23 @@ use nftnl::nftnl_sys::libc;
 use super::Kind;
 use crate::model::Protocol;
 
-/// The first incoming packet from a client or another host, or the outgoing reply to it.
+/// Which packet of a flow the rules see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leg {
+    /// The first incoming packet.
+    Request,
+    /// The outgoing reply to it.
+    Reply,
+    /// The request as a director sends it to itself, once the input rules have admitted it.
+    Copy,
+}
+
+/// A packet of a flow from a client or another host.
 #[derive(Clone, Debug)]
 pub struct Packet {
-    /// Whether this is the reply. The other fields always describe the original packet.
-    pub is_reply: bool,
-    /// The index and name of the interface on which the packet arrives and its reply leaves.
+    /// The addresses and the port below always describe the request.
+    pub leg: Leg,
+    /// The index and name of the interface on which the packet arrives or leaves.
     pub interface: (u32, String),
     /// The source address, or `None` for any source, in which case conditions on the source are
     /// unknown.
@@ -56,11 +67,15 @@ pub(super) enum Field {
 impl Packet {
     /// Returns the kind of the filter chains that see this packet.
     pub(super) fn kind(&self) -> Kind {
-        if self.is_reply {
-            Kind::Outgoing
-        } else {
-            Kind::Incoming
+        match self.leg {
+            Leg::Request => Kind::Incoming,
+            Leg::Reply | Leg::Copy => Kind::Outgoing,
         }
+    }
+
+    /// Whether this is the reply.
+    pub fn is_reply(&self) -> bool {
+        self.leg == Leg::Reply
     }
 
     pub(super) fn load(&self, field: Field) -> Vec<Byte> {
@@ -81,14 +96,14 @@ impl Packet {
             }
 
             Field::ConntrackState => {
-                let state = match (self.tracked, self.is_reply) {
+                let state = match (self.tracked, self.is_reply()) {
                     (false, _) => UNTRACKED,
                     (true, false) => NEW,
                     (true, true) => ESTABLISHED,
                 };
                 known(&state.to_ne_bytes())
             }
-            Field::ConntrackStatus if self.is_reply => vec![None; 4],
+            Field::ConntrackStatus if self.is_reply() => vec![None; 4],
             // The first packet of a connection is not yet translated, expected or replied to. On
             // little-endian machines, those bits are in the first byte.
             Field::ConntrackStatus if cfg!(target_endian = "little") => {
@@ -106,15 +121,16 @@ impl Packet {
 
         // If a packet has no such interface, the kernel reports index 0 and an empty name.
         let none = &(0, String::new());
-        let (input_index, input_name) = if self.is_reply { none } else { &self.interface };
-        let (output_index, output_name) = if self.is_reply { &self.interface } else { none };
+        let is_incoming = self.leg == Leg::Request;
+        let (input_index, input_name) = if is_incoming { &self.interface } else { none };
+        let (output_index, output_name) = if is_incoming { none } else { &self.interface };
 
         Some(match key {
             libc::NFT_META_IIF => input_index.to_ne_bytes().to_vec(),
             libc::NFT_META_OIF => output_index.to_ne_bytes().to_vec(),
             libc::NFT_META_IIFNAME => padded_name(input_name),
             libc::NFT_META_OIFNAME => padded_name(output_name),
-            libc::NFT_META_IIFTYPE if !self.is_reply => ETHERNET.to_ne_bytes().to_vec(),
+            libc::NFT_META_IIFTYPE if is_incoming => ETHERNET.to_ne_bytes().to_vec(),
             libc::NFT_META_PROTOCOL => ethertype.to_be_bytes().to_vec(),
             libc::NFT_META_NFPROTO => vec![family],
             libc::NFT_META_L4PROTO => vec![self.protocol.number()],
@@ -133,7 +149,7 @@ impl Packet {
         let mut header = vec![None; addresses];
         header[protocol] = Some(self.protocol.number());
 
-        if self.is_reply {
+        if self.is_reply() {
             [header, to, from].concat()
         } else {
             [header, from, to].concat()
@@ -143,7 +159,7 @@ impl Packet {
     /// Returns the source and destination ports, where known. Some rules accept clients based on
     /// their source port.
     pub(super) fn ports(&self) -> [Option<u16>; 2] {
-        if self.is_reply {
+        if self.is_reply() {
             [Some(self.port), Some(CLIENT)]
         } else {
             [None, Some(self.port)]
@@ -154,7 +170,7 @@ impl Packet {
         let mut header = self.ports().map(port_bytes).concat();
         if self.protocol == Protocol::Tcp {
             header.resize(TCP_FLAGS_OFFSET, None);
-            header.push(Some(if self.is_reply { SYN | ACK } else { SYN }));
+            header.push(Some(if self.is_reply() { SYN | ACK } else { SYN }));
         }
         header
     }

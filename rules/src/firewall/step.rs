@@ -362,7 +362,7 @@ fn conntrack(parameters: &[u8], packet: &Packet) -> Option<Match> {
         return None;
     }
 
-    let state = match (packet.tracked, packet.is_reply) {
+    let state = match (packet.tracked, packet.is_reply()) {
         (false, _) => UNTRACKED,
         (true, false) => NEW,
         (true, true) => ESTABLISHED,

@@ -4,7 +4,7 @@
 use crate::common::{in_namespace, nft_load, run};
 use onemac_rules::{
     PortRange, Protocol,
-    firewall::{Outcome, Packet},
+    firewall::{Leg, Outcome, Packet},
     netlink::Netfilter,
 };
 
@@ -14,7 +14,7 @@ fn from(address: &str) -> Option<std::net::IpAddr> {
 
 fn packet(protocol: Protocol, port: u16) -> Packet {
     Packet {
-        is_reply: false,
+        leg: Leg::Request,
         interface: (2, "eth0".into()),
         from: from("198.51.100.7"),
         to: "192.0.2.53".parse().unwrap(),
@@ -219,7 +219,7 @@ fn evaluates_output_rules_for_replies() {
         )
         .unwrap();
         let answer = |tracked, port| Packet {
-            is_reply: true,
+            leg: Leg::Reply,
             tracked,
             ..packet(Protocol::Udp, port)
         };
@@ -304,17 +304,21 @@ fn finds_notrack_rules() {
         }
 
         let firewall = Netfilter::open().unwrap().firewall().unwrap();
-        for (port, is_reply, expected) in [
-            (53, false, Some("rule 2 of chain `inet raw dns`")),
-            (54, false, Some("rule 2 of chain `ip raw PREROUTING`")),
-            (55, true, Some("rule 1 of chain `ip raw OUTPUT`")),
-            (80, false, None),
-            (81, false, None),
-            (82, false, None),
-            (83, false, None),
+        for (port, leg, expected) in [
+            (53, Leg::Request, Some("rule 2 of chain `inet raw dns`")),
+            (
+                54,
+                Leg::Request,
+                Some("rule 2 of chain `ip raw PREROUTING`"),
+            ),
+            (55, Leg::Reply, Some("rule 1 of chain `ip raw OUTPUT`")),
+            (80, Leg::Request, None),
+            (81, Leg::Request, None),
+            (82, Leg::Request, None),
+            (83, Leg::Request, None),
         ] {
             let packet = Packet {
-                is_reply,
+                leg,
                 ..packet(Protocol::Tcp, port)
             };
             assert_eq!(

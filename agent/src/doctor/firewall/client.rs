@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use onemac_config::{ClusterConfig, Method};
 use onemac_rules::Protocol;
-use onemac_rules::firewall::{Firewall, Outcome, Packet};
+use onemac_rules::firewall::{Firewall, Leg, Outcome, Packet};
 use onemac_rules::netlink::Netfilter;
 use serde::Serialize;
 
@@ -115,7 +115,7 @@ impl<'a> ClientFirewall<'a> {
         if is_local {
             for request in packets.clone() {
                 packets.push(Packet {
-                    is_reply: true,
+                    leg: Leg::Reply,
                     ..request
                 });
             }
@@ -168,7 +168,7 @@ impl<'a> ClientFirewall<'a> {
                 let tracked = path.is_tracked(self.config, service, protocol);
                 for port in ports.into_iter().take(MAX_PORTS_IN_USE) {
                     let packet = Packet {
-                        is_reply: false,
+                        leg: Leg::Request,
                         interface: self.interface.clone(),
                         from: Some(self.client),
                         to: vip,
@@ -225,7 +225,7 @@ impl<'a> ClientFirewall<'a> {
         };
         Some(DropCause {
             others_too: matches!(self.firewall.evaluate(&from_other), Outcome::Dropped { .. }),
-            replies: packet.is_reply,
+            replies: packet.is_reply(),
             chain: by,
         })
     }

@@ -1,7 +1,7 @@
 //! Finds the test packets that the firewall is certain to drop, and the rules that would admit them.
 
 use onemac_rules::PortRange;
-use onemac_rules::firewall::{Firewall, Outcome};
+use onemac_rules::firewall::{Firewall, Leg, Outcome};
 
 use super::packets::TestPacket;
 use crate::observe::conditions::{DropDetails, FirewallFault, Text};
@@ -85,12 +85,16 @@ fn describe(
         tracked: packet.tracked && !is_exempt,
         details: DropDetails {
             last_port: (ports.count() > 1).then_some(ports.last),
-            is_further_port: !packet.is_reply && ports.first != packet.port,
+            is_further_port: packet.leg == Leg::Request && ports.first != packet.port,
+            is_copy: packet.leg == Leg::Copy,
             manager: Some(firewall.manager(chain, packet)),
         },
     };
 
-    let direction = if packet.is_reply { "out" } else { "in" };
+    let direction = match packet.leg {
+        Leg::Request => "in",
+        Leg::Reply | Leg::Copy => "out",
+    };
     MissingRule {
         packets: Vec::from_iter(fault.dropped_packets()),
         why: format!("no rule in chain `{chain}` lets these packets {direction}"),

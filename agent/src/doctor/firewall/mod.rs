@@ -15,9 +15,9 @@ mod vip_source;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use onemac_rules::Protocol;
 use onemac_rules::firewall::{Firewall, Packet};
-use onemac_rules::netlink::Netfilter;
+use onemac_rules::netlink::{self, Netfilter};
+use onemac_rules::{HostFirewall, Protocol};
 use tokio::task::spawn_blocking;
 
 use self::packets::{ClientPath, Requests, TestPacket};
@@ -54,8 +54,8 @@ pub async fn check(
     links: &Links,
     ports: Ports,
 ) {
-    let firewall = match read_firewall().await {
-        Ok(firewall) => firewall,
+    let (firewall, summary) = match read_in_background().await {
+        Ok(read) => read,
         Err(error) => {
             let advice = "run `onemac doctor` as root";
             report.note(
@@ -76,6 +76,7 @@ pub async fn check(
     let gossip = packets::gossip(site, &gossip_interface);
     let mut requests = Requests::new(site, &interface, &firewall, ports).build();
     requests.retain(|test| !is_forwarded_to_guest(&firewall, test));
+    let copies = packets::copies(summary, &requests);
     let replies = packets::replies(site, &interface, &firewall, &requests);
 
     let why = "docs/reference/firewalls.md lists the ports that must be open";
@@ -87,7 +88,8 @@ pub async fn check(
         );
     }
     let admits_requests = check_admitted(report, &firewall, &requests);
-    if admits_requests && !requests.is_empty() {
+    let admits_copies = check_admitted(report, &firewall, &copies);
+    if admits_requests && admits_copies && !requests.is_empty() {
         report.good("no firewall rule on this host blocks a service", why);
     }
     check_admitted(report, &firewall, &replies);
@@ -116,11 +118,15 @@ pub async fn check(
     }
 }
 
-async fn read_firewall() -> Result<Firewall> {
-    // Reading the ruleset can be slow, so avoid blocking the other tasks on this thread.
-    let task = spawn_blocking(|| Netfilter::open()?.firewall());
-    let firewall = task.await.map_err(Failure::failed)?;
-    firewall.map_err(Failure::failed)
+fn read_rules() -> std::result::Result<(Firewall, HostFirewall), netlink::Error> {
+    let mut rules = Netfilter::open()?;
+    Ok((rules.firewall()?, rules.host_firewall()?))
+}
+
+/// Reading the ruleset can be slow, and must not block the other tasks on this thread.
+async fn read_in_background() -> Result<(Firewall, HostFirewall)> {
+    let read = spawn_blocking(read_rules).await.map_err(Failure::failed)?;
+    read.map_err(Failure::failed)
 }
 
 /// Packets for a container's published port are forwarded, so the input rules do not apply to them.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use onemac_rules::firewall::Packet;
+use onemac_rules::firewall::{Leg, Packet};
 use onemac_rules::{PortRange, Protocol, Service};
 
 use super::packets::listed_ports;
@@ -60,9 +60,9 @@ impl Search<'_> {
 
     /// Conntrack has to see both directions.
     fn notrack_rule(&self, vip: IpAddr, protocol: Protocol, port: u16) -> Option<String> {
-        [false, true].into_iter().find_map(|is_reply| {
+        [Leg::Request, Leg::Reply].into_iter().find_map(|leg| {
             self.firewall.notrack_rule(&Packet {
-                is_reply,
+                leg,
                 ..self.request(vip, protocol, port)
             })
         })

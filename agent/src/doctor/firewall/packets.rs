@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use onemac_config::{ClusterConfig, Engine, Method, Mode};
-use onemac_rules::firewall::{Firewall, Outcome, Packet, PortBoundaries};
-use onemac_rules::{PortRange, Protocol, Service};
+use onemac_rules::firewall::{Firewall, Leg, Outcome, Packet, PortBoundaries};
+use onemac_rules::{HostFirewall, PortRange, Protocol, Service};
 
 use super::tracking::{all_tracked, is_tracked};
 use super::{Interface, MAX_PORTS_IN_USE, Ports, config_protocol, first_of_each_family};
@@ -16,6 +16,9 @@ use crate::observe::conditions::Traffic;
 /// A service with more ports than this stands for "everything else", and a firewall is expected to
 /// close most of them.
 const CATCH_ALL_PORTS: usize = 60_000;
+
+/// The kernel gives `lo` this index in every network namespace.
+const LOOPBACK_INDEX: u32 = 1;
 
 /// A packet to evaluate against the firewall rules, and the traffic that it represents.
 pub(super) struct TestPacket {
@@ -76,7 +79,7 @@ pub(super) fn gossip(site: &Site<'_>, interface: &Interface) -> Vec<TestPacket> 
             },
             path: ClientPath::Local,
             packet: Packet {
-                is_reply: false,
+                leg: Leg::Request,
                 interface: interface.clone(),
                 from: Some(host.gossip.ip()),
                 to: to.ip(),
@@ -151,7 +154,7 @@ impl<'a> Requests<'a> {
                 },
                 path,
                 packet: Packet {
-                    is_reply: false,
+                    leg: Leg::Request,
                     interface: self.interface.clone(),
                     from: None,
                     to: vip,
@@ -227,6 +230,28 @@ pub(super) fn lists_nearly_all(service: &Service, protocol: Protocol) -> bool {
     count > CATCH_ALL_PORTS
 }
 
+/// Returns the copies of these requests that a director sends through `lo`.
+pub(super) fn copies(summary: HostFirewall, requests: &[TestPacket]) -> Vec<TestPacket> {
+    if !summary.filters_input {
+        return Vec::new();
+    }
+
+    requests
+        .iter()
+        .filter(|test| matches!(test.path, ClientPath::Director(_)))
+        .map(|test| TestPacket {
+            traffic: test.traffic.clone(),
+            packet: Packet {
+                leg: Leg::Copy,
+                interface: (LOOPBACK_INDEX, "lo".into()),
+                tracked: false,
+                ..test.packet.clone()
+            },
+            ..*test
+        })
+        .collect()
+}
+
 /// Returns the replies to the test packets that the firewall accepts, plus replies from servers
 /// whose ports do not belong to any configured service.
 pub(super) fn replies(
@@ -247,7 +272,7 @@ pub(super) fn replies(
         let tracked = is_tracked(site.config, setup::DEFAULT_SERVICE, protocol);
         for port in listeners::udp_server_ports(site.config, site.host, agent, vip) {
             let packet = Packet {
-                is_reply: false,
+                leg: Leg::Request,
                 interface: interface.clone(),
                 from: None,
                 to: vip,
@@ -266,7 +291,7 @@ pub(super) fn replies(
             traffic: Traffic::Replies,
             path: ClientPath::Local,
             packet: Packet {
-                is_reply: true,
+                leg: Leg::Reply,
                 ..packet
             },
             ports,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use onemac_rules::firewall::{Firewall, Packet};
+use onemac_rules::firewall::{Firewall, Leg, Packet};
 use onemac_rules::{Protocol, Service};
 
 use super::{Interface, MAX_PORTS_IN_USE, client_address, config_protocol};
@@ -38,7 +38,7 @@ impl<'a> Search<'a> {
     /// Returns a tracked packet from an arbitrary client.
     pub fn request(&self, vip: IpAddr, protocol: Protocol, port: u16) -> Packet {
         Packet {
-            is_reply: false,
+            leg: Leg::Request,
             interface: self.interface.clone(),
             from: Some(client_address(vip)),
             to: vip,

@@ -4,11 +4,10 @@
 use onemac_config::Method;
 use onemac_rules::HostFirewall;
 use onemac_rules::firewall::{Firewall, Outcome, Packet};
-use onemac_rules::netlink::Netfilter;
 
-use super::packets::{ClientPath, Requests, TestPacket};
+use super::packets::{self, ClientPath, Requests, TestPacket};
 use super::tracking::is_tracked_behind;
-use super::{Ports, drops, is_forwarded_to_guest};
+use super::{Ports, drops, is_forwarded_to_guest, read_rules};
 use crate::control::messages::Status;
 use crate::doctor::Site;
 use crate::observe::conditions::{Text, Traffic};
@@ -23,13 +22,13 @@ pub fn bypasses_firewall(agent: &Status) -> bool {
 pub fn rules_needed_for_upgrade(site: &Site<'_>, interface: &str) -> Result<Vec<Text>> {
     let index = nix::net::if_::if_nametoindex(interface).map_err(cannot!("find {interface}"))?;
     let interface = (index, interface.to_owned());
-    let firewall = Netfilter::open().and_then(|mut rules| rules.firewall());
-    let firewall = firewall.map_err(cannot!("read the firewall's rules"))?;
+    let (firewall, summary) = read_rules().map_err(cannot!("read the firewall's rules"))?;
 
     let mut requests = Requests::new(site, &interface, &firewall, Ports::Served).build();
     requests.retain(|test| {
         is_admitted_today(site, &firewall, test) && !is_forwarded_to_guest(&firewall, test)
     });
+    requests.extend(packets::copies(summary, &requests));
 
     let rules = drops::missing_rules(&firewall, &requests);
     Ok(rules.iter().map(drops::MissingRule::text).collect())

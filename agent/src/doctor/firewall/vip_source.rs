@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use onemac_rules::Protocol;
-use onemac_rules::firewall::{Firewall, Outcome, Packet};
+use onemac_rules::firewall::{Firewall, Leg, Outcome, Packet};
 
 use super::{Interface, MAX_PORTS_IN_USE, config_protocol};
 use crate::config::instance::names;
@@ -28,7 +28,7 @@ pub(super) fn check(
         let ports = listening.ports(config_protocol(protocol), own_address);
         for port in ports.into_iter().take(MAX_PORTS_IN_USE) {
             let packet = Packet {
-                is_reply: false,
+                leg: Leg::Request,
                 interface: interface.clone(),
                 from: vip,
                 to: own_address,

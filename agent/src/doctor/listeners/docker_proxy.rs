@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use nix::net::if_::if_nametoindex;
 use onemac_rules::Protocol;
-use onemac_rules::firewall::Packet;
+use onemac_rules::firewall::{Leg, Packet};
 use onemac_rules::netlink::Netfilter;
 
 pub const PROGRAM: &str = "docker-proxy";
@@ -23,7 +23,7 @@ pub fn receives(interface: &str, vip: IpAddr, port: u16) -> bool {
 
     let index = if_nametoindex(interface).unwrap_or_default();
     let request = Packet {
-        is_reply: false,
+        leg: Leg::Request,
         interface: (index, interface.to_owned()),
         from: None,
         to: vip,

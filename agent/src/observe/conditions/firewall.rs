@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::text::Text;
 
+const COPY_ADVICE: &str = "add an output rule that accepts `oifname \"lo\"` in any state: a \
+                           director's new flows pass through there untracked";
+
 /// A way in which third-party rules on this host are certain to block required packets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FirewallFault {
@@ -35,6 +38,8 @@ pub struct DropDetails {
     pub last_port: Option<u16>,
     /// Whether the port is not the first of its service, which may therefore be working otherwise.
     pub is_further_port: bool,
+    /// Whether the output rules drop the copy that a director sends through `lo`.
+    pub is_copy: bool,
     /// The program with which the rules are changed, or `None` for another host's firewall.
     pub manager: Option<Manager>,
 }
@@ -125,6 +130,7 @@ impl FirewallFault {
                     is_tracked: *tracked,
                 };
                 let mut fix = match &details.manager {
+                    _ if details.is_copy => COPY_ADVICE.into(),
                     Some(manager) => opening.advice(manager),
                     None => opening.without_command(),
                 };

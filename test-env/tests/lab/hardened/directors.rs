@@ -55,6 +55,38 @@ fn rehearsal_fails_only_if_no_client_is_admitted() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn rehearsal_fails_if_the_output_rules_drop_admitted_flows() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    configure(&lab, "method: direct", addr::NEIGHBOUR4.into())?;
+
+    let stateful = "ct state new,established accept";
+    for (input, output, expected) in [
+        ("tcp dport 23 drop", stateful, Level::Failure),
+        ("tcp dport 23 drop", "oif lo accept", Level::Absent),
+        (
+            "tcp dport 23 drop",
+            "tcp dport { 80, 443 } accept",
+            Level::Absent,
+        ),
+        ("tcp dport 23 accept", stateful, Level::Absent),
+    ] {
+        set_rules(host, input)?;
+        let chain = format!(
+            "add chain inet site output {{ type filter hook output priority filter; policy drop; }}; \
+             add rule inet site output {output}"
+        );
+        host.netns().run("nft", &[&chain])?;
+
+        Findings::of_rehearsal(host)?
+            .ensure(BLOCKED, expected)
+            .with_context(|| format!("behind `{input}` and `{output}`"))?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
 fn status_names_a_closed_port_and_owner_names_a_ban() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
