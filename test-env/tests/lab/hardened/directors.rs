@@ -130,5 +130,8 @@ fn rehearsal_tests_an_ipvs_service_as_tracked_on_every_vip() -> Result<()> {
 
     let rule = format!("ip daddr {second_vip} tcp dport 80 ct state new drop");
     set_rules(host, &rule)?;
-    Findings::of_rehearsal(host)?.ensure(BLOCKED, Level::Failure)
+
+    // A kernel without IPVS causes another failure.
+    let findings = Findings::of_rehearsal(host)?;
+    findings.advice(BLOCKED).map(drop)
 }
