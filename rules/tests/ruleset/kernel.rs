@@ -190,7 +190,8 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                         tracked: tracked && (which & 1 == 0 || service.name != "web"),
                         datagrams_tracked: which & 6 == 6 && service.name != "web",
                         tracks_ipvs_for_firewall: which & 1 == 1 && service.name == "web",
-                        tracks_for_firewall: (seed as usize / 3 + service.name.len()) % 3 != 0,
+                        tracks_for_firewall: !(seed as usize / 3 + service.name.len())
+                            .is_multiple_of(3),
                         affinity: [Affinity::Client, Affinity::Network, Affinity::ClientPort]
                             [(which as usize / 8 + service.name.len()) % 3],
                         ..service
