@@ -61,10 +61,10 @@ impl Node {
         self.details_of(peer).protocol >= PROTOCOL_VERSION
     }
 
-    /// Returns whether all other members are known to have the current protocol version.
-    pub(super) fn all_have_current_protocol(&self, members: &BTreeMap<String, Member>) -> bool {
+    /// Returns whether any other member is known to have an older protocol version.
+    pub(super) fn has_older_member(&self, members: &BTreeMap<String, Member>) -> bool {
         let mut peers = members.keys().filter(|host| **host != self.me);
-        peers.all(|peer| self.has_current_protocol(peer))
+        peers.any(|peer| self.is_heard(peer) && !self.has_current_protocol(peer))
     }
 
     pub(super) fn set_details(&mut self, peer: String, details: Details) {

@@ -129,7 +129,9 @@ impl Node {
             self.mark_loads(&mut members);
         }
 
-        if self.all_have_current_protocol(&members) {
+        // A new agent must keep its own markers while it has heard nobody, because its checkpoint
+        // has them only in the view.
+        if !self.has_older_member(&members) {
             self.mark_staying(&mut members);
             self.mark_barred(&mut members);
         }

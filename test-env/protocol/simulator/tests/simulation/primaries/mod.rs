@@ -11,7 +11,7 @@ use onemac_decisions::commands::AdminCommand;
 use onemac_decisions::health::BAR_DELAY;
 use onemac_sim::config::Releases;
 use onemac_sim::fault::{Fault, Incarnation};
-use onemac_sim::scenarios::node;
+use onemac_sim::scenarios::{advance, node};
 
 use self::cluster::{Cluster, DATABASE, FOLLOWER, SETTLING_MS, Setup, lift_bar};
 
@@ -161,6 +161,22 @@ fn promoted_host_stays_until_it_is_taken_out_again() {
         cluster.command(1, command.clone());
         cluster.run(SETTLING_MS);
         assert_eq!(cluster.active(), Some(0), "{command}");
+    }
+}
+
+/// The second agent inherits what the first one saved before it had heard its peer.
+#[test]
+fn promoted_host_stays_through_two_quick_restarts() {
+    for gap_ms in [0, 1, 5] {
+        let mut cluster = last_resort(false, AdminCommand::Drain { service: None });
+        for _ in 0..2 {
+            cluster.world.kill(1);
+            cluster.world.start(1, Incarnation::Same);
+            advance(&mut cluster.world, gap_ms);
+        }
+
+        cluster.run(SETTLING_MS);
+        assert_eq!(cluster.active(), Some(1), "after a gap of {gap_ms} ms");
     }
 }
 
