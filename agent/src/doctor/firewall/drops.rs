@@ -85,7 +85,7 @@ fn describe(
         tracked: packet.tracked && !is_exempt,
         details: DropDetails {
             last_port: (ports.count() > 1).then_some(ports.last),
-            is_further_port: packet.leg == Leg::Request && ports.first != packet.port,
+            is_further_port: !packet.is_reply() && ports.first != packet.port,
             is_copy: packet.leg == Leg::Copy,
             manager: Some(firewall.manager(chain, packet)),
         },
