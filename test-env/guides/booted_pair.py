@@ -10,7 +10,17 @@ from collections.abc import Iterator
 
 from booted import BootedMachine, create_cgroup
 from containers import BOTH, SLOW_CLIENT
-from lab import ADDRESSES, CLIENTS, TIMEOUT_S, VIP, Lab, expect, pasting, token_in, wait_for
+from lab import (
+    ADDRESSES,
+    CLIENTS,
+    TIMEOUT_S,
+    VIP,
+    Lab,
+    expect,
+    pasting,
+    token_in,
+    wait_for,
+)
 
 CONFIG = "/etc/onemac/cluster.yaml"
 ROUTER6 = "2001:db8::1"

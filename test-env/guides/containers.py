@@ -10,7 +10,17 @@ import sys
 import tempfile
 
 import guides
-from lab import CLIENTS, TIMEOUT_S, VIP, Lab, Machine, expect, pasting, token_in, wait_for
+from lab import (
+    CLIENTS,
+    TIMEOUT_S,
+    VIP,
+    Lab,
+    Machine,
+    expect,
+    pasting,
+    token_in,
+    wait_for,
+)
 
 BOTH = {"web1", "web2"}
 # These machines have no systemd, and must not change the real machine's cgroups.

@@ -12,7 +12,17 @@ import uuid
 from collections.abc import Callable
 
 from guides import fenced, named_file, sections
-from lab import ADDRESSES, CLIENTS, Lab, Machine, expect, pasting, token_in, use_binary, wait_for
+from lab import (
+    ADDRESSES,
+    CLIENTS,
+    Lab,
+    Machine,
+    expect,
+    pasting,
+    token_in,
+    use_binary,
+    wait_for,
+)
 
 GUIDE = sections("nameservers.md")
 HOSTS = ["ns1", "ns2", "ns3"]

@@ -13,7 +13,7 @@ use crate::common::*;
 use nix::{errno::Errno, libc};
 use onemac_rules::{
     Affinity, DesiredState, Lease, MacAddr, Probes, Protocol, Service, SliceState,
-    model::Ruleset,
+    model::{Rule, Ruleset},
     netlink::{Error, Netfilter},
     ruleset, sysctl,
 };
@@ -227,17 +227,15 @@ fn assert_text_matches_netlink(name: &str, wanted: &DesiredState) {
     assert_eq!(by_text, by_netlink, "{name}");
 
     // nft's syntax cannot express the renewal of the lease, or the test for a saved copy.
-    let mut expected = vec!["table netdev onemac, chain egress, rule 1"; 2];
-    if !wanted.forwarding_guard.interfaces.is_empty() {
-        expected.splice(
-            ..0,
-            ["table inet onemac, chain forwarding_guard, rule 2"; 2],
-        );
-    }
+    let lease_rule = "table netdev onemac, chain egress, rule 1".to_owned();
+    let inexpressible = saved_copy_rule(&rules).into_iter().chain([lease_rule]);
+    let expected: Vec<String> = inexpressible
+        .flat_map(|place| [place.clone(), place])
+        .collect();
     let differences: BTreeSet<_> = code_by_text
         .symmetric_difference(&code_by_netlink)
         .collect();
-    let places: Vec<_> = differences.iter().map(|(place, _)| place).collect();
+    let places: Vec<_> = differences.iter().map(|(place, _)| place.clone()).collect();
     assert_eq!(places, expected, "{name}: {differences:#?}");
 
     run("nft", &["flush", "ruleset"]);
@@ -248,6 +246,18 @@ fn assert_text_matches_netlink(name: &str, wanted: &DesiredState) {
         changes.is_empty(),
         "{name}: the listing changes when it is loaded:\n{changes}"
     );
+}
+
+/// Returns the place of the forwarding guard's test for a saved copy, if there is a guard.
+fn saved_copy_rule(rules: &Ruleset) -> Option<String> {
+    let mut chains = rules.tables.iter().flat_map(|table| &table.chains);
+    let guard = chains.find(|chain| chain.name == "forwarding_guard")?;
+
+    let is_the_test = |rule: &Rule| rule.to_nft().starts_with("meta length != 0");
+    let number = guard.rules.iter().position(is_the_test)? + 1;
+    Some(format!(
+        "table inet onemac, chain forwarding_guard, rule {number}"
+    ))
 }
 
 /// Returns the place and the kernel's expressions of each installed rule, and checks that the sets
@@ -273,8 +283,8 @@ fn bytecode(netfilter: &mut Netfilter, rules: &Ruleset) -> BTreeSet<(String, Str
     code
 }
 
-/// Uses tables with similar names: another table in the same family, and the same name in other
-/// families.
+/// Uses tables with similar names: other tables in our families, and the same name in another
+/// family.
 #[test]
 #[ignore = "needs root"]
 fn foreign_tables_are_untouched() {
@@ -282,8 +292,8 @@ fn foreign_tables_are_untouched() {
         let foreign = "table netdev onemac2 {\n\tset owned {\n\t\ttype mark\n\t\telements = { 0x00000001 }\n\t}\n\n\
                        \tchain ingress {\n\t\ttype filter hook ingress device \"eth0\" priority filter; policy accept;\n\
                        \t\tcounter packets 0 bytes 0\n\t}\n}\n\
-                       table ip6 onemac {\n\tchain ingress {\n\t\taccept\n\t}\n}\n\
-                       table ip onemac {\n\tset owned {\n\t\ttype ipv4_addr\n\t}\n}\n";
+                       table bridge onemac {\n\tchain ingress {\n\t\taccept\n\t}\n}\n\
+                       table ip onemac2 {\n\tset owned {\n\t\ttype ipv4_addr\n\t}\n}\n";
         nft_load(foreign, &[]).unwrap();
         let before = run("nft", &["list", "ruleset"]);
 

@@ -134,8 +134,8 @@ fn firewall_is_tested_for_every_port() -> Result<()> {
     host.netns().run("nft", &[rules])?;
     let found = before_start(host)?;
     ensure!(
-        bad(&found.1).len() == 4,
-        "expected two findings for each VIP: {:#}",
+        bad(&found.1).len() == 2,
+        "expected one finding for each missing rule: {:#}",
         found.1
     );
     ensure_finding(found.clone(), &["tcp dport 443`"])?;

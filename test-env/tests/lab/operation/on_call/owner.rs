@@ -142,7 +142,7 @@ fn real_server_is_the_one_that_replies() -> Result<()> {
                 real_server["name"] == server && real_server["chosen_by"] == chosen_by,
                 "{server}: {found}"
             );
-            ensure!(found["firewall"]["result"] == "not_checked", "{found}");
+            ensure!(found["firewall"]["result"] == "passes", "{found}");
         }
     }
     Ok(())
