@@ -270,9 +270,9 @@ pub enum Command {
     /// It has the versions, the configuration, the status, the results of `onemac doctor`, the
     /// events, the recent log and onemac's rules. The agent need not be running.
     ///
-    /// Secrets, the hash seed, the config file's comments and set elements that hold clients are
-    /// left out. Commands' arguments and the `path`, `send`, `reply`, `header` and `body` of checks
-    /// are masked. Addresses and commands' output remain, so read the file before you share it.
+    /// Secrets, the hash seed, the config file's comments, commands' output and set elements that
+    /// hold clients are left out. Commands' arguments and the `path`, `send`, `reply`, `header` and
+    /// `body` of checks are masked. Addresses remain, so read the file before you share it.
     Report {
         /// The file to create (mode 0600); defaults to onemac-report-TIME.txt in this directory.
         output: Option<PathBuf>,

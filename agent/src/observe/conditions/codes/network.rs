@@ -50,7 +50,8 @@ codes! {
          no reply."
         "Change the platform's setting that the warning names, or run active/standby with `mode: \
          single`, which relays only in a handover. A firewall outside the hosts must admit the \
-         test addresses 192.0.0.8 and 100::8 like any client.";
+         test addresses 192.0.0.8 and 100::8 like any client. If a host shapes inbound traffic \
+         through an ifb device, exempt the VIPs as for `rules-bypassed`.";
 
     TRAFFIC_NOT_MOVED "traffic-not-moved" ["traffic not moved"]
         { delay: None, effect: Failing, nature: Cause, detection: Fast }
