@@ -120,9 +120,13 @@ fn check_routes(lab: &Lab, client: IpAddr) -> Result<()> {
 fn real_server_is_the_one_that_replies() -> Result<()> {
     const CLIENTS: u16 = 12;
 
-    for (backends, chosen_by) in [
-        (format!("{}, scheduler: mh", site::DIRECT), "hash"),
-        (format!("{}, persistence: 10m", site::SNAT), "persistence"),
+    let direct = format!("{}, scheduler: mh", site::DIRECT);
+    let nat = format!("{}, persistence: 10m", site::SNAT);
+
+    // With `nat`, clients also pass the forward chains, which the command does not evaluate.
+    for (backends, chosen_by, firewall) in [
+        (direct, "hash", "passes"),
+        (nat, "persistence", "not_checked"),
     ] {
         let (lab, _machines) = site::start(&[site::service(site::DNS, &backends, 3)])?;
         let resolvers = site::Resolvers::open(&lab, CLIENTS)?;
@@ -142,7 +146,7 @@ fn real_server_is_the_one_that_replies() -> Result<()> {
                 real_server["name"] == server && real_server["chosen_by"] == chosen_by,
                 "{server}: {found}"
             );
-            ensure!(found["firewall"]["result"] == "passes", "{found}");
+            ensure!(found["firewall"]["result"] == firewall, "{found}");
         }
     }
     Ok(())
