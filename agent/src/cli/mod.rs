@@ -272,7 +272,8 @@ pub enum Command {
     ///
     /// Secrets, the hash seed, the config file's comments, commands' output and set elements that
     /// hold clients are left out. Commands' arguments and the `path`, `send`, `reply`, `header` and
-    /// `body` of checks are masked. Addresses remain, so read the file before you share it.
+    /// `body` of checks are masked. Addresses, host names and servers' replies remain, so read the
+    /// file before you share it.
     Report {
         /// The file to create (mode 0600); defaults to onemac-report-TIME.txt in this directory.
         output: Option<PathBuf>,
