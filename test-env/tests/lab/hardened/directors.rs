@@ -109,6 +109,15 @@ fn status_names_a_closed_port_and_owner_names_a_ban() -> Result<()> {
     let owner = host.onemac(&["owner", "198.18.0.1", "--service", "web"])?;
     let ban = "chain `inet site input` drops packets from this client on port 80/tcp";
     ensure!(owner.stdout.contains(ban), "{owner:?}");
+
+    // An output rule that drops one port's new flows does not block the whole service either.
+    let output = "table inet site { chain output { type filter hook output priority filter; \
+                  oif lo tcp dport 443 drop; }; }";
+    host.netns().run("nft", &[output])?;
+    lab.wait_until("the advice for a further port", PATIENCE, || {
+        let warnings = host.status()?["warnings"].to_string();
+        Ok(warnings.contains("remove 443 from the service's `ports`"))
+    })?;
     Ok(())
 }
 
