@@ -34,7 +34,7 @@ jobs:
     timeout-minutes: 120
     # The lab needs Debian's packages and the right to create network namespaces. --init reaps the processes that it kills.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v7

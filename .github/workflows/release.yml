@@ -44,7 +44,7 @@ jobs:
           - test-env/fresh
           - test-env/fresh --debian 13
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v7
@@ -66,7 +66,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v7

@@ -58,7 +58,7 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
                 syntax::report(&error, builder.unclosed(), text, sink);
                 return None;
             }
-            Ok((Event::DocumentStart(..), span)) => {
+            Ok((Event::DocumentStart { .. }, span)) => {
                 documents += 1;
                 if documents == 2 {
                     sink.report(position(span), "a second YAML document starts here")
@@ -127,38 +127,47 @@ impl Builder {
         reject_tag(&event, span, sink);
 
         match event {
-            Event::Scalar(text, style, anchor, _) => {
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                ..
+            } => {
                 let node = Node {
                     at,
-                    value: scalar(text.into_owned(), style),
+                    value: scalar(value.into_owned(), style),
                 };
                 self.count_against_limits(Size::of(&node), at, sink)?;
-                self.attach(node, anchor, sink)?;
+                self.attach(node, anchor_id, sink)?;
             }
-            Event::SequenceStart(style, anchor, _) => {
+            Event::SequenceStart {
+                style, anchor_id, ..
+            } => {
                 self.count_against_limits(Size::EMPTY, at, sink)?;
                 self.open.push(OpenCollection::new(
                     at,
                     Value::List(Vec::new()),
-                    anchor,
+                    anchor_id,
                     style,
                 ));
             }
-            Event::MappingStart(style, anchor, _) => {
+            Event::MappingStart {
+                style, anchor_id, ..
+            } => {
                 self.count_against_limits(Size::EMPTY, at, sink)?;
                 self.open.push(OpenCollection::new(
                     at,
                     Value::Mapping(Vec::new()),
-                    anchor,
+                    anchor_id,
                     style,
                 ));
             }
-            Event::SequenceEnd | Event::MappingEnd => {
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 if let Some(done) = self.open.pop() {
                     self.attach(done.node, done.anchor, sink)?;
                 }
             }
-            Event::Alias(anchor) => self.expand_alias(anchor, at, sink)?,
+            Event::Alias { anchor_id, .. } => self.expand_alias(anchor_id, at, sink)?,
             _ => {}
         }
         Some(())
@@ -223,10 +232,7 @@ impl Builder {
 }
 
 fn reject_tag(event: &Event<'_>, span: Span, sink: &mut Sink) {
-    if let Event::Scalar(_, _, _, Some(tag))
-    | Event::SequenceStart(_, _, Some(tag))
-    | Event::MappingStart(_, _, Some(tag)) = event
-    {
+    if let Some(tag) = event.tag() {
         let at = position(span.tag_span().unwrap_or(span));
         sink.report(
             at,
@@ -282,7 +288,7 @@ impl Size {
 }
 
 fn scalar(text: String, style: ScalarStyle) -> Value {
-    let quoted = style != ScalarStyle::Plain;
+    let quoted = !matches!(style, ScalarStyle::Plain { .. });
     if !quoted && matches!(text.as_str(), "" | "~" | "null" | "Null" | "NULL") {
         return Value::Null;
     }

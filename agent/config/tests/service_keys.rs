@@ -63,7 +63,7 @@ fn random_label_accepts_nxdomain_by_default() {
     ] {
         let check = format!("check: {{ type: dns, query: ., random_label: true, {keys} }}");
         let kind = &service(&check).check[0].kind;
-        assert!(matches!(kind, CheckKind::Dns { rcode, .. } if *rcode == expected));
+        std::assert_matches!(kind, CheckKind::Dns { rcode, .. } if *rcode == expected);
     }
 }
 

@@ -271,7 +271,7 @@ fn number_of(name: &str) -> usize {
 
 /// Encodes and decodes a page, which must fit into a frame behind a message's version and type.
 fn transmitted(page: &Page) -> Page {
-    let bytes = postcard::to_extend(page, vec![0, 0]).unwrap();
+    let bytes = postcard::to_vec(&(0_u8, 0_u8, page)).unwrap();
     assert!(bytes.len() <= MAX_PAYLOAD_LEN, "{} bytes", bytes.len());
     postcard::from_bytes(&bytes[2..]).unwrap()
 }

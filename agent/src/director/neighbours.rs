@@ -11,7 +11,7 @@ use nix::net::if_::if_nametoindex;
 use onemac_config::{ClusterConfig, Method};
 use onemac_core::time::Time;
 use onemac_rules::MacAddr;
-use rtnetlink::Handle;
+use rtnetlink::{Handle, NeighbourMessageBuilder};
 
 use super::forwards::Neighbours;
 use super::pool;
@@ -227,11 +227,8 @@ impl Entry {
 }
 
 async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
-    let all = handle
-        .neighbours()
-        .get()
-        .execute()
-        .try_filter_map(|neighbour| std::future::ready(Ok(read(&neighbour))));
+    let entries = rtnl::decodable(handle.neighbour().dump().execute());
+    let all = entries.try_filter_map(|neighbour| std::future::ready(Ok(read(&neighbour))));
     all.try_collect()
         .await
         .map_err(cannot!("read the kernel's neighbour table"))
@@ -239,28 +236,31 @@ async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
 
 /// Makes the kernel probe a machine that it currently considers reachable.
 async fn force_probe(handle: &Handle, neighbour: &Neighbour) {
-    let request = handle
-        .neighbours()
-        .add(neighbour.device, neighbour.address)
-        .replace()
-        .state(NeighbourState::Probe);
+    let entry = NeighbourMessageBuilder::new()
+        .ifindex(neighbour.device)
+        .destination(neighbour.address)
+        .state(NeighbourState::Probe)
+        .build();
     // Ignore errors, because the entry may have been removed.
-    let _ = request.execute().await;
+    let _ = handle.neighbour().replace(entry).execute().await;
 }
 
 fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
-    use NeighbourState::{Delay, Failed, Incomplete, Noarp, Permanent, Probe, Reachable, Stale};
+    use NeighbourState as State;
 
     let address = rtnl::neighbour_address(neighbour)?;
     let state = neighbour.header.state;
+    let is_fresh = state.intersects(State::Reachable | State::Permanent | State::NoArp);
+    let is_stale = state.intersects(State::Stale | State::Delay | State::Probe);
+
     let entry = match state {
-        Reachable | Permanent | Noarp | Stale | Delay | Probe => Entry::Known {
+        _ if is_fresh || is_stale => Entry::Known {
             mac: rtnl::mac(neighbour)?,
-            fresh: matches!(state, Reachable | Permanent | Noarp),
-            believed: state == Reachable,
+            fresh: is_fresh,
+            believed: state == State::Reachable,
         },
-        Incomplete => Entry::Incomplete,
-        Failed => Entry::Failed,
+        State::Incomplete => Entry::Incomplete,
+        State::Failed => Entry::Failed,
         _ => return None,
     };
 

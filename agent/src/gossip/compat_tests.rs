@@ -193,7 +193,7 @@ fn unhealthy_states_keep_their_encoding() {
     ] {
         let encoded = [&[text.len() as u8], text.as_bytes()].concat();
 
-        assert_eq!(postcard::to_stdvec(&state).unwrap(), encoded);
+        assert_eq!(postcard::to_vec(&state).unwrap(), encoded);
         assert_eq!(postcard::from_bytes(&encoded), Ok(state));
     }
 }

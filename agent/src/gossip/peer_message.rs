@@ -97,7 +97,7 @@ pub enum PeerMessage {
 impl PeerMessage {
     /// Encodes the message as the report format version followed by its postcard serialisation.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
+        postcard::to_vec(&(VERSION, self)).unwrap_or_default()
     }
 
     /// Decodes a message. Returns `None` if the bytes are malformed or have a different format
@@ -125,7 +125,7 @@ mod tests {
         for body in messages {
             let bytes = [&[VERSION, 12], body].concat();
             let message = PeerMessage::decode(&bytes).unwrap();
-            assert!(matches!(message, PeerMessage::Replication(_)));
+            std::assert_matches!(message, PeerMessage::Replication(_));
             assert_eq!(message.encode(), bytes);
         }
     }
@@ -140,14 +140,14 @@ mod tests {
         ];
         let decoded = messages.map(|body| PeerMessage::decode(&[&[VERSION], body].concat()));
 
-        assert!(matches!(
+        std::assert_matches!(
             decoded,
             [
                 Some(PeerMessage::Part(_)),
                 Some(PeerMessage::ChangesHash([1, .., 8])),
                 Some(PeerMessage::ChangesRequest),
             ]
-        ));
+        );
     }
 
     #[test]

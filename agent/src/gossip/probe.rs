@@ -70,7 +70,7 @@ pub fn sign(probe: &Probe, keys: &[Key], packet_size: usize) -> Vec<u8> {
         number: Some(probe.number),
         relay: probe.relay,
     };
-    let mut content = postcard::to_stdvec(&content).unwrap_or_default();
+    let mut content = postcard::to_vec(&content).unwrap_or_default();
     pad(&mut content, content_size);
 
     let mut bytes = vec![keys.len() as u8];

@@ -1,12 +1,18 @@
 //! Helpers for opening rtnetlink connections, reading message attributes and formatting errors.
 
+use std::future::ready;
 use std::net::IpAddr;
+use std::time::Duration;
 
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteNextHop, RouteNextHopAttribute, RouteProtocol,
+};
 use nix::errno::Errno;
 use onemac_rules::MacAddr;
+use rtnetlink::proto::NetlinkProtoError;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use crate::util::error::{Failure, Result};
@@ -14,6 +20,12 @@ use crate::util::error::{Failure, Result};
 /// Protocol of our routes and rules. systemd-networkd removes those with any other protocol
 /// whenever it starts.
 pub const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
+
+/// How often a dump is tried while other programs keep changing what it lists.
+const DUMP_ATTEMPTS: u32 = 250;
+const DUMP_PAUSE: Duration = Duration::from_millis(20);
+
+type Reply<T> = std::result::Result<T, rtnetlink::Error>;
 
 /// Returns the value of the first attribute of this kind in a list.
 macro_rules! attribute {
@@ -37,6 +49,41 @@ pub fn connect() -> Result<Handle> {
     Ok(handle)
 }
 
+/// Collects the dump that `start` requests. One that a change interrupts can lack entries, so it
+/// is repeated.
+pub async fn dump<T, S>(start: impl Fn() -> S) -> Reply<Vec<T>>
+where
+    S: Stream<Item = Reply<T>>,
+{
+    for _ in 1..DUMP_ATTEMPTS {
+        match decodable(start()).try_collect().await {
+            Err(error) if is_interruption(&error) => tokio::time::sleep(DUMP_PAUSE).await,
+            outcome => return outcome,
+        }
+    }
+    decodable(start()).try_collect().await
+}
+
+/// The kernel answers EBUSY while it still sends the rest of an interrupted dump.
+fn is_interruption(error: &rtnetlink::Error) -> bool {
+    matches!(error, rtnetlink::Error::IncompleteDump) || errno(error) == Errno::EBUSY
+}
+
+/// Leaves out the entries that the library cannot decode, so that one unusual interface or route
+/// does not hide the others.
+pub fn decodable<T>(replies: impl Stream<Item = Reply<T>>) -> impl Stream<Item = Reply<T>> {
+    use NetlinkProtoError::MalformedMessage;
+    use rtnetlink::Error::NetlinkProtoError as Protocol;
+
+    replies.filter(|reply| ready(!matches!(reply, Err(Protocol(MalformedMessage { .. })))))
+}
+
+/// Returns the route that the kernel chooses for a query, or `None` if it has no usable one.
+pub async fn lookup(handle: &Handle, query: RouteMessage) -> Option<RouteMessage> {
+    let replies = handle.route().lookup(query).ok()?.execute();
+    std::pin::pin!(replies).try_next().await.ok()?
+}
+
 pub fn family(is_ipv4: bool) -> AddressFamily {
     if is_ipv4 {
         AddressFamily::Inet
@@ -55,10 +102,10 @@ pub fn ip(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 /// Returns a minimal message for a host route to this address.
-pub fn route_to(address: IpAddr) -> Result<RouteMessage> {
-    let route =
-        RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, host_prefix(&address));
-    Ok(route.map_err(Failure::failed)?.build())
+pub fn route_to(address: IpAddr) -> RouteMessage {
+    RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(address, host_prefix(&address))
+        .build()
 }
 
 /// Returns the prefix length of a host route to this address.
@@ -70,7 +117,7 @@ pub fn destination(route: &RouteMessage) -> Option<IpAddr> {
     ip(attribute!(route.attributes, RouteAttribute::Destination)?)
 }
 
-/// Returns whether the attributes of a route or next hop include a gateway.
+/// Returns whether the attributes of a route include a gateway.
 pub fn has_gateway(attributes: &[RouteAttribute]) -> bool {
     attributes
         .iter()
@@ -80,6 +127,18 @@ pub fn has_gateway(attributes: &[RouteAttribute]) -> bool {
 /// Unlike [`has_gateway`], ignores a gateway of the other IP version (`RTA_VIA`).
 pub fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     ip(attribute!(attributes, RouteAttribute::Gateway)?)
+}
+
+/// Like [`has_gateway`], for one of a route's several next hops.
+pub fn hop_has_gateway(hop: &RouteNextHop) -> bool {
+    use RouteNextHopAttribute::{Gateway, Via};
+    hop.attributes
+        .iter()
+        .any(|a| matches!(a, Gateway(_) | Via(_)))
+}
+
+pub fn hop_gateway(hop: &RouteNextHop) -> Option<IpAddr> {
+    ip(attribute!(hop.attributes, RouteNextHopAttribute::Gateway)?)
 }
 
 pub fn neighbour_address(neighbour: &NeighbourMessage) -> Option<IpAddr> {
@@ -97,7 +156,7 @@ pub fn mac(neighbour: &NeighbourMessage) -> Option<MacAddr> {
 
 pub fn errno(error: &rtnetlink::Error) -> Errno {
     match error {
-        rtnetlink::Error::NetlinkError(message) => Errno::from_raw(-message.raw_code()),
+        rtnetlink::Error::NetlinkError(message) => Errno::from_raw(-message.code),
         _ => Errno::UnknownErrno,
     }
 }
@@ -108,4 +167,60 @@ pub fn netlink_failure(what: &str, error: &rtnetlink::Error, advice: &str) -> Fa
         _ => advice,
     };
     failed!("cannot {what}: {error}; {advice}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_util::stream;
+    use rtnetlink::Error::{IncompleteDump, RequestFailed};
+    use rtnetlink::packet_core::{DecodeError, DecodeErrorKind, NetlinkHeader};
+    use rtnetlink::sys::SocketAddr;
+
+    use super::*;
+
+    /// Dumps the replies that `attempt` gives for each attempt, and counts the attempts.
+    async fn dump_of(attempt: impl Fn(u32) -> Vec<Reply<u8>>) -> (Reply<Vec<u8>>, u32) {
+        let attempts = Cell::new(0);
+        let outcome = dump(|| {
+            attempts.update(|count| count + 1);
+            stream::iter(attempt(attempts.get()))
+        });
+        (outcome.await, attempts.get())
+    }
+
+    #[tokio::test]
+    async fn interrupted_dump_is_repeated_from_its_start() {
+        let (entries, _) = dump_of(|attempt| match attempt {
+            1 | 2 => vec![Ok(1), Err(IncompleteDump)],
+            _ => vec![Ok(2), Ok(3)],
+        })
+        .await;
+
+        assert_eq!(entries.unwrap(), [2, 3]);
+    }
+
+    #[tokio::test]
+    async fn only_interruptions_are_repeated_and_not_for_ever() {
+        let endless = dump_of(|_| vec![Err(IncompleteDump)]).await;
+        std::assert_matches!(endless, (Err(IncompleteDump), DUMP_ATTEMPTS));
+
+        let failed = dump_of(|_| vec![Err(RequestFailed)]).await;
+        std::assert_matches!(failed, (Err(RequestFailed), 1));
+    }
+
+    #[tokio::test]
+    async fn undecodable_entry_does_not_hide_the_others() {
+        let malformed = || {
+            rtnetlink::Error::NetlinkProtoError(NetlinkProtoError::MalformedMessage {
+                header: NetlinkHeader::default(),
+                source: SocketAddr::new(0, 0),
+                error: DecodeError::new(DecodeErrorKind::InvalidValue, "unknown attribute"),
+            })
+        };
+
+        let (entries, _) = dump_of(|_| vec![Ok(1), Err(malformed()), Ok(2)]).await;
+        assert_eq!(entries.unwrap(), [1, 2]);
+    }
 }

@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use netlink_packet_route::link::XdpFlags;
 use onemac_config::Keyword;
 pub use onemac_config::Xdp as Mode;
 use onemac_rules::DesiredState;
@@ -23,9 +24,8 @@ use crate::observe::warnings::Warnings;
 
 const OFF: &str = "off";
 
-/// `XDP_FLAGS_SKB_MODE` and `XDP_FLAGS_DRV_MODE` from linux/if_link.h.
-const GENERIC: u32 = 1 << 1;
-const NATIVE: u32 = 1 << 2;
+const GENERIC: XdpFlags = XdpFlags::SkbMode;
+const NATIVE: XdpFlags = XdpFlags::DrvMode;
 
 /// The XDP program, its configured mode and its state on the service interface.
 pub struct XdpProgram {

@@ -94,9 +94,9 @@ impl Entry {
 
     /// Adds a field in the length-prefixed format, which allows newlines in the value.
     fn add(&mut self, name: &str, value: &str) {
-        self.fields.extend(name.bytes().chain([b'\n']));
+        self.fields.extend(name.bytes().chain(*b"\n"));
         self.fields.extend((value.len() as u64).to_le_bytes());
-        self.fields.extend(value.bytes().chain([b'\n']));
+        self.fields.extend(value.bytes().chain(*b"\n"));
     }
 
     fn record(&mut self, field: &Field, value: &str) {

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use ipnet::IpNet;
 use netlink_packet_route::IpProtocol;
 use netlink_packet_route::link::{InfoData, InfoGre, InfoGre6, InfoIpTunnel, InfoKind};
@@ -42,12 +41,14 @@ impl Links {
     }
 
     async fn has_reply_rule(&self, step: &Step, from: IpAddr) -> Result<bool> {
-        let version = match from {
-            IpAddr::V4(_) => rtnetlink::IpVersion::V4,
-            IpAddr::V6(_) => rtnetlink::IpVersion::V6,
-        };
-        let dump = self.handle().rule().get(version).execute();
-        let rules: Vec<RuleMessage> = dump.try_collect().await.map_err(|e| failure(step, &e))?;
+        let request = self
+            .handle()
+            .rule()
+            .dump()
+            .match_family(family(from.is_ipv4()));
+        let rules = rtnl::dump(|| request.clone().execute())
+            .await
+            .map_err(|e| failure(step, &e))?;
 
         let wanted = reply_rule(step).attributes;
         Ok(rules.iter().any(|rule| {
@@ -76,17 +77,13 @@ impl Links {
             }
             Step::Gateway(gateway) => {
                 let route = return_route(*gateway);
-                self.handle().route().add(route).replace().execute().await
+                self.handle().route().replace(route).execute().await
             }
             Step::Network { of } => {
                 let route = in_our_table(self.connected_route(step, *of).await?);
-                self.handle().route().add(route).replace().execute().await
+                self.handle().route().replace(route).execute().await
             }
-            Step::ReplyRule { .. } => {
-                let mut request = self.handle().rule().add();
-                *request.message_mut() = reply_rule(step);
-                request.execute().await
-            }
+            Step::ReplyRule { .. } => self.handle().rule().add(reply_rule(step)).execute().await,
         };
 
         done.map_err(|e| failure(step, &e))
@@ -115,7 +112,13 @@ impl Links {
 
         let undone = match step {
             Step::Tunnel { name, .. } => match self.by_name(name).await? {
-                Some(device) => self.handle().link().del(device.index).execute().await,
+                Some(device) => {
+                    self.handle()
+                        .link()
+                        .del_ifindex(device.index)
+                        .execute()
+                        .await
+                }
                 None => return Ok(false),
             },
             Step::Address { address, device } => {
@@ -144,9 +147,12 @@ impl Links {
 
     /// Lists all routes in the address family of `of`.
     async fn routes(&self, step: &Step, of: IpAddr) -> Result<Vec<RouteMessage>> {
-        let mut filter = RouteMessage::default();
-        filter.header.address_family = family(of.is_ipv4());
-        let routes = self.handle().route().get(filter).execute().try_collect();
+        let request = self
+            .handle()
+            .route()
+            .dump()
+            .match_family(family(of.is_ipv4()));
+        let routes = rtnl::dump(|| request.clone().execute());
         routes.await.map_err(|e| failure(step, &e))
     }
 }
@@ -178,7 +184,11 @@ fn in_our_table(mut route: RouteMessage) -> RouteMessage {
 
 /// Returns the netlink link type and parameters for a tunnel endpoint.
 fn tunnel(kind: Kind, local: IpAddr) -> (InfoKind, InfoData) {
-    let endpoint = InfoIpTunnel::Local(local);
+    let endpoint = match local {
+        IpAddr::V4(local) => InfoIpTunnel::Local(local),
+        IpAddr::V6(local) => InfoIpTunnel::Local6(local),
+    };
+
     match (kind, local) {
         (Kind::Ipip, _) => (InfoKind::IpIp, InfoData::IpTunnel(vec![endpoint])),
         (Kind::Sit, _) => (InfoKind::SitTun, InfoData::IpTunnel(vec![endpoint])),
@@ -199,7 +209,7 @@ fn tunnel(kind: Kind, local: IpAddr) -> (InfoKind, InfoData) {
 }
 
 fn return_route(gateway: IpAddr) -> RouteMessage {
-    let mut route = RouteMessageBuilder::<IpAddr>::new()
+    let mut route = RouteMessageBuilder::<IpAddr>::new_static()
         .table_id(TABLE)
         .protocol(ROUTE_PROTOCOL)
         .build();
@@ -235,10 +245,7 @@ fn reply_rule(step: &Step) -> RuleMessage {
     rule.attributes = vec![
         RuleAttribute::Source(*from),
         RuleAttribute::IpProtocol(protocol),
-        RuleAttribute::SourcePortRange(RulePortRange {
-            start: *first,
-            end: *last,
-        }),
+        RuleAttribute::SourcePortRange(RulePortRange::new(*first, *last)),
         RuleAttribute::Table(TABLE),
         RuleAttribute::Priority(TABLE),
         RuleAttribute::Protocol(ROUTE_PROTOCOL),

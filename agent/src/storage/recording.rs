@@ -160,7 +160,7 @@ fn is_frequent(entry: &Entry) -> bool {
 }
 
 fn write(file: &mut impl Write, entry: &Entry) -> io::Result<()> {
-    let bytes = postcard::to_stdvec(entry).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(entry).map_err(io::Error::other)?;
     let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     file.write_all(&len.to_le_bytes())?;
     file.write_all(&bytes)

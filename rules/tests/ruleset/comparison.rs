@@ -203,7 +203,7 @@ fn attempts_are_recorded_with_raw_comparisons_only() {
 
     for rule in &table.chain("attempts").unwrap().rules {
         let (last, matches) = rule.statements.split_last().unwrap();
-        assert!(matches!(last, Statement::Add(..)));
+        std::assert_matches!(last, Statement::Add(..));
         assert!(
             matches
                 .iter()

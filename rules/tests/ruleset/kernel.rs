@@ -254,7 +254,8 @@ fn saved_copy_rule(rules: &Ruleset) -> Option<String> {
     let guard = chains.find(|chain| chain.name == "forwarding_guard")?;
 
     let is_the_test = |rule: &Rule| rule.to_nft().starts_with("meta length != 0");
-    let number = guard.rules.iter().position(is_the_test)? + 1;
+    let position = guard.rules.iter().position(is_the_test);
+    let number = position.expect("the guard tests for a saved copy") + 1;
     Some(format!(
         "table inet onemac, chain forwarding_guard, rule {number}"
     ))
@@ -812,7 +813,7 @@ fn error_names_missing_capability() {
             netfilter.renew(&dual_stack()).unwrap_err(),
             netfilter.exists().unwrap_err(),
         ] {
-            assert!(matches!(error, Error::NotPermitted { .. }), "{error:?}");
+            std::assert_matches!(error, Error::NotPermitted { .. });
             assert!(error.to_string().contains("CAP_NET_ADMIN"), "{error}");
         }
     });

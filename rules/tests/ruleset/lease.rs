@@ -355,10 +355,7 @@ fn renewal_is_verified() {
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
         run("nft", &["flush", "ruleset"]);
-        assert!(matches!(
-            renewed(&mut netfilter).unwrap_err(),
-            Error::Rejected { .. }
-        ));
+        std::assert_matches!(renewed(&mut netfilter).unwrap_err(), Error::Rejected { .. });
     });
 }
 

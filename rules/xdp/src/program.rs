@@ -142,19 +142,19 @@ impl XdpFilter {
             self.vips.remove(removed)?;
         }
         for vip in &table.vips {
-            self.vips.insert(vip, 1, 0)?;
+            self.vips.insert(vip, &1, 0)?;
         }
 
         for high_byte in self.installed.ports.keys().chain(table.ports.keys()) {
             let block = table.ports.get(high_byte).copied().unwrap_or_default();
-            self.ports.set(u32::from(*high_byte), block, 0)?;
+            self.ports.set(u32::from(*high_byte), &block, 0)?;
         }
         Ok(())
     }
 
     fn write_settings(&mut self, settings: Settings) -> Result<()> {
         self.settings
-            .set(0, settings.with_deadline(self.until_ns), 0)
+            .set(0, &settings.with_deadline(self.until_ns), 0)
             .map_err(map_error("write the settings"))?;
         self.installed.settings = settings;
         Ok(())
@@ -164,7 +164,7 @@ impl XdpFilter {
         for (number, slices) in (0..).zip(&services) {
             if self.installed.services.get(number as usize) != Some(slices) {
                 self.services
-                    .set(number, *slices, 0)
+                    .set(number, slices, 0)
                     .map_err(map_error("write the slices"))?;
             }
         }

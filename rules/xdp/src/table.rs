@@ -254,8 +254,8 @@ fn words(address: IpAddr) -> [u32; 4] {
         IpAddr::V6(v6) => v6.octets().to_vec(),
     };
 
-    for (word, bytes) in words.iter_mut().zip(octets.chunks_exact(4)) {
-        *word = u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
+    for (word, bytes) in words.iter_mut().zip(octets.as_chunks().0) {
+        *word = u32::from_ne_bytes(*bytes);
     }
     words
 }

@@ -136,11 +136,11 @@ fn read_namespace_counters() -> BTreeMap<String, u64> {
     // The file consists of pairs of lines: one with names, followed by one with values.
     let text = read("snmp");
     let lines: Vec<&str> = text.lines().collect();
-    for pair in lines.chunks_exact(2) {
-        let protocol = pair[0].split(':').next().unwrap_or_default();
-        for (name, count) in pair[0]
+    for [names, counts] in lines.as_chunks::<2>().0 {
+        let protocol = names.split(':').next().unwrap_or_default();
+        for (name, count) in names
             .split_whitespace()
-            .zip(pair[1].split_whitespace())
+            .zip(counts.split_whitespace())
             .skip(1)
         {
             if is_loss(name) {

@@ -107,7 +107,7 @@ pub fn neighbour_advert(frame: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr, Mac)> {
         return None;
     };
     let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
-    let mut options = message[24..].chunks_exact(8);
+    let mut options = message[24..].as_chunks::<8>().0.iter();
     let link = options.find(|option| option.starts_with(&TARGET_LINK_ADDRESS))?;
     Some((to, target, *link[2..].first_chunk()?))
 }

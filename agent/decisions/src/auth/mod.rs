@@ -277,10 +277,8 @@ impl Authenticator {
         if counter == session.newest {
             session.last_secret = Some(self.keys[key].id);
             if kind == Kind::Hello && !body.is_empty() {
-                session.accepts = body
-                    .chunks_exact(4)
-                    .map(|id| SecretId([id[0], id[1], id[2], id[3]]))
-                    .collect();
+                let (ids, _) = body.as_chunks();
+                session.accepts = ids.iter().copied().map(SecretId).collect();
             }
         }
         Verified::New(kind, body)

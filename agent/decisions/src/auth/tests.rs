@@ -31,10 +31,7 @@ fn report(a: &mut Authenticator, b: &mut Authenticator) -> u8 {
 /// Delivers a periodic greeting from A to B, like the one sent every second.
 fn send_greeting(a: &mut Authenticator, b: &mut Authenticator) {
     let hello = a.sign(b.me, Kind::Hello, b"");
-    assert!(matches!(
-        b.verify(a.me, &hello),
-        Verified::New(Kind::Hello, _)
-    ));
+    std::assert_matches!(b.verify(a.me, &hello), Verified::New(Kind::Hello, _));
 }
 
 fn pair() -> (Authenticator, Authenticator) {
@@ -54,10 +51,7 @@ fn greet(a: &mut Authenticator, b: &mut Authenticator) {
     assert_eq!(a.verify(at_b, &answer), Verified::New(Kind::Hello, b""));
     assert!(a.knows_peer(at_b));
     let proof = a.sign(at_b, Kind::Hello, b"");
-    assert!(matches!(
-        b.verify(at_a, &proof),
-        Verified::New(Kind::Hello, _)
-    ));
+    std::assert_matches!(b.verify(at_a, &proof), Verified::New(Kind::Hello, _));
     assert!(b.knows_peer(at_a));
 }
 
@@ -94,7 +88,7 @@ fn rejects_datagrams_older_than_replay_window() {
     let old = a.sign(b.me, Kind::Report, b"old");
     for _ in 0..64 {
         let new = a.sign(b.me, Kind::Report, b"new");
-        assert!(matches!(b.verify(a.me, &new), Verified::New(..)));
+        std::assert_matches!(b.verify(a.me, &new), Verified::New(..));
     }
     assert_eq!(b.verify(a.me, &old), Verified::Replay);
 }
@@ -161,10 +155,10 @@ fn late_datagram_from_an_unseen_run_does_not_lock_out_the_current_run() {
     greet(&mut a, &mut b);
     let accepted = a.sign(b.me, Kind::Report, b"accepted");
     for datagram in [&accepted, &late] {
-        assert!(matches!(
+        std::assert_matches!(
             b.receive(Time::from_millis(0), a.me, datagram).0,
             Verified::New(..)
-        ));
+        );
     }
     let reports_accepted = [100, 600, 700, 800].map(|ms| {
         let (now, report) = (Time::from_millis(ms), a.sign(b.me, Kind::Report, b"report"));
@@ -213,7 +207,7 @@ fn rotates_secret_one_host_at_a_time() {
 fn rejects_replays_during_secret_rotation() {
     let (mut a, mut b) = pair();
     let old = a.sign(b.me, Kind::Report, b"old");
-    assert!(matches!(b.verify(a.me, &old), Verified::New(..)));
+    std::assert_matches!(b.verify(a.me, &old), Verified::New(..));
     for set in [&[7, 8][..], &[8, 7], &[8, 7]] {
         a.set_keys(keys(set));
         b.set_keys(keys(set));
@@ -225,7 +219,7 @@ fn rejects_replays_during_secret_rotation() {
         );
     }
     let new = a.sign(b.me, Kind::Report, b"new");
-    assert!(matches!(b.verify(a.me, &new), Verified::New(..)));
+    std::assert_matches!(b.verify(a.me, &new), Verified::New(..));
     assert_eq!(b.peer_secrets(a.me).last, Some(key(8).id));
     b.set_keys(keys(&[8]));
     assert_eq!(b.verify(a.me, &old), Verified::Forged);
@@ -256,7 +250,7 @@ fn handshake_succeeds_with_any_common_secret() {
         assert!(!answers.is_empty(), "{ours:?} {theirs:?}");
         for answer in &answers {
             assert_eq!(answer.len(), HEADER, "a greeting is answered by no more");
-            assert!(matches!(a.verify(at_b, answer), Verified::New(..)));
+            std::assert_matches!(a.verify(at_b, answer), Verified::New(..));
         }
         send_greeting(&mut a, &mut b);
         send_greeting(&mut b, &mut a);

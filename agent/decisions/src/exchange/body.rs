@@ -101,7 +101,7 @@ impl Body {
             report,
             heard: names,
         };
-        let bytes = postcard::to_extend(&content, Vec::new()).ok()?;
+        let bytes = postcard::to_vec(&content).ok()?;
         if bytes.len() > MAX_BODY_LEN {
             return None;
         }
@@ -264,17 +264,19 @@ impl Body {
 }
 
 /// Appends the [`AckChange`] from `old` to `new`, or returns `None` if it cannot be encoded.
-fn append_ack(changes: Vec<u8>, old: Stamp, new: Stamp) -> Option<Vec<u8>> {
+fn append_ack(mut changes: Vec<u8>, old: Stamp, new: Stamp) -> Option<Vec<u8>> {
     let later_by = new.incarnation.checked_sub(old.incarnation)?;
     if later_by > 0 {
-        return postcard::to_extend(&(GROWTH_MAX + later_by, new.seq), changes).ok();
+        postcard::to_extend(&(GROWTH_MAX + later_by, new.seq), &mut changes).ok()?;
+        return Some(changes);
     }
 
     let growth = new.seq.checked_sub(old.seq)?;
     if growth >= GROWTH_MAX {
         return None;
     }
-    postcard::to_extend(&growth, changes).ok()
+    postcard::to_extend(&growth, &mut changes).ok()?;
+    Some(changes)
 }
 
 /// How an acknowledgement has changed since the body was created.
@@ -405,8 +407,8 @@ mod tests {
     #[test]
     fn other_promises_are_encoded_as_booleans() {
         assert_eq!(
-            postcard::to_stdvec(&[Promised::Nobody, Promised::Everyone]),
-            postcard::to_stdvec(&[false, true])
+            postcard::to_vec(&[Promised::Nobody, Promised::Everyone]),
+            postcard::to_vec(&[false, true])
         );
     }
 }

@@ -16,9 +16,9 @@ const MARK: RunId = *b"onemac+8";
 
 /// Appends the extension to a body's list of run IDs.
 pub fn append(mut runs: Vec<RunId>, details: Details) -> Vec<RunId> {
-    let content = postcard::to_extend(&Layout::from(details), vec![0; 2]).unwrap_or_default();
-    let length = (content.len() - 2) as u16;
-    let bytes = [&length.to_le_bytes(), &content[2..]].concat();
+    let content = postcard::to_vec(&Layout::from(details)).unwrap_or_default();
+    let length = content.len() as u16;
+    let bytes = [&length.to_le_bytes(), &content[..]].concat();
 
     runs.push(MARK);
     for chunk in bytes.chunks(size_of::<RunId>()) {
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn recorded_details_may_end_before_the_appended_fields() {
-        let recorded = postcard::to_stdvec(&Details::UNKNOWN).unwrap();
+        let recorded = postcard::to_vec(&Details::UNKNOWN).unwrap();
         for missing_bytes in 1..=8 {
             let older = &recorded[..recorded.len() - missing_bytes];
             assert_eq!(postcard::from_bytes(older), Ok(Details::UNKNOWN));

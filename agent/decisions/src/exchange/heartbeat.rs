@@ -97,9 +97,10 @@ impl Heartbeat {
 
         let (count, bytes) = bytes.split_first()?;
         let (missing, bytes) = bytes.split_at_checked(usize::from(*count) * 2)?;
-        let missing = missing
-            .chunks_exact(2)
-            .map(|bytes| u16::from_le_bytes([bytes[0], bytes[1]]))
+        let (entries, _) = missing.as_chunks();
+        let missing = entries
+            .iter()
+            .map(|bytes| u16::from_le_bytes(*bytes))
             .map(|entry| (entry & TAG, ALL[usize::from(entry & !TAG)]))
             .collect();
 

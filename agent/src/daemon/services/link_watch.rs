@@ -7,9 +7,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
-use nix::libc::{MSG_DONTWAIT, RTMGRP_LINK};
+use nix::libc::{MSG_DONTWAIT, NETLINK_ROUTE, RTMGRP_LINK};
 use nix::net::if_::InterfaceFlags;
 use onemac_config::ClusterConfig;
 use tokio::sync::watch;
@@ -61,7 +60,7 @@ impl LinkWatch {
 }
 
 fn subscribe() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_ROUTE)?;
+    let socket = Socket::new(NETLINK_ROUTE)?;
     socket.bind(&SocketAddr::new(0, RTMGRP_LINK as u32))?;
     Ok(socket)
 }
@@ -90,8 +89,8 @@ fn report_changes(socket: &Socket, sender: &watch::Sender<BTreeSet<String>>) {
 /// neither does an error that says that messages were lost.
 fn wait_for_notifications(socket: &Socket) {
     let mut buffer = [0; 64];
-    let _ = socket.recv(&mut &mut buffer[..], 0);
-    while socket.recv(&mut &mut buffer[..], MSG_DONTWAIT).is_ok() {}
+    let _ = socket.recv(&mut buffer, 0);
+    while socket.recv(&mut buffer, MSG_DONTWAIT).is_ok() {}
 }
 
 /// Returns the interfaces that are administratively up and operational, which is also keepalived's

@@ -37,7 +37,7 @@ impl Supervisor {
 
         // Peers would ignore a member whose heartbeats and versions start again. Incarnations count
         // milliseconds, so the next agent's generation is still higher.
-        for generation in self.me.incarnation.. {
+        for generation in self.me.incarnation..=u64::MAX {
             let started_at = Instant::now();
             let outcome = self.run_chitchat(generation).await;
             self.transport.shared.instance.lock().take();

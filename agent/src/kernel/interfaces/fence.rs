@@ -141,21 +141,15 @@ impl Links {
 fn clsact(index: u32) -> RouteNetlinkMessage {
     let mut qdisc = TcMessage::with_index(index.cast_signed());
     qdisc.header.parent = TcHandle::CLSACT;
-    qdisc.header.handle = TcHandle {
-        major: u16::MAX,
-        minor: 0,
-    };
+    qdisc.header.handle = TcHandle::new(u16::MAX, 0);
     qdisc.attributes.push(TcAttribute::Kind("clsact".into()));
-    RouteNetlinkMessage::NewQueueDiscipline(qdisc)
+    RouteNetlinkMessage::NewQdisc(qdisc)
 }
 
 fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage {
     let mut filter = TcMessage::with_index(index.cast_signed());
-    filter.header.parent = TcHandle {
-        major: u16::MAX,
-        minor: hook,
-    };
-    filter.header.handle = TcHandle { major: 0, minor: 1 };
+    filter.header.parent = TcHandle::new(u16::MAX, hook);
+    filter.header.handle = TcHandle::new(0, 1);
     filter.header.info = PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
 
     let options = [
@@ -171,7 +165,7 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
         .attributes
         .push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
 
-    RouteNetlinkMessage::NewTrafficFilter(filter)
+    RouteNetlinkMessage::NewFilter(filter)
 }
 
 /// Builds the filter that drops frames whose source address the rules have not rewritten. It also

@@ -15,7 +15,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::libc;
 use parking_lot::Mutex;
 use rtnetlink::LinkUnspec;
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{Emitable, NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 
 use crate::kernel::routing::routes;
 
@@ -99,12 +99,12 @@ impl Gate {
 }
 
 fn set_up(index: u32) -> io::Result<()> {
-    let link = LinkUnspec::new_with_index(index).up().build();
+    let link = LinkUnspec::new_with_ifindex(index).up().build();
     send_request(RouteNetlinkMessage::SetLink(link))
 }
 
 fn set_down(index: u32) -> io::Result<()> {
-    let link = LinkUnspec::new_with_index(index).down().build();
+    let link = LinkUnspec::new_with_ifindex(index).down().build();
     send_request(RouteNetlinkMessage::SetLink(link))
 }
 
@@ -145,9 +145,8 @@ fn socket() -> io::Result<Socket> {
 fn send_request(request: RouteNetlinkMessage) -> io::Result<()> {
     let mut message = NetlinkMessage::from(request);
     message.header.flags = NLM_F_REQUEST | NLM_F_ACK;
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
+    let mut bytes = Vec::new();
+    message.emit(&mut bytes).map_err(io::Error::other)?;
 
     let socket = socket()?;
     socket.send(&bytes)?;
@@ -156,7 +155,7 @@ fn send_request(request: RouteNetlinkMessage) -> io::Result<()> {
     let len = socket.recv_raw(&mut reply)?;
     let reply = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&reply[..len]);
     match reply.map_err(io::Error::other)?.payload {
-        NetlinkPayload::Error(refused) if refused.code.is_some() => Err(refused.to_io()),
+        NetlinkPayload::Error(refused) if !refused.is_ack() => Err(refused.to_io()),
         _ => Ok(()),
     }
 }

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::InfoKind;
-use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourMessage};
+use netlink_packet_route::neighbour::NeighbourFlags;
 use onemac_config::is_agent_interface;
 use onemac_rules::MacAddr;
 
@@ -39,14 +38,10 @@ impl Links {
 
     /// Returns the additional MAC addresses that an interface listens for.
     async fn listened_macs(&self, index: u32) -> BTreeSet<MacAddr> {
-        let request = self
-            .handle()
-            .neighbours()
-            .get()
-            .set_address_family(AddressFamily::Bridge);
-        let _dump_lock = self.lock_for_dump().await;
-        let entries: Vec<NeighbourMessage> =
-            request.execute().try_collect().await.unwrap_or_default();
+        let entries = self
+            .neighbour_entries(AddressFamily::Bridge)
+            .await
+            .unwrap_or_default();
 
         entries
             .iter()

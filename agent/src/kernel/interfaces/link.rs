@@ -1,6 +1,7 @@
 //! Manages network interfaces and addresses through rtnetlink.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::net::IpAddr;
 use std::os::fd::RawFd;
 use std::time::Duration;
@@ -8,18 +9,22 @@ use std::time::Duration;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeaderFlags, AddressMessage,
+    AddressScope,
 };
 use netlink_packet_route::link::{
     AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoKind, LinkAttribute, LinkFlags, LinkInfo,
-    LinkMessage, LinkXdp, MacVlanMode, XdpAttached,
+    LinkMessage, LinkXdp, MacVlanMode, XdpAttached, XdpFlags,
 };
 use netlink_packet_route::neighbour::NeighbourFlags;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
 use onemac_rules::MacAddr;
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
-use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_multicast_connection};
+use rtnetlink::{
+    Handle, LinkMacVlan, LinkUnspec, MulticastGroup, NeighbourMessageBuilder,
+    new_multicast_connection,
+};
 
 use parking_lot::Mutex;
 use tokio::runtime;
@@ -152,6 +157,9 @@ impl Events {
         let (connection, _, messages) =
             new_multicast_connection(&groups).map_err(cannot!("subscribe to interface changes"))?;
         tokio::spawn(connection);
+
+        // An error is the stream's last item.
+        let messages = messages.filter_map(|received| ready(received.ok()));
         Ok(Events(messages.map(|(message, _)| message).boxed()))
     }
 
@@ -244,8 +252,8 @@ impl Links {
     }
 
     pub async fn by_index(&self, index: u32) -> Result<Option<Interface>> {
-        let request = self.handle().link().get().match_index(index);
-        match request.execute().try_collect::<Vec<LinkMessage>>().await {
+        let request = self.handle().link().dump().match_ifindex(index);
+        match rtnl::dump(|| request.clone().execute()).await {
             Ok(links) => Ok(links.first().map(parse_interface)),
             Err(error) if errno(&error) == Errno::ENODEV => Ok(None),
             Err(error) => Err(netlink_failure(
@@ -388,7 +396,10 @@ impl Links {
 
     /// Sets an interface's MTU to match its parent's and enables ARP on it.
     pub async fn set_mtu_and_enable_arp(&self, name: &str, index: u32, mtu: u32) -> Result<()> {
-        let message = LinkUnspec::new_with_index(index).mtu(mtu).arp(true).build();
+        let message = LinkUnspec::new_with_ifindex(index)
+            .mtu(mtu)
+            .arp(true)
+            .build();
         let set = self.handle().link().set(message).execute().await;
         set.map_err(|e| {
             netlink_failure(
@@ -402,15 +413,14 @@ impl Links {
     /// Adds a multicast MAC address to this interface and its lower interfaces, because a NIC only
     /// accepts groups that are in its filter. Returns whether the address was missing.
     pub async fn add_multicast_mac(&self, name: &str, index: u32, group: MacAddr) -> Result<bool> {
-        let request = self
-            .handle()
-            .neighbours()
-            .add_bridge(index, &group.0)
-            .flags(NeighbourFlags::Own);
+        let entry = NeighbourMessageBuilder::new()
+            .family(AddressFamily::Bridge)
+            .ifindex(index)
+            .link_layer_address(&group.0)
+            .flags(NeighbourFlags::Own)
+            .build();
 
-        match request.execute().await {
-            // This request reports success as an error message with code 0.
-            Err(rtnetlink::Error::NetlinkError(done)) if done.raw_code() == 0 => Ok(true),
+        match self.handle().neighbour().add(entry).execute().await {
             Err(error) if errno(&error) == Errno::EEXIST => Ok(false),
             Err(error) => Err(netlink_failure(
                 &format!("add the multicast address {group} to {name}"),
@@ -421,17 +431,16 @@ impl Links {
         }
     }
 
-    /// Attaches an XDP program to an interface, or detaches it if `program` is -1. `flags` are
-    /// defined in linux/if_link.h.
+    /// Attaches an XDP program to an interface, or detaches it if `program` is -1.
     pub async fn set_xdp(
         &self,
         index: u32,
         program: RawFd,
-        flags: u32,
+        flags: XdpFlags,
     ) -> std::result::Result<(), Errno> {
         let xdp = LinkAttribute::Xdp(vec![LinkXdp::Fd(program), LinkXdp::Flags(flags)]);
-        let message = LinkUnspec::new_with_index(index)
-            .append_extra_attribute(xdp)
+        let message = LinkUnspec::new_with_ifindex(index)
+            .append_attribute(xdp)
             .build();
 
         self.handle()
@@ -468,7 +477,7 @@ impl Links {
             };
             let has_host_prefix = message.header.prefix_len == host_prefix(&address);
             // The kernel disables an address for which duplicate address detection has failed.
-            let is_refused = message.header.flags.contains(AddressHeaderFlags::Dadfailed);
+            let is_refused = message.header.flags.contains(AddressHeaderFlags::DadFailed);
             if wanted.contains(&address) && has_host_prefix && !is_refused {
                 present.insert(address);
                 continue;
@@ -492,7 +501,7 @@ impl Links {
         let mut request = self
             .handle()
             .address()
-            .add(index, address, host_prefix(&address));
+            .add_ip(index, address, host_prefix(&address));
         adjust_address_request(request.message_mut(), address);
 
         let advice = match address {
@@ -578,10 +587,9 @@ impl Links {
             .map_err(|_| Errno::ENOTCONN)?;
 
         while let Some(reply) = replies.next().await {
-            if let NetlinkPayload::Error(error) = reply.payload
-                && error.code.is_some()
-            {
-                return Err(Errno::from_raw(-error.raw_code()));
+            let reply = reply.map_err(|_| Errno::ENOTCONN)?;
+            if let NetlinkPayload::Error(error) = reply.payload {
+                return Err(Errno::from_raw(-error.code));
             }
         }
         Ok(())
@@ -652,7 +660,7 @@ impl Links {
         };
 
         self.leave_groups(index).await?;
-        let removed = self.handle().link().del(index).execute().await;
+        let removed = self.handle().link().del_ifindex(index).execute().await;
         removed.map_err(|e| {
             netlink_failure(
                 &format!("remove {name}"),
@@ -695,26 +703,27 @@ impl Links {
     }
 
     async fn addresses(&self, index: Option<u32>) -> Result<Vec<AddressMessage>> {
-        let mut request = self.handle().address().get();
+        let mut request = self.handle().address().dump();
         if let Some(index) = index {
-            request = request.set_link_index_filter(index);
+            request = request.match_ifindex(index);
         }
 
         let _dump_lock = self.lock_for_dump().await;
-        let addresses = request.execute().try_collect().await;
+        let addresses = rtnl::dump(|| request.clone().execute()).await;
         addresses.map_err(|e| netlink_failure("list the addresses", &e, "check `ip address`"))
     }
 }
 
 /// Lists all interfaces.
 pub(crate) async fn list_interfaces(handle: &Handle) -> Result<Vec<Interface>> {
-    let links = handle
-        .link()
-        .get()
-        .execute()
-        .map_ok(|link| parse_interface(&link))
-        .try_collect()
-        .await;
+    let start = || {
+        handle
+            .link()
+            .dump()
+            .execute()
+            .map_ok(|link| parse_interface(&link))
+    };
+    let links = rtnl::dump(start).await;
     links.map_err(|e| netlink_failure("list the interfaces", &e, "check `ip link`"))
 }
 
@@ -726,22 +735,19 @@ fn adjust_address_request(message: &mut AddressMessage, address: IpAddr) {
     if address.is_multicast() {
         // A multicast address must never be used as a source.
         message.header.scope = AddressScope::Host;
-        // The request builder omits these attributes for multicast addresses.
-        attributes.push(AddressAttribute::Address(address));
-        attributes.push(AddressAttribute::Local(address));
-        attributes.push(AddressAttribute::Flags(AddressFlags::Mcautojoin));
+        attributes.push(AddressAttribute::Flags(AddressFlags::McAutoJoin));
     }
 
     if address.is_ipv6() {
-        message.header.flags = AddressHeaderFlags::Nodad;
-        let flags = AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute);
+        message.header.flags = AddressHeaderFlags::NoDad;
+        let flags = AddressAttribute::Flags(AddressFlags::NoDad | AddressFlags::NoPrefixRoute);
         attributes.extend([flags, deprecated_lifetime()]);
     }
 }
 
 /// Returns the lifetime of an address that never expires, but is not preferred as a source.
 pub(crate) fn deprecated_lifetime() -> AddressAttribute {
-    let mut lifetime = CacheInfo::default();
+    let mut lifetime = AddressCacheInfo::default();
     lifetime.ifa_preferred = 0;
     lifetime.ifa_valid = FOREVER;
     AddressAttribute::CacheInfo(lifetime)
@@ -812,7 +818,7 @@ fn parse_interface(link: &LinkMessage) -> Interface {
         mac: parse_mac(link),
         up: flags.contains(LinkFlags::Up),
         carrier: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
-        arp: !flags.contains(LinkFlags::Noarp),
+        arp: !flags.contains(LinkFlags::NoArp),
         generates_link_local: generates_link_local(link),
         mtu: attribute!(attributes, LinkAttribute::Mtu)
             .copied()

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::InfoKind;
 use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourMessage, NeighbourState};
@@ -109,10 +108,13 @@ impl Links {
         })
     }
 
-    async fn neighbour_entries(&self, family: AddressFamily) -> Result<Vec<NeighbourMessage>> {
-        let request = self.handle().neighbours().get().set_address_family(family);
+    pub(super) async fn neighbour_entries(
+        &self,
+        family: AddressFamily,
+    ) -> Result<Vec<NeighbourMessage>> {
+        let request = self.handle().neighbour().dump().match_family(family);
         let _dump_lock = self.lock_for_dump().await;
-        let entries = request.execute().try_collect().await;
+        let entries = rtnl::dump(|| request.clone().execute()).await;
         entries.map_err(cannot!("read the kernel's neighbour table"))
     }
 }

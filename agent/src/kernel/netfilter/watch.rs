@@ -7,8 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::Thread;
 
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use nix::libc::MSG_DONTWAIT;
+use nix::libc::{MSG_DONTWAIT, NETLINK_NETFILTER};
 
 use super::Request;
 
@@ -66,13 +65,13 @@ impl Watch {
     fn listen(&self, table: &[u8], firewall_reader: &Thread) {
         let mut buffer = vec![0; RECEIVE_BYTES];
         loop {
-            let is_unrelated = match self.socket.recv(&mut &mut buffer[..], 0) {
+            let is_unrelated = match self.socket.recv(&mut buffer, 0) {
                 Ok(len) if len < RECEIVE_BYTES => !contains_attribute(&buffer[..len], table),
                 Ok(_) => false,
                 // After an overrun (ENOBUFS), the kernel silently drops further notifications until
                 // the queue is empty.
                 Err(_) => {
-                    while self.socket.recv(&mut &mut buffer[..], MSG_DONTWAIT).is_ok() {}
+                    while self.socket.recv(&mut buffer, MSG_DONTWAIT).is_ok() {}
                     false
                 }
             };
@@ -141,7 +140,7 @@ fn contains_attribute(datagram: &[u8], attribute: &[u8]) -> bool {
 }
 
 fn open() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    let socket = Socket::new(NETLINK_NETFILTER)?;
     socket.bind_auto()?;
     socket.add_membership(NFTABLES_GROUP)?;
     Ok(socket)

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use rtnetlink::Handle;
 
@@ -19,12 +18,11 @@ pub struct Route {
 }
 
 pub async fn lookup_route(handle: &Handle, to: IpAddr) -> Option<Route> {
-    query_route(handle, rtnl::route_to(to).ok()?).await
+    query_route(handle, rtnl::route_to(to)).await
 }
 
 async fn query_route(handle: &Handle, query: RouteMessage) -> Option<Route> {
-    let mut replies = std::pin::pin!(handle.route().get(query).execute());
-    let found = replies.try_next().await.ok()??;
+    let found = rtnl::lookup(handle, query).await?;
 
     let device = *attribute!(found.attributes, RouteAttribute::Oif)?;
     Some(Route {
@@ -36,7 +34,7 @@ async fn query_route(handle: &Handle, query: RouteMessage) -> Option<Route> {
 
 /// Returns the route of a reply from one of this host's addresses.
 pub async fn reply_route(handle: &Handle, from: IpAddr, to: IpAddr) -> Option<Route> {
-    let mut query = rtnl::route_to(to).ok()?;
+    let mut query = rtnl::route_to(to);
     query.header.source_prefix_length = rtnl::host_prefix(&from);
     query.attributes.push(RouteAttribute::Source(from.into()));
 

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
-use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourMessage, NeighbourState};
+use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use onemac_rules::MacAddr;
-use rtnetlink::Handle;
+use rtnetlink::{Handle, NeighbourMessageBuilder};
 
 use super::lookup::reply_route;
 use crate::kernel::rtnl;
@@ -24,11 +23,7 @@ pub struct NextHops {
 impl NextHops {
     pub async fn read(interface: u32) -> Result<Self> {
         let handle = rtnl::connect()?;
-        let entries: Vec<NeighbourMessage> = handle
-            .neighbours()
-            .get()
-            .execute()
-            .try_collect()
+        let entries = rtnl::dump(|| handle.neighbour().dump().execute())
             .await
             .map_err(cannot!("read the kernel's neighbour table"))?;
 
@@ -63,13 +58,12 @@ impl NextHops {
 
     /// Makes the kernel act as if it had a packet for this neighbour, like `ip neighbour replace use`.
     async fn request_resolution(&self, neighbour: IpAddr) {
-        let request = self
-            .handle
-            .neighbours()
-            .add(self.interface, neighbour)
-            .replace()
+        let entry = NeighbourMessageBuilder::new()
+            .ifindex(self.interface)
+            .destination(neighbour)
             .state(NeighbourState::None)
-            .flags(NeighbourFlags::Use);
-        let _ = request.execute().await;
+            .flags(NeighbourFlags::Use)
+            .build();
+        let _ = self.handle.neighbour().replace(entry).execute().await;
     }
 }

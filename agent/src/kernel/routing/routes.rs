@@ -278,18 +278,11 @@ impl Links {
         is_ipv4: bool,
         keep: impl Fn(&RouteMessage) -> bool,
     ) -> Result<Vec<RouteMessage>> {
-        let family = family(is_ipv4);
-        let mut query = RouteMessage::default();
-        query.header.address_family = family;
+        let request = self.handle().route().dump().match_family(family(is_ipv4));
 
         let _dump_lock = self.lock_for_dump().await;
-        let dump = self.handle().route().get(query).execute();
-
-        // A kernel without IPv6 returns the routes of all other families instead.
-        let routes = dump.try_filter(|route| {
-            std::future::ready(route.header.address_family == family && keep(route))
-        });
-        routes
+        rtnl::decodable(request.execute())
+            .try_filter(|route| std::future::ready(keep(route)))
             .try_collect()
             .await
             .map_err(|error| netlink_failure("list the routes", &error, "check `ip route`"))
@@ -325,12 +318,11 @@ impl Links {
     }
 
     async fn route_used_for(&self, address: IpAddr) -> Option<Route> {
-        let mut query = rtnl::route_to(address).ok()?;
+        let mut query = rtnl::route_to(address);
         query.header.flags = RouteFlags::FibMatch;
 
-        let replies = self.handle().route().get(query).execute();
-        let found: Vec<RouteMessage> = replies.try_collect().await.ok()?;
-        Route::parse(found.first()?, None)
+        let found = rtnl::lookup(&self.handle(), query).await?;
+        Route::parse(&found, None)
     }
 
     async fn delete_route(&self, route: &Route) -> Result<()> {

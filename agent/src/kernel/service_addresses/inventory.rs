@@ -4,7 +4,6 @@
 //! set atomically, and is gone if another program has removed the address and added it again. The
 //! address protocol would need Linux 5.18.
 
-use futures_util::TryStreamExt;
 use ipnet::IpNet;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
@@ -95,11 +94,7 @@ impl Inventory {
     pub(super) async fn read() -> Result<Self> {
         let handle = rtnl::connect()?;
         let interfaces = list_interfaces(&handle).await?;
-        let messages: Vec<AddressMessage> = handle
-            .address()
-            .get()
-            .execute()
-            .try_collect()
+        let messages = rtnl::dump(|| handle.address().dump().execute())
             .await
             .map_err(cannot!("list the addresses"))?;
 
@@ -151,7 +146,7 @@ impl Inventory {
         let mut request = self
             .handle
             .address()
-            .add(index, entry.address, entry.prefix_length);
+            .add_ip(index, entry.address, entry.prefix_length);
 
         let attributes = &mut request.message_mut().attributes;
         attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
@@ -180,8 +175,8 @@ impl Inventory {
         let has_route = host_addresses.iter().any(|subnet| {
             subnet.prefix_len() == entry.prefix_length && subnet.contains(&entry.address)
         });
-        let mut flags = AddressFlags::Nodad;
-        flags.set(AddressFlags::Noprefixroute, has_route);
+        let mut flags = AddressFlags::NoDad;
+        flags.set(AddressFlags::NoPrefixRoute, has_route);
         attributes.push(AddressAttribute::Flags(flags));
 
         attributes

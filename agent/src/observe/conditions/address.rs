@@ -142,7 +142,7 @@ mod tests {
             (NotUpdated { error: name() }, b"\x03\x01e"),
         ];
         for (fault, bytes) in cases {
-            assert_eq!(postcard::to_stdvec(&fault).unwrap(), bytes);
+            assert_eq!(postcard::to_vec(&fault).unwrap(), bytes);
         }
     }
 

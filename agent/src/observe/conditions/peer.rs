@@ -18,7 +18,7 @@ pub enum ReportedFault {
 
 impl ClientFault {
     pub fn encode(&self) -> EncodedFault {
-        postcard::to_stdvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 }
 

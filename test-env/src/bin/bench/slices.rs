@@ -165,7 +165,7 @@ fn measure(method: Method, options: &Options) -> Result<()> {
             more * 100.0
         );
     };
-    rest.chunks_exact(2).for_each(cost);
+    rest.as_chunks::<2>().0.iter().for_each(|pair| cost(pair));
     Ok(())
 }
 

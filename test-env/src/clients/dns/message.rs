@@ -103,7 +103,7 @@ mod tests {
     fn parses_server_name_from_new_and_cached_replies() {
         let mut message = Message::response(7, OpCode::Query);
         let name = Name::from_str(ZONE).unwrap();
-        let text = hickory_proto::rr::rdata::TXT::new(vec!["served".to_owned()]);
+        let text = hickory_proto::rr::rdata::TXT::try_new([*b"served"].into_iter()).unwrap();
         message.add_answer(hickory_proto::rr::Record::from_rdata(
             name,
             60,

@@ -633,7 +633,7 @@ fn peer_counts_as_another_version_while_it_is_older_than_the_previous_release() 
 
     net.hosts[0].set_protocol(PREVIOUS_PROTOCOL);
     let received = next_message_from_h0(&mut net);
-    assert!(matches!(received.message, Some(Message::Report(_))));
+    std::assert_matches!(received.message, Some(Message::Report(_)));
 }
 
 #[test]
@@ -657,10 +657,10 @@ fn peer_without_details_counts_as_another_version() {
     let messages = heartbeat.messages("h0", Some(&body), MAX_PAYLOAD_LEN);
 
     let received = net.hosts[1].receive(at(net.now), Via::Frame, &messages[0]);
-    assert!(matches!(
+    std::assert_matches!(
         received.unwrap().message,
         Some(Message::OtherVersion { newer: false, .. })
-    ));
+    );
 }
 
 /// Anyone can record frames and gossip and replay them. Only a host's own datagrams are known to be

@@ -21,11 +21,8 @@ const CHECKSUM_BYTES: usize = 4;
 pub fn encode(settings: &Settings, secret: &Secret) -> Result<String> {
     let secret = secret.to_bytes();
     let (prefix, bytes) = match settings.wifi_lease_s {
-        None => (PREFIX, postcard::to_stdvec(&(settings, secret))),
-        Some(lease_s) => (
-            LEASE_PREFIX,
-            postcard::to_stdvec(&(settings, secret, lease_s)),
-        ),
+        None => (PREFIX, postcard::to_vec(&(settings, secret))),
+        Some(lease_s) => (LEASE_PREFIX, postcard::to_vec(&(settings, secret, lease_s))),
     };
 
     let mut bytes = bytes.map_err(Failure::failed)?;

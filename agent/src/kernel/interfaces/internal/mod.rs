@@ -23,8 +23,7 @@ use netlink_packet_route::link::InfoKind;
 use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType,
 };
-use rtnetlink::{Handle, MulticastGroup, RouteMessageBuilder, new_multicast_connection};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use rtnetlink::{Handle, MulticastGroup, new_multicast_connection};
 
 use tokio::sync::watch;
 
@@ -469,20 +468,15 @@ async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
         }
     }
 
-    let addresses: Vec<AddressMessage> = handle
-        .address()
-        .get()
-        .execute()
-        .try_collect()
+    let addresses = rtnl::dump(|| handle.address().dump().execute())
         .await
         .map_err(cannot!("list the addresses"))?;
     snapshot.on_link.extend(addresses.iter().filter_map(subnet));
     snapshot.own_v4 = addresses.iter().filter_map(local_ipv4_address).collect();
 
-    let v4 = RouteMessageBuilder::<Ipv4Addr>::new().build();
-    let v6 = RouteMessageBuilder::<Ipv6Addr>::new().build();
-    for family in [v4, v6] {
-        let mut routes = Box::pin(handle.route().get(family).execute());
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let request = handle.route().dump().match_family(family);
+        let mut routes = Box::pin(rtnl::decodable(request.execute()));
         while let Some(route) = routes
             .try_next()
             .await
@@ -536,7 +530,7 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     interfaces.extend(hops.iter().map(|hop| hop.interface_index));
 
     for hop in hops {
-        if let Some(gateway) = rtnl::gateway(&hop.attributes) {
+        if let Some(gateway) = rtnl::hop_gateway(hop) {
             snapshot.gateways.insert(NextHop {
                 route: RouteKind::of(&route.header),
                 interface: hop.interface_index,
@@ -563,8 +557,8 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     }
 
     let prefix_length = route.header.destination_prefix_length;
-    let has_gateway = rtnl::has_gateway(&route.attributes)
-        || hops.iter().any(|hop| rtnl::has_gateway(&hop.attributes));
+    let has_gateway =
+        rtnl::has_gateway(&route.attributes) || hops.iter().any(rtnl::hop_has_gateway);
     let is_tunnelled = interfaces
         .iter()
         .all(|index| snapshot.ip_tunnels.contains(index));
@@ -585,7 +579,7 @@ fn is_usable_default_route(header: &RouteHeader) -> bool {
     let is_main = header.table == RouteHeader::RT_TABLE_MAIN;
     let is_down = header
         .flags
-        .intersects(RouteFlags::Dead | RouteFlags::Linkdown);
+        .intersects(RouteFlags::Dead | RouteFlags::LinkDown);
     header.destination_prefix_length == 0 && is_main && !is_down
 }
 
@@ -593,6 +587,8 @@ fn is_usable_default_route(header: &RouteHeader) -> bool {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+    use rtnetlink::RouteMessageBuilder;
+    use std::net::Ipv4Addr;
 
     const SERVICE: u32 = 2;
     const OTHER: u32 = 7;
@@ -722,7 +718,7 @@ mod tests {
                 .ip_tunnels
                 .extend(is_ip_tunnel(&facts.devices[2]).then_some(OTHER));
             let network: ipnet::Ipv4Net = network.parse().unwrap();
-            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+            let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
                 .destination_prefix(network.addr(), network.prefix_len())
                 .gateway(Ipv4Addr::new(10, 8, 0, 2))
                 .output_interface(OTHER);

@@ -9,8 +9,7 @@ mod drops;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use futures_util::TryStreamExt;
-use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
+use netlink_packet_route::route::{RouteAttribute, RouteFlags};
 use parking_lot::Mutex;
 use rtnetlink::Handle;
 
@@ -60,16 +59,12 @@ impl AsymmetricRoute {
 /// policy routing.
 pub(crate) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>) -> Vec<u32> {
     for source in sources {
-        let Ok(mut query) = rtnl::route_to(DISTANT_CLIENT.into()) else {
-            break;
-        };
+        let mut query = rtnl::route_to(DISTANT_CLIENT.into());
         query.header.flags = RouteFlags::FibMatch;
         query.header.source_prefix_length = 32;
         query.attributes.push(RouteAttribute::Source(source.into()));
 
-        let replies = handle.route().get(query).execute();
-        let found: Vec<RouteMessage> = replies.try_collect().await.unwrap_or_default();
-        if let Some(route) = found.first() {
+        if let Some(route) = rtnl::lookup(handle, query).await {
             let hops = attribute!(route.attributes, RouteAttribute::MultiPath)
                 .into_iter()
                 .flatten();

@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures_util::TryStreamExt;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
-use netlink_sys::AsyncSocket;
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::interfaces::link::{Interface, list_interfaces};
@@ -34,12 +32,8 @@ impl ManualRoutes {
         let interfaces = list_interfaces(&rtnl::connect()?).await?;
 
         // With strict checking, the kernel filters by protocol, and leaves out a full BGP table.
-        let (mut connection, handle, _) =
-            rtnetlink::new_connection().map_err(cannot!("open a netlink socket"))?;
-        let socket = connection.socket_mut().socket_ref();
-        socket
-            .set_netlink_get_strict_chk(true)
-            .map_err(cannot!("filter the routes"))?;
+        let (connection, handle, _) = rtnetlink::new_connection_with_strict_check()
+            .map_err(cannot!("open a netlink socket"))?;
         tokio::spawn(connection);
 
         let mut routes = BTreeSet::new();
@@ -47,13 +41,12 @@ impl ManualRoutes {
             IpAddr::from(Ipv4Addr::UNSPECIFIED),
             Ipv6Addr::UNSPECIFIED.into(),
         ] {
-            let mut query = RouteMessage::default();
-            query.header.address_family = family(any.is_ipv4());
-            query.header.protocol = RouteProtocol::Boot;
-
-            let dump = handle.route().get(query).execute();
-            let mut found: Vec<RouteMessage> = dump
-                .try_collect()
+            let request = handle
+                .route()
+                .dump()
+                .match_family(family(any.is_ipv4()))
+                .match_protocol(RouteProtocol::Boot);
+            let mut found = rtnl::dump(|| request.clone().execute())
                 .await
                 .map_err(cannot!("list the routes"))?;
 

@@ -13,7 +13,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
-use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
 use onemac_config::ClusterConfig;
 
@@ -74,7 +73,7 @@ pub async fn find_competing(routes: &[Route]) -> Result<BTreeSet<&Route>> {
     }
 
     let handle = rtnl::connect()?;
-    let mut dump = handle.route().get(RouteMessage::default()).execute();
+    let mut dump = Box::pin(rtnl::decodable(handle.route().dump().execute()));
     while let Some(other) = dump.try_next().await.map_err(cannot!("list the routes"))? {
         competing.extend(routes.iter().filter(|route| route.competes_with(&other)));
     }

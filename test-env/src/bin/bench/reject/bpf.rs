@@ -356,7 +356,7 @@ fn client_map(fields: &[Field], clients: &[Vec<u8>]) -> Result<OwnedFd> {
     for (index, client) in clients.iter().enumerate() {
         let mut value = [0u8; CLIENT_BYTES];
         let mut rest = client.as_slice();
-        for (slot, field) in value.chunks_exact_mut(4).zip(fields) {
+        for (slot, field) in value.as_chunks_mut::<4>().0.iter_mut().zip(fields) {
             let (now, later) = rest
                 .split_at_checked(field.len)
                 .context("a client's row is too short")?;
