@@ -6,36 +6,35 @@ use anyhow::{Context, Result, ensure};
 
 use crate::processes::process::Process;
 
-/// Returns the path of the binary under test: `$ONEMAC_BIN` if it is set, otherwise `onemac` in the
-/// build directory of the current executable.
+/// Returns the path of the binary under test: `$ONEMAC_BIN` if it is set, otherwise the `onemac`
+/// that was built with the current executable.
 ///
 /// # Errors
 /// Returns an error if the binary does not exist.
 pub fn binary() -> Result<PathBuf> {
+    const ADVICE: &str =
+        "Build it with `cargo build --workspace`, or set ONEMAC_BIN to another binary.";
+
     let path = match std::env::var_os("ONEMAC_BIN") {
         Some(path) => PathBuf::from(path),
-        None => sibling_binary(&std::env::current_exe()?)
-            .context("this program is in no build directory")?,
+        None => nearest_binary(&std::env::current_exe()?)
+            .with_context(|| format!("onemac is not in the build directory. {ADVICE}"))?,
     };
     ensure!(
         path.is_file(),
-        "{} does not exist. Build it with `cargo build --workspace`, or set ONEMAC_BIN to another \
-         binary.",
+        "{} does not exist. {ADVICE}",
         path.display()
     );
     Ok(path.canonicalize()?)
 }
 
-/// Returns the path of `onemac` in the same build directory. For example,
-/// `target/debug/deps/test-1234` and `target/debug/onemac-lab` both map to `target/debug/onemac`.
-fn sibling_binary(program: &Path) -> Option<PathBuf> {
-    let dir = program.parent()?;
-    let dir = if dir.ends_with("deps") || dir.ends_with("examples") {
-        dir.parent()?
-    } else {
-        dir
-    };
-    Some(dir.join("onemac"))
+/// Returns the `onemac` beside a program, or in the nearest directory above it. Cargo keeps tests
+/// and examples below the directory of the binaries, at a depth that it does not promise.
+fn nearest_binary(program: &Path) -> Option<PathBuf> {
+    let directories = program.ancestors().skip(1);
+    directories
+        .map(|directory| directory.join("onemac"))
+        .find(|path| path.is_file())
 }
 
 /// A running agent process.
@@ -52,15 +51,19 @@ mod tests {
 
     #[test]
     fn finds_the_build_directory() {
+        let target = tempfile::tempdir().unwrap();
+        let binary = target.path().join("onemac");
+        std::fs::write(&binary, "").unwrap();
+        // The package of that name has a directory on the way up.
+        std::fs::create_dir_all(target.path().join("build/onemac")).unwrap();
+
         for program in [
-            "/t/debug/deps/shares-0123",
-            "/t/debug/examples/demo",
-            "/t/debug/onemac-lab",
+            "build/tests/0123/out/lab-0123",
+            "examples/demo",
+            "onemac-lab",
         ] {
-            assert_eq!(
-                sibling_binary(Path::new(program)),
-                Some(PathBuf::from("/t/debug/onemac"))
-            );
+            let found = nearest_binary(&target.path().join(program));
+            assert_eq!(found.as_ref(), Some(&binary), "{program}");
         }
     }
 }
