@@ -5,7 +5,9 @@
 
 use std::collections::HashMap;
 
-use serde_yaml::granit_parser::{Event, Options, Parser, ScalarStyle, Span, StructureStyle};
+use serde_yaml::granit_parser::{
+    ErrorKind, Event, Options, Parser, ScalarStyle, ScanError, Span, StructureStyle,
+};
 
 use crate::limits::{MAX_DEPTH, MAX_EXPANDED_BYTES, MAX_NODES, MAX_TEXT_BYTES};
 use crate::problem::{Pos, Sink, quote_value};
@@ -42,20 +44,26 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
         return None;
     }
 
-    let mut options = Options::default();
-    options.set_emit_comments(false);
-    options.flow_nesting_limit = MAX_DEPTH;
-    options.block_nesting_limit = MAX_DEPTH;
-
     let mut builder = Builder::default();
     let mut documents = 0;
-    for event in Parser::new_from_str_with_options(text, options) {
+    for event in Parser::new_from_str_with_options(text, parser_options()) {
         match event {
             Err(error) => {
                 // Discard earlier errors. The preceding text cannot be trusted either, because a
                 // missing quote can swallow whole sections.
                 *sink = Sink::default();
+                let error = find_open_quote(text).unwrap_or(error);
                 syntax::report(&error, builder.unclosed(), text, sink);
+                return None;
+            }
+            Ok((Event::Scalar { style, .. }, span))
+                if builder.is_runaway_string(style, span, text) =>
+            {
+                *sink = Sink::default();
+                sink.report(position(span), "this quote is not closed within its value")
+                    .expected(
+                        "a closing quote, or more indentation for the string's further lines",
+                    );
                 return None;
             }
             Ok((Event::DocumentStart { .. }, span)) => {
@@ -79,6 +87,24 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
             None
         }
     }
+}
+
+fn parser_options() -> Options {
+    let mut options = Options::default();
+    options.set_emit_comments(false);
+    options.flow_nesting_limit = MAX_DEPTH;
+    options.block_nesting_limit = MAX_DEPTH;
+    options
+}
+
+/// Looks for a missing quote as the cause of a syntax error. Strict parsing notices one on the next
+/// line, but is no use for loading, because it refuses a closing bracket below its key.
+fn find_open_quote(text: &str) -> Option<ScanError> {
+    let mut options = parser_options();
+    options.strict_indentation = true;
+
+    let error = Parser::new_from_str_with_options(text, options).find_map(Result::err)?;
+    matches!(error.kind(), ErrorKind::InvalidQuotedScalarIndent).then_some(error)
 }
 
 /// A list or mapping whose end has not been read yet.
@@ -117,6 +143,38 @@ impl Builder {
             .iter()
             .find(|open| open.style == StructureStyle::Flow)
             .map(|open| open.node.at)
+    }
+
+    /// Whether a quoted string continues on a line that is indented like a key or list item. The
+    /// parser allows that, so a missing quote would swallow everything up to the next one.
+    fn is_runaway_string(&self, style: ScalarStyle, span: Span, text: &str) -> bool {
+        let is_quoted = matches!(
+            style,
+            ScalarStyle::SingleQuoted { .. } | ScalarStyle::DoubleQuoted { .. }
+        );
+        let block = self
+            .open
+            .last()
+            .filter(|open| open.style == StructureStyle::Block);
+        let is_multiline = span.start.line() != span.end.line();
+        let (true, Some(block), Some(bytes)) =
+            (is_quoted && is_multiline, block, span.byte_range())
+        else {
+            return false;
+        };
+
+        // Columns count from 1. A list that is not indented below its key begins after the dash.
+        let mut block_indentation = block.node.at.column - 1;
+        if matches!(block.node.value, Value::List(_)) {
+            let before_string = text[..bytes.start].rsplit('\n').next();
+            let dash = before_string.and_then(indentation);
+            block_indentation = block_indentation.min(dash.unwrap_or(usize::MAX));
+        }
+
+        let further_lines = text[bytes].lines().skip(1);
+        further_lines
+            .filter_map(indentation)
+            .any(|depth| depth <= block_indentation)
     }
 
     /// Processes one parser event. Returns `None` if parsing must stop, for example because a limit
@@ -229,6 +287,11 @@ impl Builder {
         }
         Some(())
     }
+}
+
+/// Returns `None` for a blank line.
+fn indentation(line: &str) -> Option<usize> {
+    line.find(|c: char| !c.is_whitespace())
 }
 
 fn reject_tag(event: &Event<'_>, span: Span, sink: &mut Sink) {

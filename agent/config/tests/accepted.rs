@@ -718,3 +718,24 @@ fn follower_inherits_settings_without_printing_them() {
     );
     assert_eq!(accept(&printed), config);
 }
+
+#[test]
+fn quoted_string_may_continue_on_indented_lines() {
+    let check = |command: &str| {
+        let service = "services:\n- name: web\n  ports: [\n    80\n  ]\n  check:\n    type: exec";
+        accept(&format!("{SMALL}{service}\n    command:{command}\n"))
+    };
+    let on_one_line = check(" [/bin/sh, -c, 'a b']");
+
+    for command in [
+        "\n    - /bin/sh\n    - -c\n    - 'a\n     b'",
+        " &anchor\n    - /bin/sh\n    - -c\n    - \"a\n     b\"",
+        " &anchor\n      - /bin/sh\n      - -c\n      - \"a\r\n       b\"",
+        " [/bin/sh, -c, 'a\n     b']",
+    ] {
+        assert_eq!(check(command), on_one_line, "{command}");
+    }
+
+    let folded_name = SMALL.replace("secret.key", "\"secret\\\n .key\"");
+    assert_eq!(accept(&folded_name), accept(SMALL));
+}
