@@ -37,8 +37,8 @@ pub use desired::{
     ForwardedConnection, Forwarding, Gateway, HostFirewall, Indexes, LOCAL_PRIORITY, Lease,
     MAX_INTERNAL_INTERFACES, MAX_REMOTE_CONNECTIONS, NOTIFY_RATE, Persistence, Probes,
     RELAYED_RETENTION, RealServer, Route, SIGHTING_RETENTION, ServerLocation, ServerTraffic,
-    Service, ServiceAddress, SliceState, TEST_CLIENT4, TEST_CLIENT6, Token, director_source_mac,
-    gateway_mac, joined_group, macvlan_mac, placeholder_network, ruleset,
+    Service, ServiceAddress, SliceState, TEST_CLIENT4, TEST_CLIENT6, Token, WILL_BE_MASKED,
+    director_source_mac, gateway_mac, joined_group, macvlan_mac, placeholder_network, ruleset,
 };
 pub use desired::{ForwardingGuard, GuardedInterface};
 pub use model::{MacAddr, PortRange, Protocol, TABLE};

@@ -21,6 +21,7 @@ mod forwarding_guard;
 mod host_firewall;
 pub(crate) mod lease;
 pub(crate) mod local;
+mod mask_mark;
 mod multicast;
 mod other_interfaces;
 mod own_traffic;
@@ -64,6 +65,7 @@ pub use self::lease::{Lease, Token};
 pub use self::local::clients::{CHECKS_GROUP, LOCAL_PRIORITY};
 pub use self::local::guests::placeholder_network;
 pub use self::local::single_writer::ALIVE_PORT;
+pub use self::mask_mark::WILL_BE_MASKED;
 pub use self::multicast::{joined_group, macvlan_mac};
 pub use self::other_interfaces::MAX_INTERNAL_INTERFACES;
 pub use self::probes::Probes;
@@ -148,7 +150,7 @@ pub struct DesiredState {
     /// The macvlan interface that holds the VIPs.
     pub macvlan: String,
     /// Whether the macvlan interface also gets a source MAC masking chain. If so, it must exist,
-    /// like the service interface.
+    /// like the service interface. Otherwise its frames get the mark [`WILL_BE_MASKED`].
     pub second_mask: bool,
     /// The MAC address that neighbours send to. If it is a multicast address, the macvlan interface
     /// has a different one ([`macvlan_mac`]).

@@ -47,6 +47,7 @@ impl Plan<'_> {
         sets.extend(self.single_writer_sets());
         sets.extend(self.guest_reply_sets());
         sets.extend(self.served_sets());
+        sets.extend(self.macvlan_set());
         sets
     }
 
@@ -96,6 +97,7 @@ impl Plan<'_> {
         chains.extend(self.guest_chains());
         chains.extend(self.early_pass());
         chains.extend(self.served_chains());
+        chains.extend(self.mask_mark_chain(HookPoint::Postrouting));
         chains
     }
 
@@ -155,6 +157,11 @@ impl Plan<'_> {
 
         let mut sets = self.vip_set_copies();
         sets.retain(|set| set.name == VIPS4);
+        sets.extend(self.macvlan_set());
+
+        let mut chains = vec![self.arp_input_chain(), self.arp_output_chain()];
+        chains.extend(self.mask_mark_chain(HookPoint::ArpOutput));
+
         Some(Table {
             family: Family::Arp,
             name: self.wanted.table.into(),
@@ -162,7 +169,7 @@ impl Plan<'_> {
                       docs/internals/ruleset.md"
                 .into(),
             sets,
-            chains: vec![self.arp_input_chain(), self.arp_output_chain()],
+            chains,
         })
     }
 

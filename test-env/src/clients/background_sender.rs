@@ -1,9 +1,13 @@
 //! Simulates an application on a host that continuously sends through the VIP interface.
 
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
 
 use crate::network::frames::{Injector, arp_request, mac};
 use crate::{Host, addr};
@@ -36,9 +40,12 @@ impl BackgroundSender {
                         thread::yield_now();
                         continue;
                     };
+                    // Before Linux 6.16, the tc filter passes only frames from the IP stack.
+                    let send = || shared.send(&frame).is_ok() || send_datagram().is_ok();
+
                     // An error means that the interface is down or has been removed. If it is only
                     // down, it may come up again.
-                    while shared.send(&frame).is_ok() && !stop.load(Ordering::Relaxed) {
+                    while send() && !stop.load(Ordering::Relaxed) {
                         sent.fetch_add(1, Ordering::Relaxed);
                         thread::sleep(Duration::from_micros(500));
                     }
@@ -55,6 +62,14 @@ impl BackgroundSender {
     pub fn sent(&self) -> usize {
         self.sent.load(Ordering::Relaxed)
     }
+}
+
+/// Broadcasts an empty datagram through the VIP interface, to the discard port.
+fn send_datagram() -> io::Result<usize> {
+    let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+    socket.bind_device(Some(b"onemac0"))?;
+    socket.set_broadcast(true)?;
+    socket.send_to(&[], &SocketAddr::from((Ipv4Addr::BROADCAST, 9)).into())
 }
 
 impl Drop for BackgroundSender {

@@ -7,8 +7,8 @@
 //!
 //! The filters are stateless, so they work even if the agent has hung or crashed. They drop no VIP
 //! traffic while the rules are in place, because the rules pass accepted packets to the service
-//! interface and rewrite the source address before tc sees a frame. The filters are classic BPF,
-//! which requires only `CAP_NET_ADMIN`, and they are removed together with the interface.
+//! interface, and rewrite the source address or mark the frame before tc sees it. The filters are
+//! classic BPF, which requires only `CAP_NET_ADMIN`, and they are removed with the interface.
 //!
 //! They also hide the interface from other daemons. Every broadcast and multicast would otherwise
 //! arrive a second time on it, so that a DHCP server replies twice, and Avahi takes its own
@@ -21,8 +21,10 @@ use netlink_packet_route::tc::{
 use nix::errno::Errno;
 use nix::libc;
 use onemac_linux::bpf::Size::{Byte, Half, Word};
-use onemac_linux::bpf::{self, Instruction, end, jump_if_at_least, jump_if_equal, load};
-use onemac_rules::MacAddr;
+use onemac_linux::bpf::{
+    self, Instruction, end, jump_if_at_least, jump_if_equal, load, load_metadata,
+};
+use onemac_rules::{MacAddr, WILL_BE_MASKED};
 use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 
 use super::link::Links;
@@ -168,14 +170,22 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
     RouteNetlinkMessage::NewFilter(filter)
 }
 
-/// Builds the filter that drops frames whose source address the rules have not rewritten. It also
-/// drops multicast DNS, which would advertise a VIP as the address of this host's name.
+/// Builds the filter that drops frames whose source address the rules have neither rewritten nor
+/// are about to. It also drops multicast DNS, which would advertise a VIP as the address of this
+/// host's name.
 fn egress(mac: MacAddr) -> Vec<Instruction> {
     let [mdns4, mdns6] = MDNS_GROUPS.map(|group| if_mac(DESTINATION, group, DROP));
+    let if_marked = [
+        load_metadata(libc::SKF_AD_MARK),
+        jump_if_equal(WILL_BE_MASKED, 0, 1),
+        end(PASS),
+    ];
+
     [
-        if_mac(SOURCE, mac, DROP).as_slice(),
-        &mdns4,
+        mdns4.as_slice(),
         &mdns6,
+        &if_marked,
+        &if_mac(SOURCE, mac, DROP),
         &[end(PASS)],
     ]
     .concat()

@@ -240,3 +240,24 @@ fn check_advertised_macs(link: &str) -> Result<()> {
     }
     Ok(())
 }
+
+/// The tc filter that hides the cluster MAC after a flush must pass these replies. In a larger
+/// cluster, a peer would send them instead.
+#[test]
+#[ignore = "needs root"]
+fn lone_host_answers_arp_and_neighbour_discovery() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(1).lease("3s"))?;
+    let neighbour = lab.neighbour();
+
+    for vip in [addr::VIP4.to_string(), addr::VIP6.to_string()] {
+        lab.wait_until(&format!("a reply for {vip}"), PATIENCE, || {
+            neighbour.ip(&format!("neigh flush to {vip}"))?;
+            neighbour.run("ping", &["-c1", "-W1", &vip])?;
+
+            // An announcement would leave the entry stale.
+            let entry = neighbour.ip(&format!("neigh show {vip}"))?;
+            Ok(entry.contains(addr::CLUSTER_MAC) && entry.contains("REACHABLE"))
+        })?;
+    }
+    Ok(())
+}

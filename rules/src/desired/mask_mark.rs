@@ -1,0 +1,54 @@
+//! Marks what the macvlan interface sends, on kernels without the chain `mask`.
+//!
+//! The agent's tc filter on that interface drops frames from the cluster MAC, in case the rules are
+//! gone. Without `mask`, the source is only rewritten after that filter. The mark tells the filter
+//! that this will happen, so that ARP, neighbour discovery and membership reports get out.
+
+use super::egress::EGRESS_PRIORITY;
+use super::{Plan, hooked, is_in, rule};
+use crate::model::*;
+
+/// The packet mark ("mask") of a frame whose source the chain `egress` is going to rewrite.
+pub const WILL_BE_MASKED: u32 = 0x6d61_736b;
+
+const MACVLAN: &str = "macvlan";
+
+impl Plan<'_> {
+    /// The rule uses a set because a flush ends a lookup earlier than a comparison, so that no frame
+    /// is marked once `egress` is gone.
+    pub(super) fn macvlan_set(&self) -> Option<Set> {
+        let name = Key::InterfaceName(self.wanted.macvlan.clone());
+        let set = Set {
+            name: MACVLAN.into(),
+            key: KeyType::InterfaceName,
+            size: Some(1),
+            timeout: Timeout::Never,
+            data: None,
+            filled: ElementSource::ByCommits,
+            comment: "the interface that holds the VIPs".into(),
+            why: "The macvlan interface, whose frames come from the cluster MAC.".into(),
+            elements: vec![Element::plain(name)],
+        };
+        (!self.wanted.second_mask).then_some(set)
+    }
+
+    /// Builds the chain for the last hook that one family's packets pass.
+    pub(super) fn mask_mark_chain(&self, hook: HookPoint) -> Option<Chain> {
+        let mark = rule(
+            "The chain egress will hide the cluster MAC, so the tc filter may pass this frame.",
+            "",
+            vec![
+                is_in(Expr::OutputName, MACVLAN),
+                Statement::SetMark(WILL_BE_MASKED),
+            ],
+        );
+        let chain = hooked(
+            "to_be_masked",
+            hook.with_priority(EGRESS_PRIORITY),
+            "lets the macvlan interface's frames pass its tc filter",
+            "Every outgoing packet, after all other chains.",
+            vec![mark],
+        );
+        (!self.wanted.second_mask).then_some(chain)
+    }
+}
