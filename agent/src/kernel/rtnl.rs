@@ -2,7 +2,6 @@
 
 use std::future::ready;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use netlink_packet_route::AddressFamily;
@@ -20,10 +19,6 @@ use crate::util::error::{Failure, Result};
 /// Protocol of our routes and rules. systemd-networkd removes those with any other protocol
 /// whenever it starts.
 pub const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
-
-/// How often a dump is tried while other programs keep changing what it lists.
-const DUMP_ATTEMPTS: u32 = 250;
-const DUMP_PAUSE: Duration = Duration::from_millis(20);
 
 type Reply<T> = std::result::Result<T, rtnetlink::Error>;
 
@@ -49,27 +44,12 @@ pub fn connect() -> Result<Handle> {
     Ok(handle)
 }
 
-/// Collects the dump that `start` requests. One that a change interrupts can lack entries, so it
-/// is repeated.
-pub async fn dump<T, S>(start: impl Fn() -> S) -> Reply<Vec<T>>
-where
-    S: Stream<Item = Reply<T>>,
-{
-    for _ in 1..DUMP_ATTEMPTS {
-        match decodable(start()).try_collect().await {
-            Err(error) if is_interruption(&error) => tokio::time::sleep(DUMP_PAUSE).await,
-            outcome => return outcome,
-        }
-    }
-    decodable(start()).try_collect().await
+/// Collects the [`decodable`] entries of a dump.
+pub async fn collect<T>(replies: impl Stream<Item = Reply<T>>) -> Reply<Vec<T>> {
+    decodable(replies).try_collect().await
 }
 
-/// The kernel answers EBUSY while it still sends the rest of an interrupted dump.
-fn is_interruption(error: &rtnetlink::Error) -> bool {
-    matches!(error, rtnetlink::Error::IncompleteDump) || errno(error) == Errno::EBUSY
-}
-
-/// Leaves out the entries that the library cannot decode, so that one unusual interface or route
+/// Leaves out the entries that the library cannot decode, so that one unusual route or neighbour
 /// does not hide the others.
 pub fn decodable<T>(replies: impl Stream<Item = Reply<T>>) -> impl Stream<Item = Reply<T>> {
     use NetlinkProtoError::MalformedMessage;
@@ -171,44 +151,11 @@ pub fn netlink_failure(what: &str, error: &rtnetlink::Error, advice: &str) -> Fa
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use futures_util::stream;
-    use rtnetlink::Error::{IncompleteDump, RequestFailed};
     use rtnetlink::packet_core::{DecodeError, DecodeErrorKind, NetlinkHeader};
     use rtnetlink::sys::SocketAddr;
 
     use super::*;
-
-    /// Dumps the replies that `attempt` gives for each attempt, and counts the attempts.
-    async fn dump_of(attempt: impl Fn(u32) -> Vec<Reply<u8>>) -> (Reply<Vec<u8>>, u32) {
-        let attempts = Cell::new(0);
-        let outcome = dump(|| {
-            attempts.update(|count| count + 1);
-            stream::iter(attempt(attempts.get()))
-        });
-        (outcome.await, attempts.get())
-    }
-
-    #[tokio::test]
-    async fn interrupted_dump_is_repeated_from_its_start() {
-        let (entries, _) = dump_of(|attempt| match attempt {
-            1 | 2 => vec![Ok(1), Err(IncompleteDump)],
-            _ => vec![Ok(2), Ok(3)],
-        })
-        .await;
-
-        assert_eq!(entries.unwrap(), [2, 3]);
-    }
-
-    #[tokio::test]
-    async fn only_interruptions_are_repeated_and_not_for_ever() {
-        let endless = dump_of(|_| vec![Err(IncompleteDump)]).await;
-        std::assert_matches!(endless, (Err(IncompleteDump), DUMP_ATTEMPTS));
-
-        let failed = dump_of(|_| vec![Err(RequestFailed)]).await;
-        std::assert_matches!(failed, (Err(RequestFailed), 1));
-    }
 
     #[tokio::test]
     async fn undecodable_entry_does_not_hide_the_others() {
@@ -220,7 +167,7 @@ mod tests {
             })
         };
 
-        let (entries, _) = dump_of(|_| vec![Ok(1), Err(malformed()), Ok(2)]).await;
+        let entries = collect(stream::iter([Ok(1), Err(malformed()), Ok(2)])).await;
         assert_eq!(entries.unwrap(), [1, 2]);
     }
 }

@@ -46,7 +46,7 @@ impl Links {
             .rule()
             .dump()
             .match_family(family(from.is_ipv4()));
-        let rules = rtnl::dump(|| request.clone().execute())
+        let rules = rtnl::collect(request.execute())
             .await
             .map_err(|e| failure(step, &e))?;
 
@@ -152,7 +152,7 @@ impl Links {
             .route()
             .dump()
             .match_family(family(of.is_ipv4()));
-        let routes = rtnl::dump(|| request.clone().execute());
+        let routes = rtnl::collect(request.execute());
         routes.await.map_err(|e| failure(step, &e))
     }
 }

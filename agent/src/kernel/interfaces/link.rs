@@ -7,7 +7,7 @@ use std::os::fd::RawFd;
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use futures_util::{FutureExt, StreamExt};
 use netlink_packet_route::address::{
     AddressAttribute, AddressCacheInfo, AddressFlags, AddressHeaderFlags, AddressMessage,
     AddressScope,
@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::runtime;
 
 use super::host_addresses::HostAddress;
+use super::lister::Lister;
 use crate::config::instance::{describe_owner, names};
 use crate::config::keepalived::running as keepalived;
 use crate::kernel::rtnl::{self, attribute, errno, host_prefix, netlink_failure};
@@ -45,6 +46,7 @@ const GROUP_LEAVE_DELAY: Duration = Duration::from_millis(50);
 /// Provides access to this host's network interfaces.
 pub struct Links {
     handle: Mutex<Handle>,
+    lister: Mutex<Lister>,
     /// Held during a netlink dump. The kernel allows one dump at a time per socket and rejects
     /// others with EBUSY.
     dump_lock: tokio::sync::Mutex<()>,
@@ -224,15 +226,17 @@ impl Links {
         let _runtime = runtime.enter();
         Ok(Links {
             handle: rtnl::connect()?.into(),
+            lister: Lister::connect()?.into(),
             dump_lock: Default::default(),
             runtime: runtime.clone(),
         })
     }
 
-    /// Opens a new netlink connection. A connection that has failed or lost a reply never recovers.
+    /// Opens new netlink connections. A connection that has failed or lost a reply never recovers.
     pub fn reconnect(&self) -> Result<()> {
         let _runtime = self.runtime.enter();
         *self.handle.lock() = rtnl::connect()?;
+        *self.lister.lock() = Lister::connect()?;
         Ok(())
     }
 
@@ -253,7 +257,7 @@ impl Links {
 
     pub async fn by_index(&self, index: u32) -> Result<Option<Interface>> {
         let request = self.handle().link().dump().match_ifindex(index);
-        match rtnl::dump(|| request.clone().execute()).await {
+        match rtnl::collect(request.execute()).await {
             Ok(links) => Ok(links.first().map(parse_interface)),
             Err(error) if errno(&error) == Errno::ENODEV => Ok(None),
             Err(error) => Err(netlink_failure(
@@ -699,32 +703,19 @@ impl Links {
 
     pub async fn all(&self) -> Result<Vec<Interface>> {
         let _dump_lock = self.lock_for_dump().await;
-        list_interfaces(&self.handle()).await
+        self.lister().interfaces().await
     }
 
     async fn addresses(&self, index: Option<u32>) -> Result<Vec<AddressMessage>> {
-        let mut request = self.handle().address().dump();
-        if let Some(index) = index {
-            request = request.match_ifindex(index);
-        }
-
         let _dump_lock = self.lock_for_dump().await;
-        let addresses = rtnl::dump(|| request.clone().execute()).await;
-        addresses.map_err(|e| netlink_failure("list the addresses", &e, "check `ip address`"))
+        let mut addresses = self.lister().addresses().await?;
+        addresses.retain(|address| index.is_none_or(|index| address.header.index == index));
+        Ok(addresses)
     }
-}
 
-/// Lists all interfaces.
-pub(crate) async fn list_interfaces(handle: &Handle) -> Result<Vec<Interface>> {
-    let start = || {
-        handle
-            .link()
-            .dump()
-            .execute()
-            .map_ok(|link| parse_interface(&link))
-    };
-    let links = rtnl::dump(start).await;
-    links.map_err(|e| netlink_failure("list the interfaces", &e, "check `ip link`"))
+    fn lister(&self) -> Lister {
+        self.lister.lock().clone()
+    }
 }
 
 /// Gives a request the attributes that [`Links::add_address`] describes.
@@ -802,7 +793,7 @@ fn generates_link_local(link: &LinkMessage) -> bool {
     ipv6.is_none_or(|ipv6| !ipv6.contains(&AfSpecInet6::AddrGenMode(In6AddrGenMode::None)))
 }
 
-fn parse_interface(link: &LinkMessage) -> Interface {
+pub(super) fn parse_interface(link: &LinkMessage) -> Interface {
     let attributes = &link.attributes;
     let flags = link.header.flags;
     let kind = attribute!(attributes, LinkAttribute::LinkInfo)
@@ -837,12 +828,14 @@ mod tests {
 
     #[tokio::test]
     async fn reconnect_replaces_failed_connection() {
+        const LOOPBACK: u32 = 1;
+
         let links = Links::open().unwrap();
         let (connection, handle, _) = rtnetlink::new_connection().unwrap();
         drop(connection);
         *links.handle.lock() = handle;
-        assert!(links.by_name("lo").await.is_err());
+        assert!(links.by_index(LOOPBACK).await.is_err());
         links.reconnect().unwrap();
-        assert!(links.by_name("lo").await.unwrap().is_some());
+        assert!(links.by_index(LOOPBACK).await.unwrap().is_some());
     }
 }

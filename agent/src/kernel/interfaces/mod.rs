@@ -9,6 +9,7 @@ pub(super) mod guests;
 pub(super) mod host_addresses;
 pub mod internal;
 pub mod link;
+pub(crate) mod lister;
 pub mod modes;
 pub mod occupant;
 pub mod survey;

@@ -114,7 +114,7 @@ impl Links {
     ) -> Result<Vec<NeighbourMessage>> {
         let request = self.handle().neighbour().dump().match_family(family);
         let _dump_lock = self.lock_for_dump().await;
-        let entries = rtnl::dump(|| request.clone().execute()).await;
+        let entries = rtnl::collect(request.execute()).await;
         entries.map_err(cannot!("read the kernel's neighbour table"))
     }
 }

@@ -23,7 +23,7 @@ pub struct NextHops {
 impl NextHops {
     pub async fn read(interface: u32) -> Result<Self> {
         let handle = rtnl::connect()?;
-        let entries = rtnl::dump(|| handle.neighbour().dump().execute())
+        let entries = rtnl::collect(handle.neighbour().dump().execute())
             .await
             .map_err(cannot!("read the kernel's neighbour table"))?;
 

@@ -13,9 +13,8 @@ use onemac_rules::{MacAddr, ServiceAddress};
 use rtnetlink::Handle;
 
 use crate::config::instance::names;
-use crate::kernel::interfaces::link::{
-    Interface, address_of, deprecated_lifetime, list_interfaces,
-};
+use crate::kernel::interfaces::link::{Interface, address_of, deprecated_lifetime};
+use crate::kernel::interfaces::lister::Lister;
 use crate::kernel::rtnl::{self, attribute, errno, netlink_failure};
 use crate::kernel::sysctl;
 use crate::observe::conditions::AddressFault;
@@ -93,10 +92,9 @@ impl Assigned {
 impl Inventory {
     pub(super) async fn read() -> Result<Self> {
         let handle = rtnl::connect()?;
-        let interfaces = list_interfaces(&handle).await?;
-        let messages = rtnl::dump(|| handle.address().dump().execute())
-            .await
-            .map_err(cannot!("list the addresses"))?;
+        let lister = Lister::connect()?;
+        let interfaces = lister.interfaces().await?;
+        let messages = lister.addresses().await?;
 
         let addresses = messages
             .into_iter()

@@ -32,7 +32,8 @@ use onemac_decisions::delivery::return_path::Connectivity;
 use onemac_rules::MAX_INTERNAL_INTERFACES;
 
 use self::next_hops::{NextHop, RouteKind};
-use super::link::{self, Interface};
+use super::link::Interface;
+use super::lister::Lister;
 use crate::config::instance::names;
 use crate::kernel::Kernel;
 use crate::kernel::monitors::return_path::{ReturnPath, Routing};
@@ -226,7 +227,7 @@ pub struct Scan {
 
 pub async fn scan(external: &ExternalNetwork) -> Result<Scan> {
     let handle = rtnl::connect()?;
-    let snapshot = read_snapshot(&handle).await?;
+    let snapshot = read_snapshot(&handle, &Lister::connect()?).await?;
 
     Ok(Scan {
         internal: internal_names(&snapshot, external),
@@ -237,13 +238,13 @@ pub async fn scan(external: &ExternalNetwork) -> Result<Scan> {
 
 /// Returns the routers on the service interface that lead to the clients.
 pub async fn routers(external: &ExternalNetwork) -> Result<Vec<IpAddr>> {
-    let snapshot = read_snapshot(&rtnl::connect()?).await?;
+    let snapshot = read_snapshot_once().await?;
     Ok(next_hops::select(&snapshot.gateways, external))
 }
 
 /// Returns whether this host has a default route on any interface.
 pub async fn default_routes() -> Result<PerVersion<bool>> {
-    let PerVersion { v4, v6 } = read_snapshot(&rtnl::connect()?).await?.default;
+    let PerVersion { v4, v6 } = read_snapshot_once().await?.default;
     Ok(PerVersion {
         v4: !v4.is_empty(),
         v6: !v6.is_empty(),
@@ -261,6 +262,7 @@ pub(crate) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<String>) -> Result<
 
     let monitor = Monitor {
         handle,
+        lister: Lister::connect()?,
         external: kernel.external.subscribe(),
         known,
         guest_networks: kernel.guest_networks.clone(),
@@ -276,6 +278,7 @@ pub(crate) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<String>) -> Result<
 /// The task that scans the interfaces and routes whenever they change.
 struct Monitor {
     handle: Handle,
+    lister: Lister,
     external: watch::Receiver<ExternalNetwork>,
     /// The internal interfaces that the ruleset lists.
     known: BTreeSet<String>,
@@ -311,8 +314,11 @@ impl Monitor {
             // another scan.
             let started_at = Instant::now();
             let external = self.external.borrow_and_update().clone();
-            let (snapshot, changed_during_scan) =
-                drain_during(&mut notifications, read_snapshot(&self.handle)).await;
+            let (snapshot, changed_during_scan) = drain_during(
+                &mut notifications,
+                read_snapshot(&self.handle, &self.lister),
+            )
+            .await;
             let scan_failed = snapshot.is_err();
             if let Ok(snapshot) = &snapshot {
                 self.guest_networks
@@ -453,10 +459,14 @@ fn internal_names(snapshot: &NetworkSnapshot, external: &ExternalNetwork) -> BTr
         .collect()
 }
 
+async fn read_snapshot_once() -> Result<NetworkSnapshot> {
+    read_snapshot(&rtnl::connect()?, &Lister::connect()?).await
+}
+
 /// Reads the host's interfaces, addresses and routes from the kernel.
-async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
+async fn read_snapshot(handle: &Handle, lister: &Lister) -> Result<NetworkSnapshot> {
     let mut snapshot = NetworkSnapshot {
-        devices: link::list_interfaces(handle).await?,
+        devices: lister.interfaces().await?,
         ..NetworkSnapshot::default()
     };
     for device in &snapshot.devices {
@@ -468,9 +478,7 @@ async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
         }
     }
 
-    let addresses = rtnl::dump(|| handle.address().dump().execute())
-        .await
-        .map_err(cannot!("list the addresses"))?;
+    let addresses = lister.addresses().await?;
     snapshot.on_link.extend(addresses.iter().filter_map(subnet));
     snapshot.own_v4 = addresses.iter().filter_map(local_ipv4_address).collect();
 

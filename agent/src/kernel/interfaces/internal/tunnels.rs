@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 
-use super::{ExternalNetwork, NetworkSnapshot, is_ip_tunnel, read_snapshot, rtnl};
+use super::{ExternalNetwork, NetworkSnapshot, is_ip_tunnel, read_snapshot_once};
 use crate::util::error::Result;
 
 /// A VPN interface whose packets for the VIPs are dropped.
@@ -19,7 +19,7 @@ pub enum BlockingRoute {
 }
 
 pub async fn find_blocked(external: &ExternalNetwork) -> Result<Vec<BlockedTunnel>> {
-    let snapshot = read_snapshot(&rtnl::connect()?).await?;
+    let snapshot = read_snapshot_once().await?;
 
     let mut blocked = Vec::new();
     for device in &snapshot.devices {

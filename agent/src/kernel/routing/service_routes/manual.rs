@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use serde::{Deserialize, Serialize};
 
-use crate::kernel::interfaces::link::{Interface, list_interfaces};
+use crate::kernel::interfaces::link::Interface;
+use crate::kernel::interfaces::lister::Lister;
 use crate::kernel::rtnl::{self, attribute, family};
 use crate::util::error::Result;
 
@@ -29,7 +30,7 @@ pub struct ManualRoutes {
 
 impl ManualRoutes {
     pub async fn read() -> Result<Self> {
-        let interfaces = list_interfaces(&rtnl::connect()?).await?;
+        let interfaces = Lister::connect()?.interfaces().await?;
 
         // With strict checking, the kernel filters by protocol, and leaves out a full BGP table.
         let (connection, handle, _) = rtnetlink::new_connection_with_strict_check()
@@ -46,7 +47,7 @@ impl ManualRoutes {
                 .dump()
                 .match_family(family(any.is_ipv4()))
                 .match_protocol(RouteProtocol::Boot);
-            let mut found = rtnl::dump(|| request.clone().execute())
+            let mut found = rtnl::collect(request.execute())
                 .await
                 .map_err(cannot!("list the routes"))?;
 
