@@ -148,33 +148,31 @@ impl Builder {
     /// Whether a quoted string continues on a line that is indented like a key or list item. The
     /// parser allows that, so a missing quote would swallow everything up to the next one.
     fn is_runaway_string(&self, style: ScalarStyle, span: Span, text: &str) -> bool {
-        let is_quoted = matches!(
-            style,
-            ScalarStyle::SingleQuoted { .. } | ScalarStyle::DoubleQuoted { .. }
-        );
+        let quote = match style {
+            ScalarStyle::SingleQuoted { .. } => '\'',
+            ScalarStyle::DoubleQuoted { .. } => '"',
+            _ => return false,
+        };
         let block = self
             .open
             .last()
             .filter(|open| open.style == StructureStyle::Block);
-        let is_multiline = span.start.line() != span.end.line();
-        let (true, Some(block), Some(bytes)) =
-            (is_quoted && is_multiline, block, span.byte_range())
-        else {
+        let (Some(block), Some(bytes)) = (block, span.byte_range()) else {
+            return false;
+        };
+        let Some(least) = least_indentation(&text[bytes.clone()], quote) else {
             return false;
         };
 
         // Columns count from 1. A list that is not indented below its key begins after the dash.
         let mut block_indentation = block.node.at.column - 1;
         if matches!(block.node.value, Value::List(_)) {
-            let before_string = text[..bytes.start].rsplit('\n').next();
-            let dash = before_string.and_then(indentation);
+            let mut lines_before = text[..bytes.start].lines();
+            let item = lines_before.rfind(|line| line.trim_start().starts_with('-'));
+            let dash = item.and_then(indentation);
             block_indentation = block_indentation.min(dash.unwrap_or(usize::MAX));
         }
-
-        let further_lines = text[bytes].lines().skip(1);
-        further_lines
-            .filter_map(indentation)
-            .any(|depth| depth <= block_indentation)
+        least <= block_indentation
     }
 
     /// Processes one parser event. Returns `None` if parsing must stop, for example because a limit
@@ -287,6 +285,28 @@ impl Builder {
         }
         Some(())
     }
+}
+
+/// Returns the smallest indentation among a quoted string's further lines. A line does not count if
+/// it begins with the quote, or follows an escaped line break.
+fn least_indentation(source: &str, quote: char) -> Option<usize> {
+    let ends_in_escape = |line: &str| {
+        let backslashes = line.len() - line.trim_end_matches('\\').len();
+        quote == '"' && backslashes % 2 == 1
+    };
+
+    let mut least = None;
+    let mut follows_escape = source.lines().next().is_some_and(ends_in_escape);
+    for line in source.lines().skip(1) {
+        let Some(depth) = indentation(line) else {
+            continue;
+        };
+        if !follows_escape && !line.trim_start().starts_with(quote) {
+            least = Some(depth.min(least.unwrap_or(depth)));
+        }
+        follows_escape = ends_in_escape(line);
+    }
+    least
 }
 
 /// Returns `None` for a blank line.

@@ -732,9 +732,14 @@ fn quoted_string_may_continue_on_indented_lines() {
         " &anchor\n    - /bin/sh\n    - -c\n    - \"a\n     b\"",
         " &anchor\n      - /bin/sh\n      - -c\n      - \"a\r\n       b\"",
         " [/bin/sh, -c, 'a\n     b']",
+        "\n    - /bin/sh\n    - -c\n    - # comment\n      'a\n      b'",
+        "\n    - /bin/sh\n    - -c\n    - \"a \\\nb\"",
     ] {
         assert_eq!(check(command), on_one_line, "{command}");
     }
+
+    let closed_below_the_dash = "\n    - /bin/sh\n    - '\n      a\n    '";
+    assert_eq!(check(closed_below_the_dash), check(" [/bin/sh, ' a ']"));
 
     let folded_name = SMALL.replace("secret.key", "\"secret\\\n .key\"");
     assert_eq!(accept(&folded_name), accept(SMALL));
