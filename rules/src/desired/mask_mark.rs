@@ -5,31 +5,31 @@
 //! that this will happen, so that ARP, neighbour discovery and membership reports get out.
 
 use super::egress::EGRESS_PRIORITY;
-use super::{Plan, hooked, is_in, rule};
+use super::{Plan, hooked, rule};
 use crate::model::*;
 
 /// The packet mark ("mask") of a frame whose source the chain `egress` is going to rewrite.
 pub const WILL_BE_MASKED: u32 = 0x6d61_736b;
 
-const MACVLAN: &str = "macvlan";
+const MASK_MARKS: &str = "mask_marks";
 
 impl Plan<'_> {
-    /// The rule uses a set because a flush ends a lookup earlier than a comparison, so that no frame
-    /// is marked once `egress` is gone.
-    pub(super) fn macvlan_set(&self) -> Option<Set> {
+    /// The mark comes from a map, because a flush empties all maps before it removes any chain. No
+    /// frame is therefore marked once `egress` is gone.
+    pub(super) fn mask_mark_map(&self) -> Option<Set> {
         let name = Key::InterfaceName(self.wanted.macvlan.clone());
-        let set = Set {
-            name: MACVLAN.into(),
+        let map = Set {
+            name: MASK_MARKS.into(),
             key: KeyType::InterfaceName,
             size: Some(1),
             timeout: Timeout::Never,
-            data: None,
+            data: Some(DataType::Mark),
             filled: ElementSource::ByCommits,
-            comment: "the interface that holds the VIPs".into(),
+            comment: "mark for the frames of the macvlan interface".into(),
             why: "The macvlan interface, whose frames come from the cluster MAC.".into(),
-            elements: vec![Element::plain(name)],
+            elements: vec![Element::with_data(name, Data::Mark(WILL_BE_MASKED))],
         };
-        (!self.wanted.second_mask).then_some(set)
+        (!self.wanted.second_mask).then_some(map)
     }
 
     /// Builds the chain for the last hook that one family's packets pass.
@@ -37,10 +37,10 @@ impl Plan<'_> {
         let mark = rule(
             "The chain egress will hide the cluster MAC, so the tc filter may pass this frame.",
             "",
-            vec![
-                is_in(Expr::OutputName, MACVLAN),
-                Statement::SetMark(WILL_BE_MASKED),
-            ],
+            vec![Statement::SetMarkFromMap(
+                Expr::OutputName,
+                MASK_MARKS.into(),
+            )],
         );
         let chain = hooked(
             "to_be_masked",

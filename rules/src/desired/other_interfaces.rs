@@ -47,7 +47,7 @@ impl Plan<'_> {
         sets.extend(self.single_writer_sets());
         sets.extend(self.guest_reply_sets());
         sets.extend(self.served_sets());
-        sets.extend(self.macvlan_set());
+        sets.extend(self.mask_mark_map());
         sets
     }
 
@@ -157,7 +157,7 @@ impl Plan<'_> {
 
         let mut sets = self.vip_set_copies();
         sets.retain(|set| set.name == VIPS4);
-        sets.extend(self.macvlan_set());
+        sets.extend(self.mask_mark_map());
 
         let mut chains = vec![self.arp_input_chain(), self.arp_output_chain()];
         chains.extend(self.mask_mark_chain(HookPoint::ArpOutput));
