@@ -92,7 +92,9 @@ impl Lister {
         while let Some(reply) = replies.next().await {
             let reply = match reply {
                 // One unusual interface must not hide the others.
-                Err(NetlinkProtoError::MalformedMessage { .. }) => continue,
+                Err(NetlinkProtoError::MalformedMessage { header, .. }) => {
+                    NetlinkMessage::new(header, NetlinkPayload::Noop)
+                }
                 reply => reply.map_err(io::Error::other)?,
             };
 
