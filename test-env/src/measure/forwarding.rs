@@ -38,6 +38,8 @@ pub struct TrafficKind {
     injector: Injector,
     frames: Vec<Vec<u8>>,
     end: String,
+    /// How many frames of a round may fail to arrive.
+    pub lost_at_most: usize,
     /// Cost per frame in each round, in nanoseconds, including the cost of sending it.
     pub ns: Vec<f64>,
 }
@@ -61,6 +63,7 @@ impl TrafficKind {
             injector,
             frames,
             end: end.into(),
+            lost_at_most: 0,
             ns: Vec::new(),
         })
     }
@@ -198,7 +201,7 @@ pub fn measure_rounds(
             let ns = kind.time(frames)?;
             let arrived = read_counter(switch, &kind.end)? - before;
             ensure!(
-                arrived == frames,
+                (frames - kind.lost_at_most..=frames).contains(&arrived),
                 "{}: {arrived} of {frames} frames arrived",
                 kind.name
             );

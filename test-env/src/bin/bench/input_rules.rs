@@ -157,7 +157,7 @@ impl Director {
         let switch = lab.switch().netns();
         create_sinks(switch, &sinks(&real_server))?;
         let kind = |name, sink, frames| TrafficKind::new(switch, name, &host.port(), sink, frames);
-        let kinds = vec![
+        let mut kinds = vec![
             kind(DIRECT_SEGMENT, "direct", segments(&direct, DIRECT)?)?,
             kind("direct, SYN", "direct", syns(DIRECT))?,
             kind("direct, UDP", "direct", datagrams(DIRECT))?,
@@ -165,6 +165,11 @@ impl Director {
             kind("nat, SYN", "nat", syns(NAT))?,
             kind("nat, new UDP flow", "nat", datagrams(NAT))?,
         ];
+        // Conntrack drops a packet if its garbage collector is just removing the flow's expired
+        // entry, which it does once in a while.
+        for kind in &mut kinds {
+            kind.lost_at_most = 1;
+        }
 
         Ok(Self {
             lab,
