@@ -20,6 +20,7 @@ const ALLOWED: &[&str] = &[
     "onemac-core",
     "proc-macro2",
     "quote",
+    "rustversion",
     "serde",
     "serde_core",
     "serde_derive",
