@@ -15,7 +15,8 @@ const MASK_MARKS: &str = "mask_marks";
 
 impl Plan<'_> {
     /// The mark comes from a map, because a flush empties all maps before it removes any chain. No
-    /// frame is therefore marked once `egress` is gone.
+    /// frame is therefore marked once `egress` is gone. That needs Linux 6.9 or a backport, which late
+    /// 6.1 releases have.
     pub(super) fn mask_mark_map(&self) -> Option<Set> {
         let name = Key::InterfaceName(self.wanted.macvlan.clone());
         let map = Set {

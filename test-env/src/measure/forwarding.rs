@@ -174,7 +174,7 @@ pub fn create_sinks(switch: &Netns, ends: &[Sink]) -> Result<()> {
 /// Measures each kind of traffic for `rounds` rounds, sending `frames` frames per round.
 ///
 /// # Errors
-/// Returns an error unless all frames arrive.
+/// Returns an error if too few or too many frames arrive.
 pub fn measure_rounds(
     switch: &Netns,
     kinds: &mut [TrafficKind],
@@ -201,7 +201,7 @@ pub fn measure_rounds(
             let ns = kind.time(frames)?;
             let arrived = read_counter(switch, &kind.end)? - before;
             ensure!(
-                (frames - kind.lost_at_most..=frames).contains(&arrived),
+                (frames.saturating_sub(kind.lost_at_most)..=frames).contains(&arrived),
                 "{}: {arrived} of {frames} frames arrived",
                 kind.name
             );
