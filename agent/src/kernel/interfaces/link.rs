@@ -838,4 +838,19 @@ mod tests {
         links.reconnect().unwrap();
         assert!(links.by_index(LOOPBACK).await.unwrap().is_some());
     }
+
+    #[tokio::test]
+    async fn reconnect_replaces_failed_lister() {
+        let links = Links::open().unwrap();
+        let doomed = crate::util::runtime::runtime().unwrap();
+        {
+            let _runtime = doomed.enter();
+            *links.lister.lock() = Lister::connect().unwrap();
+        }
+        doomed.shutdown_background();
+        assert!(links.by_name("lo").await.is_err());
+
+        links.reconnect().unwrap();
+        assert!(links.by_name("lo").await.unwrap().is_some());
+    }
 }
