@@ -45,6 +45,7 @@ mod notes;
 mod print;
 mod problem;
 mod program;
+mod quotes;
 mod read;
 mod return_path;
 mod schema;

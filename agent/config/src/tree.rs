@@ -5,13 +5,11 @@
 
 use std::collections::HashMap;
 
-use serde_yaml::granit_parser::{
-    ErrorKind, Event, Options, Parser, ScalarStyle, ScanError, Span, StructureStyle,
-};
+use serde_yaml::granit_parser::{Event, Options, Parser, ScalarStyle, Span, StructureStyle};
 
 use crate::limits::{MAX_DEPTH, MAX_EXPANDED_BYTES, MAX_NODES, MAX_TEXT_BYTES};
 use crate::problem::{Pos, Sink, quote_value};
-use crate::syntax;
+use crate::{quotes, syntax};
 
 /// The parser's anchor ID for a value that has no anchor.
 const NO_ANCHOR: usize = 0;
@@ -52,7 +50,7 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
                 // Discard earlier errors. The preceding text cannot be trusted either, because a
                 // missing quote can swallow whole sections.
                 *sink = Sink::default();
-                let error = find_open_quote(text).unwrap_or(error);
+                let error = quotes::find_open(text, parser_options()).unwrap_or(error);
                 syntax::report(&error, builder.unclosed(), text, sink);
                 return None;
             }
@@ -97,16 +95,6 @@ fn parser_options() -> Options {
     options
 }
 
-/// Looks for a missing quote as the cause of a syntax error. Strict parsing notices one on the next
-/// line, but is no use for loading, because it refuses a closing bracket below its key.
-fn find_open_quote(text: &str) -> Option<ScanError> {
-    let mut options = parser_options();
-    options.strict_indentation = true;
-
-    let error = Parser::new_from_str_with_options(text, options).find_map(Result::err)?;
-    matches!(error.kind(), ErrorKind::InvalidQuotedScalarIndent).then_some(error)
-}
-
 /// A list or mapping whose end has not been read yet.
 struct OpenCollection {
     node: Node,
@@ -145,34 +133,17 @@ impl Builder {
             .map(|open| open.node.at)
     }
 
-    /// Whether a quoted string continues on a line that is indented like a key or list item. The
-    /// parser allows that, so a missing quote would swallow everything up to the next one.
+    /// Whether a scalar is a string whose closing quote seems to be missing.
     fn is_runaway_string(&self, style: ScalarStyle, span: Span, text: &str) -> bool {
-        let quote = match style {
-            ScalarStyle::SingleQuoted { .. } => '\'',
-            ScalarStyle::DoubleQuoted { .. } => '"',
-            _ => return false,
-        };
-        let block = self
-            .open
-            .last()
-            .filter(|open| open.style == StructureStyle::Block);
-        let (Some(block), Some(bytes)) = (block, span.byte_range()) else {
-            return false;
-        };
-        let Some(least) = least_indentation(&text[bytes.clone()], quote) else {
+        let (Some(parent), Some(bytes)) = (self.open.last(), span.byte_range()) else {
             return false;
         };
 
-        // Columns count from 1. A list that is not indented below its key begins after the dash.
-        let mut block_indentation = block.node.at.column - 1;
-        if matches!(block.node.value, Value::List(_)) {
-            let mut lines_before = text[..bytes.start].lines();
-            let item = lines_before.rfind(|line| line.trim_start().starts_with('-'));
-            let dash = item.and_then(indentation);
-            block_indentation = block_indentation.min(dash.unwrap_or(usize::MAX));
-        }
-        least <= block_indentation
+        let block = quotes::Block {
+            column: parent.node.at.column,
+            is_list: matches!(parent.node.value, Value::List(_)),
+        };
+        parent.style == StructureStyle::Block && quotes::is_runaway(text, bytes, style, block)
     }
 
     /// Processes one parser event. Returns `None` if parsing must stop, for example because a limit
@@ -285,33 +256,6 @@ impl Builder {
         }
         Some(())
     }
-}
-
-/// Returns the smallest indentation among a quoted string's further lines. A line does not count if
-/// it begins with the quote, or follows an escaped line break.
-fn least_indentation(source: &str, quote: char) -> Option<usize> {
-    let ends_in_escape = |line: &str| {
-        let backslashes = line.len() - line.trim_end_matches('\\').len();
-        quote == '"' && backslashes % 2 == 1
-    };
-
-    let mut least = None;
-    let mut follows_escape = source.lines().next().is_some_and(ends_in_escape);
-    for line in source.lines().skip(1) {
-        let Some(depth) = indentation(line) else {
-            continue;
-        };
-        if !follows_escape && !line.trim_start().starts_with(quote) {
-            least = Some(depth.min(least.unwrap_or(depth)));
-        }
-        follows_escape = ends_in_escape(line);
-    }
-    least
-}
-
-/// Returns `None` for a blank line.
-fn indentation(line: &str) -> Option<usize> {
-    line.find(|c: char| !c.is_whitespace())
 }
 
 fn reject_tag(event: &Event<'_>, span: Span, sink: &mut Sink) {
