@@ -189,7 +189,7 @@ impl Body {
             changes.extend(view.0);
         }
         for (old, new) in base.heard.values().zip(report.heard.values()) {
-            changes = append_ack(changes, *old, *new)?;
+            append_ack(&mut changes, *old, *new)?;
         }
 
         (changes.len() <= CHANGES_MAX).then_some(changes)
@@ -264,19 +264,19 @@ impl Body {
 }
 
 /// Appends the [`AckChange`] from `old` to `new`, or returns `None` if it cannot be encoded.
-fn append_ack(mut changes: Vec<u8>, old: Stamp, new: Stamp) -> Option<Vec<u8>> {
+fn append_ack(changes: &mut Vec<u8>, old: Stamp, new: Stamp) -> Option<()> {
     let later_by = new.incarnation.checked_sub(old.incarnation)?;
     if later_by > 0 {
-        postcard::to_extend(&(GROWTH_MAX + later_by, new.seq), &mut changes).ok()?;
-        return Some(changes);
+        postcard::to_extend(&(GROWTH_MAX + later_by, new.seq), changes).ok()?;
+        return Some(());
     }
 
     let growth = new.seq.checked_sub(old.seq)?;
     if growth >= GROWTH_MAX {
         return None;
     }
-    postcard::to_extend(&growth, &mut changes).ok()?;
-    Some(changes)
+    postcard::to_extend(&growth, changes).ok()?;
+    Some(())
 }
 
 /// How an acknowledgement has changed since the body was created.
