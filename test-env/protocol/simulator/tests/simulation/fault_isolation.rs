@@ -1,5 +1,5 @@
-//! Scenarios with a single faulty host or with operator actions. The other hosts must not be
-//! disrupted, and must take over the faulty host's slices within a stated time.
+//! Scenarios with a single faulty host. The other hosts must not be disrupted, and must take over
+//! the faulty host's slices within a stated time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use onemac_sim::check::Checks;
 use onemac_sim::clock::MS;
 use onemac_sim::config::{Config, Router, RunKind};
 use onemac_sim::convergence::is_converged;
-use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault};
+use onemac_sim::fault::{Fault, Incarnation, PlannedFault};
 use onemac_sim::name::name;
 use onemac_sim::network::Impairment;
 use onemac_sim::scenarios::{
@@ -20,9 +20,9 @@ use onemac_sim::scenarios::{
 };
 use onemac_sim::world::{Violation, World};
 
-const BOTH: [Partition; 2] = [Partition::Serve, Partition::Majority];
+pub(crate) const BOTH: [Partition; 2] = [Partition::Serve, Partition::Majority];
 
-fn assert_no_violations(seeds: u64, plan: &[PlannedFault], config: &Config) {
+pub(crate) fn assert_no_violations(seeds: u64, plan: &[PlannedFault], config: &Config) {
     let broken = violations(seeds, None, plan, config);
     let first = broken.first().map(ToString::to_string).unwrap_or_default();
     assert!(
@@ -48,27 +48,6 @@ fn assert_no_split_brain(seeds: u64, plan: &[PlannedFault], config: &Config) {
 
 fn converges_within(world: &mut World, ms: u64) -> bool {
     world.run(world.now + ms * MS, is_converged) == Ok(true)
-}
-
-#[test]
-fn restart_preserves_incarnation() {
-    for policy in BOTH {
-        assert_no_violations(
-            50,
-            &[at(4000, Fault::Restart { host: 1 })],
-            &config(3, policy),
-        );
-    }
-}
-
-#[test]
-fn rolling_restart_preserves_all_incarnations() {
-    let plan: Vec<PlannedFault> = (0..5)
-        .map(|host| at(4000 + 500 * host as u64, Fault::Restart { host }))
-        .collect();
-    for policy in BOTH {
-        assert_no_violations(20, &plan, &config(5, policy));
-    }
 }
 
 #[test]
@@ -234,86 +213,6 @@ fn failover_succeeds_while_a_peer_cannot_receive() {
 #[test]
 fn host_that_hears_both_sides_does_not_vote_for_one() {
     assert_no_violations(100, &two_sides(), &config(5, Partition::Majority));
-}
-
-#[test]
-fn reload_causes_no_disruption() {
-    for gap_ms in [0, 1, 5, 300] {
-        let stage = |host: usize| {
-            at(
-                4000 + gap_ms * host as u64,
-                Fault::Stage { host, config: 1 },
-            )
-        };
-        let plan: Vec<PlannedFault> = (0..6).map(stage).collect();
-        for policy in BOTH {
-            assert_no_violations(30, &plan, &config(6, policy));
-        }
-    }
-}
-
-/// Host ns0 has staged the next configuration and is waiting for the others. Host ns1 receives it
-/// right after starting, before any report, so it switches on its own and waits until the others
-/// have it too.
-#[test]
-fn newly_started_host_does_not_trigger_config_switch() {
-    let stage = |ms, host| at(ms, Fault::Stage { host, config: 1 });
-    let start = Fault::Start {
-        host: 1,
-        incarnation: Incarnation::Later,
-    };
-    let mut plan = vec![
-        at(3000, Fault::Leave { host: 1 }),
-        stage(5000, 0),
-        at(5100, start),
-        stage(5102, 1),
-    ];
-    plan.extend((2..6).map(|host| stage(7000, host)));
-    for policy in BOTH {
-        assert_no_violations(
-            50,
-            &plan,
-            &Config {
-                kind: RunKind::Operator,
-                ..config(6, policy)
-            },
-        );
-    }
-}
-
-/// Cases that would lose quorum are not tested, because the operator is warned beforehand and
-/// accepts the outage.
-#[test]
-fn graceful_leave_does_not_disrupt_peers() {
-    for (policy, hosts) in [
-        (Partition::Serve, 2),
-        (Partition::Serve, 3),
-        (Partition::Majority, 3),
-    ] {
-        for host in 0..hosts {
-            assert_no_violations(
-                20,
-                &[at(4000, Fault::Leave { host })],
-                &config(hosts, policy),
-            );
-        }
-    }
-}
-
-#[test]
-#[ignore = "slow; test-env/test --all runs it"]
-fn drains_and_weight_changes_cause_no_disruption() {
-    let command = |ms, host, command| at(ms, Fault::Command { host, command });
-    let plan = [
-        command(4000, 1, AdminCommand::Drain),
-        command(4300, 2, AdminCommand::Weight(3)),
-        command(5000, 1, AdminCommand::Resume),
-        command(5010, 2, AdminCommand::Weight(0)),
-        command(6000, 2, AdminCommand::Weight(1)),
-    ];
-    for policy in BOTH {
-        assert_no_violations(50, &plan, &config(4, policy));
-    }
 }
 
 /// A host is excluded while it is silent. It is then heard again before it takes over, but still

@@ -18,6 +18,7 @@ mod maintenance;
 mod moves;
 mod mutations;
 mod new_roles;
+mod operator_actions;
 mod overload;
 mod pairs;
 mod phases;
