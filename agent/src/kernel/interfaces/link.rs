@@ -47,7 +47,7 @@ const GROUP_LEAVE_DELAY: Duration = Duration::from_millis(50);
 pub struct Links {
     handle: Mutex<Handle>,
     lister: Mutex<Lister>,
-    /// Held during a netlink dump. The kernel allows one dump at a time per socket and rejects
+    /// Held during a dump on `handle`. The kernel allows one dump at a time per socket and rejects
     /// others with EBUSY.
     dump_lock: tokio::sync::Mutex<()>,
     /// The runtime that runs all interface requests.
@@ -702,12 +702,10 @@ impl Links {
     }
 
     pub async fn all(&self) -> Result<Vec<Interface>> {
-        let _dump_lock = self.lock_for_dump().await;
         self.lister().interfaces().await
     }
 
     async fn addresses(&self, index: Option<u32>) -> Result<Vec<AddressMessage>> {
-        let _dump_lock = self.lock_for_dump().await;
         let mut addresses = self.lister().addresses().await?;
         addresses.retain(|address| index.is_none_or(|index| address.header.index == index));
         Ok(addresses)

@@ -5,6 +5,7 @@
 //! therefore have a connection of their own, on the layer below.
 
 use std::io;
+use std::sync::Arc;
 
 use futures_util::StreamExt;
 use netlink_packet_route::RouteNetlinkMessage::{self, GetAddress, GetLink, NewAddress, NewLink};
@@ -16,6 +17,7 @@ use rtnetlink::packet_core::{
 };
 use rtnetlink::proto::{self, ConnectionHandle, NetlinkProtoError};
 use rtnetlink::sys::SocketAddr;
+use tokio::sync::Mutex;
 
 use super::link::{Interface, parse_interface};
 use crate::util::error::Result;
@@ -23,9 +25,9 @@ use crate::util::error::Result;
 /// An interrupted dump can lack an entry, so it is repeated. The last attempt counts in any case.
 const ATTEMPTS: u32 = 3;
 
-/// A connection for one dump at a time.
+/// A connection that clones share. The kernel allows it one dump at a time.
 #[derive(Clone)]
-pub struct Lister(ConnectionHandle<RouteNetlinkMessage>);
+pub struct Lister(Arc<Mutex<ConnectionHandle<RouteNetlinkMessage>>>);
 
 struct Dump<T> {
     entries: Vec<T>,
@@ -38,7 +40,7 @@ impl Lister {
         let (connection, handle, _) =
             proto::new_connection(NETLINK_ROUTE).map_err(cannot!("open a netlink socket"))?;
         tokio::spawn(connection);
-        Ok(Lister(handle))
+        Ok(Lister(Arc::new(handle.into())))
     }
 
     pub async fn interfaces(&self) -> Result<Vec<Interface>> {
@@ -66,13 +68,7 @@ impl Lister {
         query: RouteNetlinkMessage,
         parse: fn(RouteNetlinkMessage) -> Option<T>,
     ) -> io::Result<Vec<T>> {
-        for _ in 1..ATTEMPTS {
-            let dump = self.dump(query.clone(), parse).await?;
-            if !dump.is_interrupted {
-                return Ok(dump.entries);
-            }
-        }
-        Ok(self.dump(query, parse).await?.entries)
+        repeat_if_interrupted(|| self.dump(query.clone(), parse)).await
     }
 
     async fn dump<T>(
@@ -83,7 +79,11 @@ impl Lister {
         let mut request = NetlinkMessage::from(query);
         request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
         let kernel = SocketAddr::new(0, 0);
-        let mut replies = self.0.request(request, kernel).map_err(io::Error::other)?;
+
+        let connection = self.0.lock().await;
+        let mut replies = connection
+            .request(request, kernel)
+            .map_err(io::Error::other)?;
 
         let mut dump = Dump {
             entries: Vec::new(),
@@ -109,5 +109,45 @@ impl Lister {
             }
         }
         Ok(dump)
+    }
+}
+
+async fn repeat_if_interrupted<T, F>(mut dump: impl FnMut() -> F) -> io::Result<Vec<T>>
+where
+    F: Future<Output = io::Result<Dump<T>>>,
+{
+    for _ in 1..ATTEMPTS {
+        let attempt = dump().await?;
+        if !attempt.is_interrupted {
+            return Ok(attempt.entries);
+        }
+    }
+    Ok(dump().await?.entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    /// Returns the number of the attempt that counts, if the first few are interrupted.
+    async fn attempt_that_counts(interruptions: u32) -> u32 {
+        let mut attempt = 0;
+        let dump = || {
+            attempt += 1;
+            ready(Ok(Dump {
+                entries: vec![attempt],
+                is_interrupted: attempt <= interruptions,
+            }))
+        };
+        repeat_if_interrupted(dump).await.unwrap()[0]
+    }
+
+    #[tokio::test]
+    async fn interrupted_dump_is_repeated_but_never_fails() {
+        assert_eq!(attempt_that_counts(0).await, 1);
+        assert_eq!(attempt_that_counts(1).await, 2);
+        assert_eq!(attempt_that_counts(u32::MAX).await, ATTEMPTS);
     }
 }
