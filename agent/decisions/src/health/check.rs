@@ -42,6 +42,9 @@ pub(super) struct CheckState {
     phase: Phase,
     /// Whether the check has passed since this host last became active.
     has_passed: bool,
+    /// Whether the service was healthy when this state was created, and this host has not been a
+    /// standby since.
+    inherits_pass: bool,
     /// Last error of the check.
     error: Unhealthy,
     /// Whether the reason last reported to the core is the hold-down rather than the last error.
@@ -78,6 +81,7 @@ impl CheckState {
             },
             preempts: false,
             has_passed: false,
+            inherits_pass: was_healthy == Some(true),
             error: Unhealthy::Pending,
             held_down: false,
             outdated: !health.is_healthy(),
@@ -91,6 +95,7 @@ impl CheckState {
     pub(super) fn awaited(check: &Check, now: Time) -> Self {
         CheckState {
             is_awaited: !check.active_only,
+            inherits_pass: false,
             ..CheckState::new(check, Some(true), now)
         }
     }
@@ -107,8 +112,13 @@ impl CheckState {
 
     /// Whether the check counts as passing only because its service is new, or its server is still
     /// to start.
-    pub(super) fn is_assumed_to_pass(&self) -> bool {
+    fn is_assumed_to_pass(&self) -> bool {
         self.is_awaited || (self.check.active_only && !self.has_passed)
+    }
+
+    /// Whether the last result is a pass, which may be one of the previous agent.
+    pub(super) fn has_passing_result(&self) -> bool {
+        self.health.is_healthy() && (self.inherits_pass || !self.is_assumed_to_pass())
     }
 
     pub(super) fn is_awaited(&self) -> bool {
@@ -240,6 +250,7 @@ impl CheckState {
 
     /// Records whether this host is active for the service.
     pub(super) fn set_active(&mut self, now: Time, is_active: bool) -> Option<Update> {
+        self.inherits_pass &= is_active;
         if !self.check.active_only || is_active == self.is_scheduled() {
             return None;
         }

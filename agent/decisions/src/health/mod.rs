@@ -20,7 +20,7 @@ mod trial;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use onemac_config::{Check, CheckKind, ClusterConfig, Service};
+use onemac_config::{Check, CheckKind, CheckRole, ClusterConfig, Service};
 use onemac_core::health::Change;
 use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
@@ -252,10 +252,15 @@ impl HealthTracker {
     /// Whether a service's check with this index has a passing result, which may be one of the
     /// previous agent.
     pub fn is_check_passing(&self, service: &str, index: usize) -> bool {
-        self.checked
-            .get(service)
-            .and_then(|checks| checks.get(index))
-            .is_some_and(|check| check.health.is_healthy() && !check.is_assumed_to_pass())
+        let checks = self.checked.get(service);
+        let Some(state) = checks.and_then(|checks| checks.get(index)) else {
+            return false;
+        };
+
+        // The next agent finds a barred service unhealthy, although its role check had passed.
+        let has_caused_bar =
+            self.bars.barred.contains(service) && state.check.role == Some(CheckRole::Primary);
+        state.has_passing_result() || (has_caused_bar && !state.health.is_failing())
     }
 
     /// Returns the time at which [`Self::tick`] is due.

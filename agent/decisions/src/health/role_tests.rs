@@ -112,3 +112,36 @@ fn check_that_has_never_run_is_not_passing() {
     healths.record_check_result(at(2), ("db", 0), Ok(()));
     assert!(healths.is_check_passing("db", 0));
 }
+
+#[test]
+fn active_only_check_inherits_its_result_only_on_the_active_host() {
+    let service = "{ name: db, ports: [1], mode: single, check: { type: tcp, active_only: true } }";
+
+    for was_active in [true, false] {
+        let mut healths = HealthTracker::default();
+        healths.sync_checks(at(0), &config(service), Some(&BTreeSet::new()));
+        healths.follow_roles(at(0), |_| was_active);
+        healths.follow_roles(at(1), |_| true);
+
+        assert_eq!(healths.is_check_passing("db", 0), was_active);
+    }
+}
+
+/// Otherwise a refusal would count as a failure, and end the bar.
+#[test]
+fn inherited_bar_counts_as_a_passed_role_check_until_that_fails() {
+    let service = "{ name: db, ports: [1], mode: single, check: { type: tcp, role: true, rise: 2, fall: 1 } }";
+    let mut healths = HealthTracker::default();
+    healths.sync_checks(at(0), &config(service), Some(&["db".to_owned()].into()));
+    assert!(!healths.is_check_passing("db", 0));
+
+    healths.inherit_bars(["db".to_owned()].into());
+    assert!(healths.is_check_passing("db", 0));
+
+    // One repeated result is fewer than `rise`.
+    healths.record_check_result(at(1), ("db", 0), Ok(()));
+    assert!(healths.is_check_passing("db", 0));
+
+    healths.record_check_result(at(2), ("db", 0), Err("refused".into()));
+    assert!(!healths.is_check_passing("db", 0));
+}

@@ -58,8 +58,10 @@ fn wait_for_refusal(lab: &Lab, script: &Path) -> Result<()> {
 
 fn ensure_stays_healthy(host: &Host) -> Result<()> {
     sleep(OBSERVATION);
-    let service = service_status(host, "db")?;
-    ensure!(service["healthy"] == true, "{service}");
+    for name in ["db", "mail"] {
+        let service = service_status(host, name)?;
+        ensure!(service["healthy"] == true, "{service}");
+    }
     let service = service_status(host, "web")?;
     ensure!(service["backends"][0]["healthy"] == true, "{service}");
     Ok(())
@@ -72,9 +74,11 @@ fn refused_check_keeps_its_result_until_a_fresh_start() -> Result<()> {
     let host = lab.host(1);
     let check = write_script(host, "check", "true")?;
     let keys = root_check(&check);
+    let active_only = keys.replace("user:", "active_only: true, start_period: 1s, user:");
     let more = format!(
         "services:\n\
          - {{ name: db, ports: [5432], check: {keys} }}\n\
+         - {{ name: mail, ports: [25], mode: single, check: {active_only} }}\n\
          - {{ name: web, ports: [80], backends: {{ method: nat, check: {keys}, \
               servers: [{{ address: local }}] }} }}\n"
     );
@@ -82,6 +86,8 @@ fn refused_check_keeps_its_result_until_a_fresh_start() -> Result<()> {
     host.start_agent()?;
     wait_for_health(&lab, true)?;
     lab.wait_settled()?;
+    // This also gives the `active_only` check time for its first run.
+    ensure_stays_healthy(host)?;
 
     chown(&check, Some(NOBODY), None)?;
     wait_for_refusal(&lab, &check)?;
