@@ -322,10 +322,26 @@ impl History {
 
 fn append_bounded(events: &mut VecDeque<Arc<Event>>, event: Arc<Event>) {
     while events.len() >= MAX_EVENTS {
-        let index = oldest_excess_warning(events).unwrap_or(0);
-        events.remove(index);
+        let index = oldest_excess_warning(events).or_else(|| oldest_dispensable(events));
+        events.remove(index.unwrap_or(0));
     }
     events.push_back(event);
+}
+
+/// Finds the oldest event that the next agent does not need. A restarted agent knows of a lost route
+/// or address only from its unresolved warning.
+fn oldest_dispensable(events: &VecDeque<Arc<Event>>) -> Option<usize> {
+    let is_about_return_path = |event: &Event| {
+        event.warning_code() == Some(network::RETURN_PATH_LOST.id) && event.host == event.reporter
+    };
+
+    events.iter().position(|event| {
+        let is_successor = |later: &Arc<Event>| {
+            later.id > event.id && is_about_return_path(later) && later.subject == event.subject
+        };
+        let is_start = event.kind == Kind::Warning && is_about_return_path(event);
+        !is_start || events.iter().any(is_successor)
+    })
 }
 
 /// Finds the oldest event of a warning that is so frequent that it would push out the history.
@@ -586,6 +602,25 @@ mod tests {
         let kept = events.after(0);
         assert_eq!(kept.len(), MAX_EVENTS);
         assert_eq!(kept[0].code.as_deref(), Some("host-down"));
+    }
+
+    #[test]
+    fn lost_return_path_is_kept_until_it_is_resolved() {
+        let events = Events::new("c", "a");
+        let oldest_code_long_after = |kind| {
+            events.record(NewEvent {
+                code: Some(network::RETURN_PATH_LOST.id.into()),
+                ..NewEvent::warning(kind, "the default route")
+            });
+            for _ in 0..MAX_EVENTS {
+                events.record(NewEvent::new(Kind::Config, Level::Info, "changed: vips"));
+            }
+            events.after(0)[0].code.clone()
+        };
+
+        let code = oldest_code_long_after(Kind::Warning);
+        assert_eq!(code.as_deref(), Some("return-path-lost"));
+        assert_eq!(oldest_code_long_after(Kind::WarningResolved), None);
     }
 
     #[test]
