@@ -20,7 +20,7 @@ fn plan_with_short_timeout(link: &str, services: &str) -> Plan {
 }
 
 /// Starts h2 only after h1 has accepted connections in all slices, as during a reboot of h2.
-fn start_with_late_peer(plan: &Plan) -> Result<(Lab, Vec<Session>)> {
+pub(super) fn start_with_late_peer(plan: &Plan) -> Result<(Lab, Vec<Session>)> {
     let lab = Lab::build(plan)?;
     lab.start_echo_servers()?;
     lab.host(1).start_agent()?;

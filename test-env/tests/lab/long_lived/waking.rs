@@ -11,6 +11,7 @@ use onemac_test_env::clients::tcp::{EchoServer, PORT, Session};
 use onemac_test_env::{AgentOptions, Host, Lab, Netns, Plan, Vrrp, client_v4};
 use serde_json::Value;
 
+use super::drains::start_with_late_peer;
 use super::{PATIENCE, ensure_alive, open_sessions, plan, run, start};
 
 /// The age at which the manual promises that a connection is known to the other hosts.
@@ -213,6 +214,18 @@ fn cut_connections_are_woken_at_once_and_leave_no_conntrack_entry() -> Result<()
     ensure_one_event(h2, sessions.len() + 1)
 }
 
+/// Cuts the power, and starts an agent that sees another boot.
+fn reboot(lab: &Lab, host: &Host) -> Result<()> {
+    let boot_id = lab.dir().join("boot_id");
+    fs::write(&boot_id, "00000000-0000-4000-8000-000000000001\n")?;
+    host.power_off()?;
+    host.boot()?;
+    host.start_agent_with(AgentOptions {
+        boot_id: Some(boot_id),
+        ..AgentOptions::default()
+    })
+}
+
 #[test]
 #[ignore = "needs root"]
 fn clients_are_woken_after_a_quick_reboot() -> Result<()> {
@@ -228,18 +241,23 @@ fn clients_are_woken_after_a_quick_reboot() -> Result<()> {
     ensure_alive(&mut lost)?;
     ensure!(woken_events(lab.host(2))?.is_empty());
 
-    let boot_id = lab.dir().join("boot_id");
-    fs::write(&boot_id, "00000000-0000-4000-8000-000000000001\n")?;
-    h1.power_off()?;
-    h1.boot()?;
-    h1.start_agent_with(AgentOptions {
-        boot_id: Some(boot_id),
-        ..AgentOptions::default()
-    })?;
-
+    reboot(&lab, h1)?;
     ensure_reset(&mut lost)?;
     ensure_alive(&mut kept)?;
     ensure_one_event(lab.host(2), lost.len())
+}
+
+/// h1 keeps older connections in all of the slices of h2.
+#[test]
+#[ignore = "needs root"]
+fn clients_are_woken_beside_old_connections() -> Result<()> {
+    let (lab, mut kept) = start_with_late_peer(&plan(2, "unicast", LONG_WAIT, ""))?;
+    let (_on_h1, mut lost) = open_sessions(&lab)?;
+    sleep(LISTED_AGE);
+
+    reboot(&lab, lab.host(2))?;
+    ensure_reset(&mut lost)?;
+    ensure_alive(&mut kept)
 }
 
 /// The service cuts its connections, so that anything that looked like a failure would wake them.
