@@ -10,12 +10,17 @@ use crate::common::{RunInNamespace, all, in_namespace, nft_load, run, wanted};
 use onemac_rules::{HostFirewall, Protocol, Service, SliceState, netlink::Netfilter, ruleset};
 
 const NEITHER: HostFirewall = HostFirewall {
+    filters_inbound: false,
     filters_input: false,
     uses_conntrack: false,
 };
+const FILTERS_EARLY: HostFirewall = HostFirewall {
+    filters_inbound: true,
+    ..NEITHER
+};
 const FILTERS: HostFirewall = HostFirewall {
     filters_input: true,
-    ..NEITHER
+    ..FILTERS_EARLY
 };
 const TRACKS: HostFirewall = HostFirewall {
     uses_conntrack: true,
@@ -45,6 +50,7 @@ fn classifies_nft_rules() {
         (nat("prerouting", "policy accept"), NEITHER),
         (leading_to("accept", "drop"), NEITHER),
         (leading_to("jump far", "return"), NEITHER),
+        (on("prerouting", "ip saddr 192.0.2.9 drop"), FILTERS_EARLY),
         (input("policy drop"), FILTERS),
         (input("ip saddr 192.0.2.9 drop"), FILTERS),
         (input("tcp dport 22 reject"), FILTERS),
@@ -79,6 +85,8 @@ fn classifies_iptables_rules() {
         ("-A INPUT -p tcp -j MARK --set-mark 1", NEITHER),
         ("-t raw -A OUTPUT -p udp -j NOTRACK", NEITHER),
         ("-t raw -A OUTPUT -p udp -j CT --notrack", NEITHER),
+        ("-t raw -A PREROUTING -p udp -j CT --notrack", NEITHER),
+        ("-t raw -A PREROUTING -p udp -j DROP", FILTERS_EARLY),
         ("-P INPUT DROP", FILTERS),
         ("-A INPUT -p tcp -j REJECT", FILTERS),
         ("-A FORWARD -m state --state NEW -j ACCEPT", TRACKS),

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use onemac_config::{ClusterConfig, Engine, Method, Mode};
 use onemac_rules::firewall::{Firewall, Leg, Outcome, Packet, PortBoundaries};
-use onemac_rules::{HostFirewall, PortRange, Protocol, Service};
+use onemac_rules::{Forwarding, HostFirewall, PortRange, Protocol, Service};
 
 use super::tracking::{all_tracked, is_tracked};
 use super::{Interface, MAX_PORTS_IN_USE, Ports, config_protocol, first_of_each_family};
@@ -232,13 +232,15 @@ pub(super) fn lists_nearly_all(service: &Service, protocol: Protocol) -> bool {
 
 /// Returns the copies of these requests that a director sends through `lo`.
 pub(super) fn copies(summary: HostFirewall, requests: &[TestPacket]) -> Vec<TestPacket> {
-    if !summary.filters_input {
-        return Vec::new();
-    }
+    let is_copied = |test: &&TestPacket| match test.path {
+        ClientPath::Director(Method::Nat) => summary.is_bypassed_by(Forwarding::Nat),
+        ClientPath::Director(_) => summary.is_bypassed_by(Forwarding::Direct),
+        _ => false,
+    };
 
     requests
         .iter()
-        .filter(|test| matches!(test.path, ClientPath::Director(_)))
+        .filter(is_copied)
         .map(|test| TestPacket {
             traffic: test.traffic.clone(),
             packet: Packet {

@@ -139,6 +139,8 @@ impl Reader {
 
         if self.found.filters_input && !before.filters_input {
             tracing::info!("the host's firewall filters input");
+        } else if self.found.filters_inbound && !before.filters_inbound {
+            tracing::info!("the host's firewall filters in prerouting");
         }
         if self.found.uses_conntrack && !before.uses_conntrack {
             tracing::info!("the host's firewall uses conntrack or NAT");

@@ -14,7 +14,8 @@
 //! tables act only on tagged packets, and name no interface. They therefore do nothing under a
 //! release that does not know them, and do not keep a saved ruleset from loading.
 //!
-//! A host whose input rules refuse nothing has none of this.
+//! A host has none of this unless an input rule, or with `direct` a prerouting rule, can refuse a
+//! packet.
 
 use super::forward::{Forward, Forwarding, RealServer, ServerLocation};
 use crate::desired::local::bridge::had_early_pass;
@@ -62,7 +63,7 @@ enum Tag {
 impl Plan<'_> {
     /// Whether the new flows of the services with this method pass the input rules.
     pub(crate) fn checks_new_flows(&self, method: Forwarding) -> bool {
-        self.wanted.host_firewall.filters_input && self.uses(method)
+        self.wanted.host_firewall.is_bypassed_by(method) && self.uses(method)
     }
 
     /// Returns the rule for a service's chain, ahead of the choice of a server. Linux 6.1 would

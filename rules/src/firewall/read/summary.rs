@@ -17,6 +17,9 @@ use crate::{
     },
 };
 
+const PREROUTING: u32 = libc::NF_INET_PRE_ROUTING as u32;
+const INPUT: u32 = libc::NF_INET_LOCAL_IN as u32;
+
 /// These files list the tables of iptables-legacy. Unlike a request for a table's rules, reading
 /// them loads nothing.
 const LEGACY_TABLES: [&str; 2] = [
@@ -68,7 +71,10 @@ impl Netfilter {
             let tables = none_if_interrupted(foreign_tables(socket, family))?;
             for table in &tables.unwrap_or_default() {
                 let id = TableId { family, table };
-                found.filters_input = found.filters_input || filters_input(socket, id)?;
+                found.filters_input = found.filters_input || can_refuse(socket, id, INPUT)?;
+                found.filters_inbound = found.filters_inbound
+                    || found.filters_input
+                    || can_refuse(socket, id, PREROUTING)?;
                 found.uses_conntrack = found.uses_conntrack || uses_conntrack(socket, id)?;
             }
         }
@@ -89,12 +95,12 @@ impl HostFirewall {
     }
 }
 
-/// Whether an input chain of the table, or a chain that it leads to, can refuse a packet.
-fn filters_input(socket: &mut Socket, id: TableId<'_>) -> Result<bool, Error> {
+/// Whether the table's chains at this hook, or those that they lead to, can refuse a packet.
+fn can_refuse(socket: &mut Socket, id: TableId<'_>, hook_number: u32) -> Result<bool, Error> {
     let mut walk = Walk::default();
     none_if_interrupted(read::each_chain(socket, id, &mut |chain| {
         if let Some(hook) = chain.hook
-            && hook.number == libc::NF_INET_LOCAL_IN as u32
+            && hook.number == hook_number
         {
             walk.can_refuse |= hook.policy == libc::NF_DROP as u32;
             walk.reach(Source::Chain(chain.name));
@@ -119,7 +125,7 @@ enum Source {
     Map(String),
 }
 
-/// A search through the verdicts that a table's input chains lead to.
+/// A search through the verdicts that the chains at one hook lead to.
 #[derive(Default)]
 struct Walk {
     reached: BTreeSet<Source>,

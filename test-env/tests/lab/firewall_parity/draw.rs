@@ -45,6 +45,14 @@ impl Firewall {
         draft.finish()
     }
 
+    /// Returns a firewall whose only rule drops the banned clients' packets in prerouting.
+    pub fn banning_in_prerouting() -> Self {
+        let mut draft = Draft::new(0);
+        draft.tool = Tool::Iptables;
+        draft.append("raw", "PREROUTING", vec![source(Group::Banned) + discard()]);
+        draft.finish()
+    }
+
     /// Returns a firewall that refuses only the new flows of the banned clients. It is strict with
     /// connections that conntrack picks up in the middle.
     pub fn banning_new_flows() -> Self {

@@ -162,3 +162,18 @@ fn each_simple_firewall_is_recognised() -> Result<()> {
     })?;
     Ok(())
 }
+
+/// `direct` forwards before prerouting, so the agent must adapt although no input chain exists.
+#[test]
+#[ignore = "needs root"]
+fn ban_in_prerouting_alone_is_recognised() -> Result<()> {
+    let site = Site::start(Setup::ONE_HOST)?;
+    wait_until_all_are_served(&site)?;
+
+    let firewall = Firewall::banning_in_prerouting();
+    let flows = site.flows(&mut Rng::new(1));
+    behind(&site, &firewall, || {
+        compare_within(&site, &flows, &firewall.causes, ADAPTATION)
+    })
+    .map(drop)
+}
