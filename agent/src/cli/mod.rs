@@ -371,8 +371,8 @@ pub enum Command {
     /// Make a host the active one for a service with `mode: single`, and wait until it serves.
     ///
     /// The service is drained on the hosts that are in the way, and resumed there afterwards. With
-    /// `preempt`, it stays drained on the more preferred hosts, because they would otherwise take
-    /// it back.
+    /// `preempt`, it stays drained on the more preferred hosts, if they would otherwise take it
+    /// back. A bar on the chosen host is lifted.
     Switchover {
         /// The host that should become active.
         host: String,
