@@ -6,7 +6,7 @@ if [ -z "${VM_BIN-}" ] || { [ -z "${without_ipvs-}" ] && [ ! -e /proc/net/ip_vs 
     exit 2
 fi
 # The kernel replays a whole nftables transaction for each module that it has to load, which takes minutes under emulation.
-modprobe -qa macvlan sch_ingress cls_bpf nf_conntrack_netlink nft_{chain_nat,ct,dup_netdev,fib_inet,fwd_netdev,hash,limit,nat,numgen,reject_inet} 2>/dev/null
+modprobe -qa macvlan sch_ingress cls_bpf act_pedit nf_conntrack_netlink nft_{chain_nat,ct,dup_netdev,fib_inet,fwd_netdev,hash,limit,nat,numgen,reject_inet} 2>/dev/null
 onemac=test-env/vm.d/patient
 p=lvs$$ dir=$(mktemp -d) broken=0 setup='' all=()
 declare -A agent web

@@ -96,7 +96,7 @@ fn has_global_ipv6(name: &str, addresses: &[(IpAddr, String)]) -> bool {
 fn check_ipv4(report: &mut Report, site: &Site<'_>, guests: &[String]) {
     if let Some(names) = join_names_where(guests, is_forwarding_disabled) {
         report.note(
-            describe_unreachable(&names),
+            format!("guests behind {names} cannot reach the VIP while this host is not serving"),
             "IPv4 forwarding is disabled, so their packets cannot be sent to another host",
             "if they use the VIP, run `sysctl -w net.ipv4.ip_forward=1`, and masquerade or route \
              their subnet",
@@ -111,15 +111,11 @@ fn check_ipv4(report: &mut Report, site: &Site<'_>, guests: &[String]) {
     });
     if lacks_filters && let Some(names) = join_names_where(guests, |_| true) {
         report.note(
-            describe_unreachable(&names),
+            format!("guests behind {names} may not reach the VIP while this host is not serving"),
             "without its tc filters, the agent cannot safely forward other hosts' replies",
-            "run `modprobe -a sch_ingress cls_bpf`",
+            "run `modprobe -a sch_ingress cls_bpf act_pedit`",
         );
     }
-}
-
-fn describe_unreachable(names: &str) -> String {
-    format!("guests behind {names} cannot reach the VIP while this host is not serving")
 }
 
 fn is_forwarding_disabled(name: &str) -> bool {

@@ -43,15 +43,11 @@ impl Plan<'_> {
         rules.extend(self.notify_egress_rules());
         rules.extend(self.relay_guest_packets());
 
-        let mut mask = self.mask_rule(
+        rules.extend(self.clear_mask_mark());
+        rules.push(self.mask_rule(
             "Rewrite the source: a frame from the cluster MAC would teach the switch a port for \
              it.",
-        );
-        if !self.wanted.second_mask {
-            // A tunnel's outer packet would inherit the mark from `mask_mark`.
-            mask.statements.push(Statement::SetMark(0));
-        }
-        rules.push(mask);
+        ));
 
         Chain {
             name: EGRESS.into(),

@@ -131,6 +131,7 @@ const PACKET_HOST: Value = Value::Named(0, "host");
 const PACKET_OTHER: Value = Value::Named(3, "other");
 const IPPROTO_ICMPV6: Value = Value::Named(58, "ipv6-icmp");
 const ND_SOLICIT: Value = Value::Named(135, "nd-neighbor-solicit");
+const ND_ADVERT: Value = Value::Named(136, "nd-neighbor-advert");
 /// ICMPv6 types below 128 are errors, and the rest are informational (RFC 4443, 2.1). Type 128 is
 /// the echo request.
 const FIRST_ICMPV6_INFORMATIONAL: Value = Value::Named(128, "echo-request");

@@ -88,37 +88,44 @@ impl Plan<'_> {
     /// Returns the egress rules that advertise the multicast address, so that neighbours send to
     /// it.
     pub(super) fn advertise_multicast_mac(&self) -> Vec<Rule> {
-        let mut rules = Vec::new();
-        if !self.is_group() {
-            return rules;
+        let in_arp = self.advertise_in_arp();
+        let in_nd = self.advertise_in_nd(is_in(Field::Icmpv6Type, ND_ANNOUNCING));
+        in_arp.into_iter().chain(in_nd).collect()
+    }
+
+    pub(super) fn advertise_in_arp(&self) -> Option<Rule> {
+        if !self.is_group() || self.vips4.is_empty() {
+            return None;
+        }
+
+        let sender = Field::ArpSaddrEther;
+        Some(rule(
+            "Announce the multicast address, which no interface can have as its own.",
+            "advertise the cluster MAC",
+            vec![
+                is(sender, Value::Mac(self.shared_mac())),
+                Statement::SetMac(sender, self.wanted.cluster_mac),
+            ],
+        ))
+    }
+
+    /// Builds the rule for the neighbour discovery messages that `has_type` matches.
+    pub(super) fn advertise_in_nd(&self, has_type: Statement) -> Option<Rule> {
+        if !self.is_group() || self.vips6.is_empty() {
+            return None;
         }
 
         let group = self.wanted.cluster_mac;
-        let own = self.shared_mac();
-        if !self.vips4.is_empty() {
-            let sender = Field::ArpSaddrEther;
-            rules.push(rule(
-                "Announce the multicast address, which no interface can have as its own.",
-                "advertise the cluster MAC",
-                vec![
-                    is(sender, Value::Mac(own)),
-                    Statement::SetMac(sender, group),
-                ],
-            ));
-        }
-
-        if !self.vips6.is_empty() {
-            rules.push(rule(
-                "The same for neighbour discovery. Both addresses have the same checksum.",
-                "advertise the cluster MAC",
-                vec![
-                    is_in(Field::Icmpv6Type, ND_ANNOUNCING),
-                    is(ND_LINK_ADDRESS, Value::Raw(own.0.to_vec())),
-                    Statement::SetRaw(ND_LINK_ADDRESS_IN_MESSAGE, group.0.to_vec()),
-                ],
-            ));
-        }
-        rules
+        Some(rule(
+            "Announce the multicast address in neighbour discovery. Both addresses have the same \
+             checksum.",
+            "advertise the cluster MAC",
+            vec![
+                has_type,
+                is(ND_LINK_ADDRESS, Value::Raw(self.shared_mac().0.to_vec())),
+                Statement::SetRaw(ND_LINK_ADDRESS_IN_MESSAGE, group.0.to_vec()),
+            ],
+        ))
     }
 
     /// Returns the ingress rules for packets that have the cluster MAC but are addressed to an IPv4

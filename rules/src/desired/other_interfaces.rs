@@ -7,8 +7,8 @@ use super::local::hairpin::LOOPBACK;
 use super::terms::sets::fixed;
 use super::tracking::RAW;
 use super::{
-    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hooked, is, is_in, is_not, join,
-    rule,
+    ND_ADVERT, ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hooked, is, is_in,
+    is_not, join, rule,
 };
 use crate::model::*;
 
@@ -18,7 +18,6 @@ pub(crate) const INTERNAL_INTERFACES: &str = "guest_interfaces";
 /// Maximum number of internal interfaces. Any further ones remain blocked.
 pub const MAX_INTERNAL_INTERFACES: usize = 1024;
 const OTHER_INTERFACE: &str = "other_device";
-pub(super) const ND_ADVERT: Value = Value::Named(136, "nd-neighbor-advert");
 
 impl Plan<'_> {
     /// Builds the inet table, which packets reach after the per-interface chains.
@@ -47,7 +46,6 @@ impl Plan<'_> {
         sets.extend(self.single_writer_sets());
         sets.extend(self.guest_reply_sets());
         sets.extend(self.served_sets());
-        sets.extend(self.mask_mark_map());
         sets
     }
 
@@ -97,7 +95,7 @@ impl Plan<'_> {
         chains.extend(self.guest_chains());
         chains.extend(self.early_pass());
         chains.extend(self.served_chains());
-        chains.extend(self.mask_mark_chain(HookPoint::Postrouting));
+        chains.extend(self.inet_mask_mark_chain());
         chains
     }
 
@@ -157,10 +155,9 @@ impl Plan<'_> {
 
         let mut sets = self.vip_set_copies();
         sets.retain(|set| set.name == VIPS4);
-        sets.extend(self.mask_mark_map());
 
         let mut chains = vec![self.arp_input_chain(), self.arp_output_chain()];
-        chains.extend(self.mask_mark_chain(HookPoint::ArpOutput));
+        chains.extend(self.arp_mask_mark_chain());
 
         Some(Table {
             family: Family::Arp,

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
+use super::ND_ADVERT;
 use super::egress::EGRESS_PRIORITY;
-use super::other_interfaces::ND_ADVERT;
 use super::priority_tags::drop_stacked_tags_first;
 use super::slices::lookup::INGRESS_PRIORITY;
 use super::slices::ports::verdicts;

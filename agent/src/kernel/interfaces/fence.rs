@@ -1,5 +1,5 @@
-//! The secondary fence, which consists of two tc filters on each macvlan interface. They keep a
-//! host from disrupting the cluster while its nftables rules are missing.
+//! The secondary fence, which consists of tc filters on each macvlan interface. They keep a host
+//! from disrupting the cluster while its nftables rules are missing.
 //!
 //! `nft flush ruleset` removes the slice lookup and the source MAC rewrite. Without the fence, the
 //! host would then accept and reset the connections of every other host's clients, and the switch
@@ -9,6 +9,9 @@
 //! traffic while the rules are in place, because the rules pass accepted packets to the service
 //! interface, and rewrite the source address or mark the frame before tc sees it. The filters are
 //! classic BPF, which requires only `CAP_NET_ADMIN`, and they are removed with the interface.
+//!
+//! On kernels where no chain may hook the interface, a further filter rewrites the source address of
+//! marked frames. The service interface's chain would do so too, but it can be missing.
 //!
 //! They also hide the interface from other daemons. Every broadcast and multicast would otherwise
 //! arrive a second time on it, so that a DHCP server replies twice, and Avahi takes its own
@@ -28,19 +31,26 @@ use onemac_rules::{MacAddr, WILL_BE_MASKED};
 use rtnetlink::packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 
 use super::link::Links;
+use super::source_rewrite;
 use crate::config::instance::names;
 use crate::kernel::Kernel;
 use crate::kernel::frames::filter::{ADVERTISEMENT, ICMPV6, SOLICITATION};
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::TC_FILTERS_UNAVAILABLE;
 
-/// Attributes from linux/pkt_cls.h for the length and instructions of a classic BPF program.
+/// Attributes from linux/pkt_cls.h for a filter's actions, and for the length and instructions of a
+/// classic BPF program.
+const TCA_BPF_ACT: u16 = 1;
 const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
 /// `TC_ACT_UNSPEC`, which lets later filters decide, and `TC_ACT_SHOT`.
 const PASS: u32 = u32::MAX;
 const DROP: u32 = 2;
-const PRIORITY: u32 = 1;
+/// The results of a filter that has actions.
+const MATCH: u32 = u32::MAX;
+const NO_MATCH: u32 = 0;
+const VERDICT_PRIORITY: u32 = 1;
+const REWRITE_PRIORITY: u32 = 2;
 /// Offsets of the MAC addresses in a frame.
 const DESTINATION: u32 = 0;
 const SOURCE: u32 = 6;
@@ -50,18 +60,27 @@ const MDNS_GROUPS: [MacAddr; 2] = [
     MacAddr([0x33, 0x33, 0, 0, 0, 0xfb]),
 ];
 
-/// State in which [`Links::ensure_fence`] found the filters.
+/// A macvlan interface, with what its filters depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fence {
+pub(crate) struct FencedInterface {
+    pub index: u32,
+    pub mac: MacAddr,
+    /// The address that replaces `mac` as the source of a frame, unless a chain does that.
+    pub masked_as: Option<MacAddr>,
+}
+
+/// State in which [`Links::ensure_filters`] found the filters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fence {
     Present,
     Missing,
 }
 
-/// What [`Links::ensure_fence`] does with filters that are already attached.
+/// What [`Links::ensure_filters`] does with filters that are already attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Existing {
+enum Existing {
     Keep,
-    /// Overwrite the filters of a previous agent, since it may have been a different version.
+    /// Overwrite them, since they may be for another address or from another version.
     Replace,
 }
 
@@ -70,32 +89,41 @@ impl Kernel {
     /// failure only raises a warning. Returns a description of each repair.
     pub(crate) async fn ensure_fences(
         &self,
-        fenced: &mut Vec<u32>,
-        interfaces: Vec<(u32, MacAddr)>,
+        fenced: &mut Vec<FencedInterface>,
+        interfaces: Vec<FencedInterface>,
     ) -> Vec<String> {
         let previously_fenced = std::mem::take(fenced);
         let mut repairs = Vec::new();
         let mut refused = None;
+        let mut is_fenced = true;
 
-        for (index, mac) in interfaces {
-            let is_known = previously_fenced.contains(&index);
+        for interface in &interfaces {
+            let is_known = previously_fenced.contains(interface);
             let existing = if is_known {
                 Existing::Keep
             } else {
                 Existing::Replace
             };
-            match self.links.ensure_fence(index, mac, existing).await {
-                Ok(Fence::Missing) if is_known => repairs.push("a tc filter was missing".into()),
-                Ok(_) => {}
-                Err(errno) => {
-                    refused = Some(errno);
-                    continue;
-                }
+            let ensure = |filters| {
+                self.links
+                    .ensure_filters(interface.index, filters, existing)
+            };
+
+            let verdicts = ensure(verdict_filters(interface)).await;
+            let rewrite = ensure(Vec::from_iter(rewrite_filter(interface))).await;
+            if is_known && [verdicts, rewrite].contains(&Ok(Fence::Missing)) {
+                repairs.push("a tc filter was missing".into());
             }
-            fenced.push(index);
+
+            // The fence still covers a flush if the kernel lacks only the module for the rewrite.
+            is_fenced &= verdicts.is_ok();
+            match verdicts.and(rewrite) {
+                Ok(_) => fenced.push(*interface),
+                Err(errno) => refused = Some(errno),
+            }
         }
 
-        self.gate.set_fenced(refused.is_none());
+        self.gate.set_fenced(is_fenced);
         let fault = refused.map(|errno| KernelFault::TcFiltersRefused {
             interface: names().vip_interface.clone(),
             error: errno.desc().into(),
@@ -106,32 +134,28 @@ impl Kernel {
 }
 
 impl Links {
-    /// Attaches the filters to a macvlan interface with this MAC address.
-    pub(crate) async fn ensure_fence(
+    /// Attaches filters to the interface with this index.
+    async fn ensure_filters(
         &self,
         index: u32,
-        mac: MacAddr,
+        filters: Vec<RouteNetlinkMessage>,
         existing: Existing,
     ) -> Result<Fence, Errno> {
         let flags = match existing {
             Existing::Keep => NLM_F_CREATE | NLM_F_EXCL,
             Existing::Replace => NLM_F_CREATE | NLM_F_REPLACE,
         };
-        let filters = [
-            (TcHandle::MIN_EGRESS, egress(mac)),
-            (TcHandle::MIN_INGRESS, ingress(mac)),
-        ];
 
         let mut found = Fence::Present;
-        for (hook, program) in filters {
-            match self.request(filter(index, hook, &program), flags).await {
+        for filter in filters {
+            match self.request(filter.clone(), flags).await {
                 Err(Errno::EEXIST) => {}
                 Ok(()) if existing == Existing::Replace => {}
                 Ok(()) => found = Fence::Missing,
                 // The interface has no clsact qdisc yet.
                 Err(_) => {
                     self.request(clsact(index), NLM_F_CREATE).await?;
-                    self.request(filter(index, hook, &program), flags).await?;
+                    self.request(filter, flags).await?;
                     found = Fence::Missing;
                 }
             }
@@ -148,11 +172,47 @@ fn clsact(index: u32) -> RouteNetlinkMessage {
     RouteNetlinkMessage::NewQdisc(qdisc)
 }
 
-fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage {
+/// Builds the requests for the filters that pass or drop a frame.
+fn verdict_filters(interface: &FencedInterface) -> Vec<RouteNetlinkMessage> {
+    let request = |hook, program: &[Instruction]| {
+        let returns_verdict = TcFilterBpfOption::Flags(TcBpfFlags::DirectAction);
+        filter(
+            interface.index,
+            hook,
+            VERDICT_PRIORITY,
+            program,
+            returns_verdict,
+        )
+    };
+    vec![
+        request(TcHandle::MIN_EGRESS, &egress(interface.mac)),
+        request(TcHandle::MIN_INGRESS, &ingress(interface.mac)),
+    ]
+}
+
+/// Builds the request for the filter that replaces the source of the frames that have passed.
+fn rewrite_filter(interface: &FencedInterface) -> Option<RouteNetlinkMessage> {
+    let actions = source_rewrite::actions(interface.masked_as?);
+    Some(filter(
+        interface.index,
+        TcHandle::MIN_EGRESS,
+        REWRITE_PRIORITY,
+        &has_source(interface.mac),
+        TcFilterBpfOption::Other(DefaultNla::new(TCA_BPF_ACT, actions)),
+    ))
+}
+
+fn filter(
+    index: u32,
+    hook: u16,
+    priority: u32,
+    program: &[Instruction],
+    effect: TcFilterBpfOption,
+) -> RouteNetlinkMessage {
     let mut filter = TcMessage::with_index(index.cast_signed());
     filter.header.parent = TcHandle::new(u16::MAX, hook);
     filter.header.handle = TcHandle::new(0, 1);
-    filter.header.info = PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+    filter.header.info = priority << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
 
     let options = [
         TcFilterBpfOption::Other(DefaultNla::new(
@@ -160,7 +220,7 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
             (program.len() as u16).to_ne_bytes().into(),
         )),
         TcFilterBpfOption::Other(DefaultNla::new(TCA_BPF_OPS, bpf::encode(program))),
-        TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+        effect,
     ];
     filter.attributes.push(TcAttribute::Kind("bpf".into()));
     filter
@@ -170,8 +230,13 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
     RouteNetlinkMessage::NewFilter(filter)
 }
 
+/// Builds the filter that selects the frames from this MAC address.
+fn has_source(mac: MacAddr) -> Vec<Instruction> {
+    [if_mac(SOURCE, mac, MATCH).as_slice(), &[end(NO_MATCH)]].concat()
+}
+
 /// Builds the filter that drops frames whose source address the rules have neither rewritten nor
-/// are about to. It also drops multicast DNS, which would advertise a VIP as the address of this
+/// marked for that. It also drops multicast DNS, which would advertise a VIP as the address of this
 /// host's name.
 fn egress(mac: MacAddr) -> Vec<Instruction> {
     let [mdns4, mdns6] = MDNS_GROUPS.map(|group| if_mac(DESTINATION, group, DROP));

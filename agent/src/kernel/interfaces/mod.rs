@@ -12,4 +12,5 @@ pub mod link;
 pub(crate) mod lister;
 pub mod modes;
 pub mod occupant;
+mod source_rewrite;
 pub mod survey;

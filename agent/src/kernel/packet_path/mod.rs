@@ -25,6 +25,7 @@ use onemac_rules::{DesiredState, Gateway, Indexes, MacAddr, joined_group, macvla
 
 use self::address_wait::AddressWait;
 use super::frames::igmp_mld::Membership;
+use super::interfaces::fence::FencedInterface;
 use super::interfaces::host_addresses::{self, HostAddress};
 use super::interfaces::link::{Interface, Links, ServiceInterface};
 use super::monitors::interference::Interference;
@@ -77,8 +78,8 @@ pub(super) struct PacketPath {
     /// When the service interface last had an IPv4 address.
     source_seen_at: Option<Instant>,
     address_wait: AddressWait,
-    /// Indexes of the interfaces that have this agent's version of the fence.
-    fenced: Vec<u32>,
+    /// The interfaces that have this agent's version of the fence.
+    fenced: Vec<FencedInterface>,
 }
 
 /// The interface properties that the rules depend on.
@@ -203,7 +204,8 @@ impl Kernel {
         self.gate.set_interfaces(managed_indexes.clone());
         let host_addresses = self.links.host_addresses(&managed_indexes).await?;
 
-        let to_fence = interfaces_to_fence(&macvlan, &gateway);
+        let masked_as = (!path.wanted.second_mask).then_some(service.mac);
+        let to_fence = interfaces_to_fence(&macvlan, masked_as, &gateway);
         repairs.extend(self.ensure_fences(&mut path.fenced, to_fence).await);
         self.ensure_rules(path, service, &macvlan, &gateway, &host_addresses)
             .await?;
@@ -719,15 +721,25 @@ pub(super) fn managed_indexes(macvlan: &Interface, gateway: &Option<GatewayInter
     indexes
 }
 
-/// Returns the index and MAC address of each interface that the agent created.
+/// Describes the interfaces that the agent created. A gateway's always has a chain that masks it.
 fn interfaces_to_fence(
     macvlan: &Interface,
+    masked_as: Option<MacAddr>,
     gateway: &Option<GatewayInterface>,
-) -> Vec<(u32, MacAddr)> {
-    let indexes = managed_indexes(macvlan, gateway);
-    let gateway_mac = gateway.as_ref().and_then(|gateway| gateway.macvlan.mac);
-    let macs = macvlan.mac.into_iter().chain(gateway_mac);
-    indexes.into_iter().zip(macs).collect()
+) -> Vec<FencedInterface> {
+    let describe = |interface: &Interface, masked_as| {
+        Some(FencedInterface {
+            index: interface.index,
+            mac: interface.mac?,
+            masked_as,
+        })
+    };
+
+    let mut interfaces = Vec::from_iter(describe(macvlan, masked_as));
+    if let Some(gateway) = gateway {
+        interfaces.extend(describe(&gateway.macvlan, None));
+    }
+    interfaces
 }
 
 /// Returns the macvlan's addresses, which are the VIPs plus the cluster's multicast group, if any.

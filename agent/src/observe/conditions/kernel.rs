@@ -223,11 +223,11 @@ impl KernelFault {
             ),
             Self::TcFiltersRefused { interface, error } => Text::new(
                 format!(
-                    "the kernel refuses the tc filters on {interface} ({error}), so `nft flush \
-                     ruleset` on this host can reset the connections of other hosts"
+                    "the kernel refuses a tc filter on {interface} ({error}), so this host can \
+                     disturb the clients of other hosts while its nftables rules are missing"
                 ),
-                "load the modules sch_ingress and cls_bpf (CONFIG_NET_SCH_INGRESS and \
-                 CONFIG_NET_CLS_BPF)",
+                "load the modules sch_ingress and cls_bpf, and before Linux 6.16 also act_pedit \
+                 (CONFIG_NET_SCH_INGRESS, CONFIG_NET_CLS_BPF and CONFIG_NET_ACT_PEDIT)",
             ),
 
             Self::RenewalInterfaceDown { error } => Text::new(

@@ -485,10 +485,12 @@ fn removed_tc_filters_are_restored() -> Result<()> {
     let lab = Lab::build(&two_host_plan(""))?;
     let _servers = serve(&lab)?;
     let netns = lab.host(1).netns();
+    // The kernel numbers the actions, and may not have freed the old number yet.
     let filters = || {
         shell(
             netns,
-            "tc filter show dev onemac0 ingress; tc filter show dev onemac0 egress",
+            "tc filter show dev onemac0 ingress; \
+             tc filter show dev onemac0 egress | sed 's/index [0-9]*//'",
         )
     };
     let before = filters()?;

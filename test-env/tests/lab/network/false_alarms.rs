@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
+use onemac_test_env::network::frames::{Injector, arp_request, mac};
 use onemac_test_env::{Direction, LAB_LEASE, Lab, Netns, Plan, TrafficClass, addr, has_warning};
 
 const PATIENCE: Duration = LAB_LEASE.saturating_mul(20);
@@ -76,6 +77,22 @@ fn old_neighbour_entry_for_the_vip_is_no_conflict() -> Result<()> {
     );
 
     ensure_never_reported(&lab, "vip-conflict", LAB_LEASE)
+}
+
+/// The owner of the VIP's own slice answers an announcement, and its macvlan interface loops the
+/// reply back to the service interface.
+#[test]
+#[ignore = "needs root"]
+fn announcement_of_a_peer_is_no_conflict() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
+
+    for host in lab.hosts() {
+        let mut announcement = arp_request(mac(addr::CLUSTER_MAC), addr::VIP4, addr::VIP4);
+        announcement[6..12].copy_from_slice(&mac(&host.mac()));
+        Injector::open(host.netns(), "eth0")?.send(&announcement)?;
+    }
+
+    ensure_never_reported(&lab, "vip-conflict", HEARTBEAT * 20)
 }
 
 /// A starved guest sends its heartbeats late, and does not get round to reading those of its peer.

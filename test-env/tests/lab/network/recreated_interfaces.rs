@@ -131,25 +131,20 @@ fn chains_return_with_the_service_interface_and_onemac0() -> Result<()> {
     wait_for_vip(&lab, host, &chains).context("eth0 came up after its return")?;
     wait_until_both_serve(&lab)?;
 
-    let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
-    ensure!(
-        sightings.is_empty(),
-        "the switch learned the cluster MAC: {sightings:#?}"
-    );
-
     // This leaves onemac0 as it is, so only the kernel's notification reveals the change.
     host.with_agent_paused(|| {
         move_away_and_back(&lab, host, "eth0")?;
         configure_nic(host)
     })?;
     wait_for_chains(&lab, host, &chains).context("eth0 was in another namespace")?;
+    wait_until_both_serve(&lab)?;
 
-    // Without a chain on onemac0, nothing hid the cluster MAC while the agent was paused.
-    if !chains.iter().any(|chain| chain.contains("onemac0")) {
-        let forget = format!("link set {} type bridge_slave fdb_flush", host.port());
-        lab.switch().netns().ip(&forget)?;
-    }
-    wait_until_both_serve(&lab)
+    let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
+    ensure!(
+        sightings.is_empty(),
+        "the switch learned the cluster MAC: {sightings:#?}"
+    );
+    Ok(())
 }
 
 const OTHER_INTERFACES: &str = "

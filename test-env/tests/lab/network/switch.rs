@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames::{self, mac};
 use onemac_test_env::{BackgroundSender, Capture, Host, Lab, PATIENCE, Plan, addr};
@@ -260,4 +260,65 @@ fn lone_host_answers_arp_and_neighbour_discovery() -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Makes a neighbour ask for both VIPs. It may get no reply.
+fn ask_for_vips(lab: &Lab) -> Result<()> {
+    let neighbour = lab.neighbour();
+    neighbour.ip("neigh flush all")?;
+
+    let (v4, v6) = (addr::VIP4, addr::VIP6);
+    let pings = format!("ping -n -c 1 -W 1 {v4} & ping -n -c 1 -W 1 {v6}; wait");
+    neighbour.run("sh", &["-c", &pings]).map(drop)
+}
+
+/// Before Linux 6.16, the rules that let `onemac0` send are in other tables, and outlast this one.
+/// The host's own MAC address changes first, because it replaces that of `onemac0`.
+fn check_without_netdev_table(link: &str) -> Result<()> {
+    const NEW_MAC: &str = "02:00:00:00:77:01";
+
+    let lab = Lab::start(&Plan::hosts(1).link(link).lease("3s"))?;
+    let host = lab.host(1);
+    host.netns()
+        .ip(&format!("link set eth0 address {NEW_MAC}"))?;
+    lab.wait_until("the rules to have the new address", PATIENCE, || {
+        let chain = host
+            .netns()
+            .run("nft", &["list chain netdev onemac egress"])?;
+        Ok(chain.contains(NEW_MAC))
+    })?;
+
+    host.kill_agent();
+    let own_mac = host
+        .netns()
+        .run("ip", &["-br", "link", "show", "onemac0"])?;
+    let own_mac = mac(own_mac.split_whitespace().nth(2).context("no address")?);
+
+    let tap = Capture::start(lab.switch().netns(), &host.port())?;
+    host.netns().run("nft", &["delete table netdev onemac"])?;
+    ask_for_vips(&lab)?;
+    send_from_vip_interface(host)?;
+
+    let mut sent = tap.stop()?;
+    sent.retain(|frame| !frame.outgoing);
+    ensure!(!sent.is_empty(), "the capture shows nothing");
+
+    // A unicast cluster MAC belongs in ARP and neighbour discovery.
+    let is_hidden = own_mac != mac(addr::cluster_mac(link));
+    for frame in sent {
+        let source = frames::mac_addresses(&frame.data).map(|(source, _)| source);
+        ensure!(source == Some(mac(NEW_MAC)), "wrong source: {frame:?}");
+
+        let names_own_mac = frame.data.array_windows().any(|bytes| *bytes == own_mac);
+        ensure!(!(is_hidden && names_own_mac), "wrong address: {frame:?}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn cluster_mac_stays_masked_without_the_netdev_table() -> Result<()> {
+    ["unicast", "multicast"]
+        .into_iter()
+        .try_for_each(check_without_netdev_table)
 }

@@ -45,11 +45,12 @@ codes! {
     TC_FILTERS_UNAVAILABLE "tc-filters-unavailable" ["fence"]
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }
         "The protective tc filters cannot be installed"
-        "Two tc filters keep this host from interfering with the cluster while its nftables rules \
+        "The tc filters keep this host from interfering with the cluster while its nftables rules \
          are missing. Without them, `nft flush ruleset` on this host can reset connections that \
          belong to other hosts."
-        "Load the `sch_ingress` and `cls_bpf` kernel modules, or use a kernel with \
-         `CONFIG_NET_SCH_INGRESS` and `CONFIG_NET_CLS_BPF`.";
+        "Load the kernel modules `sch_ingress` and `cls_bpf`, and before Linux 6.16 also \
+         `act_pedit`. A custom kernel needs `CONFIG_NET_SCH_INGRESS`, `CONFIG_NET_CLS_BPF` and \
+         `CONFIG_NET_ACT_PEDIT`.";
 
     RULES_OVERWRITTEN "rules-overwritten" ["fight"]
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }

@@ -105,7 +105,11 @@ impl ResolutionSockets {
 fn parse(frame: &[u8], own_mac: [u8; 6]) -> Option<Reply> {
     let (address, advertised) = parse_neighbour_reply(frame)?;
     let sender: [u8; 6] = *frame.get(6..)?.first_chunk()?;
-    if sender == own_mac {
+
+    // The macvlan interface answers a peer's announcement, and loops that reply to its own address
+    // back to the service interface.
+    let is_looped_back = frame.starts_with(&sender);
+    if sender == own_mac || is_looped_back {
         return None;
     }
 
@@ -116,4 +120,22 @@ fn parse(frame: &[u8], own_mac: [u8; 6]) -> Option<Reply> {
         is_multicast: frame[0] & 1 == 1,
         is_for_this_host: frame.starts_with(&own_mac),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::frames::arp_ndp::reply;
+
+    /// Without the tc filters, nothing replaces that frame's source on an old kernel.
+    #[test]
+    fn looped_back_reply_is_ignored() {
+        let own = MacAddr([2, 0, 0, 0, 0, 1]);
+        let cluster = MacAddr([2, 0xbf, 192, 0, 2, 53]);
+        let vip = IpAddr::from([192, 0, 2, 53]);
+        let reply_to = |mac| reply(cluster, (vip, cluster), (mac, vip)).unwrap();
+
+        assert!(parse(&reply_to(cluster), own.0).is_none());
+        assert!(parse(&reply_to(own), own.0).is_some());
+    }
 }
