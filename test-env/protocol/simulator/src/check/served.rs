@@ -23,7 +23,8 @@ impl Served {
     }
 
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
-        self.was_free |= world.foreign_owners == 0;
+        // An agent can ask for the VIP before the first check.
+        self.was_free |= world.foreign_owners == 0 || world.has_started_on_free_vip;
 
         if !self.was_free {
             self.since = world.now;

@@ -82,6 +82,8 @@ pub struct World {
     foreign_agent: Option<(Agent, usize)>,
     /// Number of machines outside the cluster that respond for the VIP.
     pub foreign_owners: u32,
+    /// Whether an agent has started while there was none.
+    pub has_started_on_free_vip: bool,
     /// The machine that hosts probe.
     pub router: RouterState,
     /// The router's neighbour cache, which only matters in relay mode.
@@ -153,6 +155,7 @@ impl World {
             files: [(0, first_file)].into(),
             foreign_agent: None,
             foreign_owners: 0,
+            has_started_on_free_vip: false,
             has_unmodelled_machines: false,
             router: RouterState::default(),
             neighbours: NeighbourCache::default(),

@@ -25,6 +25,7 @@ impl World {
         if self.hosts[host].node.is_some() {
             return;
         }
+        self.has_started_on_free_vip |= self.foreign_owners == 0;
 
         let file = match kind {
             Incarnation::OtherConfig => self.file(NO_OP_CHANGE),

@@ -798,6 +798,13 @@ fn waits_for_foreign_owner_and_fails_over_on_lost_replies() {
     assert_eq!((owned(&world)[0], owned(&world).iter().sum()), (0, 16));
 }
 
+/// Its first request rightly gets no reply, and with this lease it serves before it asks again.
+#[test]
+fn foreign_owner_that_arrives_after_an_agent_is_no_violation() {
+    let plan = [at(11, Fault::ForeignOwner { ms: 1316 })];
+    assert_no_split_brain(10, &plan, &with_timing(50, 250, 8));
+}
+
 /// The host's report that it is held down arrives late, so the others may lose their slices
 /// temporarily. If there is no router to reveal its fault, it may be the one that serves
 /// afterwards.
