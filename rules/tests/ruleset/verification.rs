@@ -35,7 +35,7 @@ fn verification_detects_each_kind_of_tampering() {
             ),
             (
                 "add rule netdev onemac egress counter".into(),
-                format!("{table}, chain egress, rule 5"),
+                format!("{table}, chain egress, rule 6"),
                 None,
                 Some("counter"),
             ),
