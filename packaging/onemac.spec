@@ -39,12 +39,43 @@ if [ -d /run/systemd/system ] && systemctl --quiet is-active NetworkManager; the
         [ ! -e "$interface" ] || nmcli device set "${interface##*/}" managed no || :
     done
 fi
+# Returns whether the restart was refused for a reason that would also keep this host from serving after a boot.
+is_unusable() {
+    case $reply in
+    *" is refused: it runs as root"*) return 0 ;;
+    esac
+
+    # The file of an agent in a container may not exist here.
+    file=$(onemac status --json --run-dir "$dir" 2>/dev/null | sed -n 's|^ *"config": "\(/.*\)",*$|\1|p')
+    [ -f "$file" ] || return 1
+
+    checked=0
+    errors=$(onemac check "$file" 2>&1) || checked=$?
+    [ "$checked" = 2 ] || return 1
+    case $reply in
+    *"$errors"*) ;;
+    *) echo "$errors" >&2 ;;
+    esac
+}
 # On an upgrade, running agents switch to the new binary in place, which clients do not notice.
+result=0
 for dir in /run/onemac /run/onemac@*; do
     onemac status --run-dir "$dir" >/dev/null 2>&1 || continue
-    onemac restart --run-dir "$dir" ||
+    refused=0
+    reply=$(onemac restart --run-dir "$dir" 2>&1) || refused=$?
+    echo "$reply" >&2
+    [ "$refused" != 0 ] || continue
+
+    if is_unusable; then
+        result=1
+        echo "onemac: ${dir#/run/} keeps serving with the old binary, but the new one would fail at the next boot." \
+            "Fix the error above. If you edit the config file, do so on every host, and run 'onemac reload --run-dir $dir' there." \
+            "Then run: onemac restart --run-dir $dir" >&2
+    else
         echo "onemac: ${dir#/run/} is still running the old binary. The message above says why. To retry, run: onemac restart --run-dir $dir" >&2
+    fi
 done
+exit "$result"
 
 %preun
 # Before the package is removed, each agent hands its clients over to the other hosts.
@@ -60,23 +91,14 @@ fi
 
 %postun
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || :
-# After a downgrade, the agents run the older binary by now. Releases before 0.12 do not know these nftables tables.
-case $(onemac --version 2>/dev/null) in
-"onemac 0."[0-9].* | "onemac 0.1"[01].*)
-    for dir in /run/onemac /run/onemac@*; do
-        table=$(basename "$dir" | tr @ -)
-        for family in ip ip6; do
-            nft list chain "$family" "$table" after_input_rules >/dev/null 2>&1 || continue
-            nft delete table "$family" "$table" || :
-        done
-    done
-    ;;
-esac
 
 %files -f files.list
 
 %changelog
-* Tue Jan 05 2027 onemac maintainers <onemac@example.org> - 0.12.0-1
+* Sat Jan 09 2027 onemac maintainers <onemac@example.org> - 0.13.0-1
+- See /usr/share/doc/onemac/changelog.gz.
+
+* Fri Jan 08 2027 onemac maintainers <onemac@example.org> - 0.12.0-1
 - See /usr/share/doc/onemac/changelog.gz.
 
 * Mon Jan 04 2027 onemac maintainers <onemac@example.org> - 0.11.0-1

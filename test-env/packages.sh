@@ -36,7 +36,7 @@ compile() { cargo build "$@" >&2; }
 # Cargo gives the dependencies other features for each selection of packages, so every script selects the same: the workspace
 # for a debug build, as the tests do, and one package for a release build, as the Debian package does.
 need_program() {
-    local package=onemac-test-env
+    local package=onemac-test-programs
     [ "$1" != onemac ] || package=onemac
 
     if [ -n "${2-}${DEBUG-}" ]; then
@@ -332,13 +332,14 @@ coexistence::containers::              podman crun containernetworking-plugins
 coexistence::firewalls::works_behind   ufw firewalld dbus-daemon
 coexistence::mixed_host::              podman crun containernetworking-plugins ufw wireguard-tools wireguard-go
 coexistence::routing::                 wireguard-tools wireguard-go
-director::unhealthy_servers::imported  keepalived ipvsadm
 firewall_parity::programs::            ufw firewalld dbus-daemon fail2ban
 hardened::advice::                     ufw firewalld dbus-daemon
 hardened::directors::                  keepalived firewalld dbus-daemon
 hardened::keepalived::                 keepalived
 harness::dnsperf::                     dnsperf
 health::dashboard::                    prometheus
+ipvlan::                               keepalived
+ipvs::                                 ipvsadm keepalived vsftpd
 long_lived::real_servers::             haproxy redis-server redis-tools mariadb-server-core mariadb-client-core nfs-ganesha mosquitto
 long_lived::waking::keepalived         keepalived
 migration::                            keepalived ipvsadm
@@ -353,6 +354,7 @@ servers::applications::                vsftpd lftp tftpd-hpa tftp-hpa memcached 
 servers::databases::                   postgresql
 servers::examples::                    postfix rsyslog wireguard-tools wireguard-go
 servers::nameservers::                 nsd bind9 bind9-utils pdns-server pdns-backend-bind unbound dnsperf
+table_matches_ipvsadm                  ipvsadm
 traffic::connections::                 dnsperf
 unit::                                 systemd
 '

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::FromArgMatches;
-use onemac::cli::{Cli, commands, complete, matches};
+use onemac::cli::{Cli, Command, commands, complete, matches};
 use onemac_linux::sys::{Sigpipe, set_sigpipe};
 
 fn main() -> ExitCode {
@@ -17,11 +17,15 @@ fn main() -> ExitCode {
     // (`onemac slices | head`).
     set_sigpipe(Sigpipe::Exit);
 
+    let is_agent = matches!(cli.command, Command::Run { .. });
     let Err(failure) = commands::execute(cli.command) else {
         return ExitCode::SUCCESS;
     };
     if let Some(message) = failure.message() {
         print_error(message);
+    }
+    if is_agent {
+        commands::wait_before_retry(&failure);
     }
     ExitCode::from(failure.code())
 }

@@ -15,6 +15,10 @@ fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
 }
 
 fn run_text(text: &str, arguments: &[&str], onemac: &str) -> String {
+    run_expecting(0, text, arguments, onemac)
+}
+
+fn run_expecting(code: i32, text: &str, arguments: &[&str], onemac: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().display();
     for name in ["run/systemd/system", "run/onemac", "run/onemac@dmz"] {
@@ -32,7 +36,6 @@ fn run_text(text: &str, arguments: &[&str], onemac: &str) -> String {
         "deb_systemd_helper",
         "deb_systemd_invoke",
         "kill",
-        "nft",
         "sleep",
     ] {
         stand_ins += &format!("{name}() {{ echo \"{name} $*\" >>$calls; }}\n");
@@ -42,7 +45,7 @@ fn run_text(text: &str, arguments: &[&str], onemac: &str) -> String {
         .args(arguments)
         .output()
         .unwrap();
-    assert!(output.status.success(), "{output:?}");
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
     let calls = fs::read_to_string(dir.path().join("calls")).unwrap_or_default();
     calls + &String::from_utf8_lossy(&output.stderr)
 }
@@ -87,18 +90,66 @@ fn upgrade_restarts_the_unit_only_on_the_agents_advice() {
 
 #[test]
 fn refused_upgrade_is_not_answered_with_systemctl() {
-    let onemac = "[ $1 != restart ] || { echo 'this would cut off clients' >&2; return 1; }";
+    let onemac = "[ $1 != restart ] || { echo 'the config is rejected' >&2; return 1; }";
     let rpm = rpm_script("%post", "%preun").replace("nmcli", ":");
     let restarts_unit = |line: &str| line.contains("systemctl") && line.contains("restart");
 
     for output in [
-        run("postinst", &["configure", "0.11.0-1"], onemac),
+        run("postinst", &["configure", "0.12.0-1"], onemac),
         run_text(&rpm, &["2"], onemac),
     ] {
         assert!(!output.lines().any(restarts_unit), "{output}");
-        assert!(output.contains("would cut off clients"), "{output}");
+        assert!(output.contains("the config is rejected"), "{output}");
         assert!(output.contains("onemac@dmz is still running"), "{output}");
     }
+}
+
+/// Returns a stand-in whose agents use `file`, and for which `onemac check` exits with `check_code`.
+/// Only the agent `dmz` refuses to restart.
+fn refusing_instance(file: &str, check_code: u8) -> String {
+    format!(
+        r#"case $* in
+        'status --json'*) echo '    "config": "{file}",' ;;
+        restart*@dmz) echo 'this host is not serving' >&2; return 1 ;;
+        check*) echo 'unknown key' >&2; return {check_code} ;;
+        esac"#
+    )
+}
+
+const POSTINST: &str = include_str!("../debian/postinst");
+const EXISTING_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+
+#[test]
+fn rejected_config_of_one_agent_fails_the_upgrade_after_the_others_have_restarted() {
+    let onemac = refusing_instance(EXISTING_FILE, 2);
+
+    let output = run_expecting(1, POSTINST, &["configure", "0.12.0-1"], &onemac);
+    assert!(output.lines().any(|call| call == "onemac restart"));
+    assert!(output.contains("unknown key"), "{output}");
+    assert!(output.contains("dpkg --configure -a"), "{output}");
+
+    let rpm = rpm_script("%post", "%preun").replace("nmcli", ":");
+    let output = run_expecting(1, &rpm, &["2"], &onemac);
+    assert!(output.contains("unknown key"), "{output}");
+}
+
+#[test]
+fn other_refusals_do_not_fail_the_upgrade() {
+    let rpm = rpm_script("%post", "%preun").replace("nmcli", ":");
+    for onemac in [
+        refusing_instance(EXISTING_FILE, 0),
+        refusing_instance("/in/a/container.yaml", 2),
+    ] {
+        run_text(POSTINST, &["configure", "0.12.0-1"], &onemac);
+        run_text(&rpm, &["2"], &onemac);
+    }
+}
+
+/// A failure there would leave the package needing a reinstallation.
+#[test]
+fn undoing_an_upgrade_does_not_fail() {
+    let onemac = refusing_instance(EXISTING_FILE, 2);
+    run_text(POSTINST, &["abort-upgrade", "0.14.0-1"], &onemac);
 }
 
 #[test]
@@ -117,33 +168,6 @@ fn removal_leaves_an_agent_in_a_container_alone() {
         "{calls}"
     );
     assert!(run("prerm", &["remove"], "return 3").contains("onemac clean"));
-}
-
-#[test]
-fn downgrade_removes_the_ip_tables_once_the_agent_has_switched() {
-    let calls = run("postrm", &["upgrade", "0.11.0-1"], "true");
-    let restart = calls.find("onemac restart").unwrap();
-    for family in ["ip", "ip6"] {
-        let removal = calls.find(&format!("nft delete table {family} onemac\n"));
-        assert!(removal.unwrap() > restart, "{calls}");
-    }
-
-    let after_refusal = run("postrm", &["upgrade", "0.11.0-1"], "[ $1 != restart ]");
-    assert!(!after_refusal.contains("nft delete"), "{after_refusal}");
-    let without_agent = run("postrm", &["upgrade", "0.11.0-1"], "return 3");
-    assert!(without_agent.contains("nft delete"), "{without_agent}");
-    assert_eq!(run("postrm", &["upgrade", "0.12.0-1"], "true"), "");
-}
-
-#[test]
-fn rpm_removes_the_ip_tables_only_after_a_downgrade() {
-    let script = rpm_script("%postun", "%files");
-
-    for (version, is_removed) in [("0.9.0", true), ("0.11.0", true), ("0.12.0", false)] {
-        let calls = run_text(script, &["1"], &format!("echo onemac {version}"));
-        let has_removed = calls.contains("nft delete table ip6 onemac\n");
-        assert_eq!(has_removed, is_removed, "{version}: {calls}");
-    }
 }
 
 #[test]

@@ -300,10 +300,9 @@ fn status_keys_are_documented() {
     assert!(found > 80, "{found}");
 }
 
-/// The manual must list the files in the agent's run directory and the environment variables that
-/// the agent reads.
+/// Other programs use the agent's sockets and set its environment variables.
 #[test]
-fn files_and_variables_are_listed() {
+fn sockets_and_variables_are_listed() {
     let page = fs::read_to_string(root().join("docs/reference/files.md")).unwrap();
     let mut folders = vec![root().join("agent/src")];
     let mut found = BTreeSet::new();
@@ -317,21 +316,19 @@ fn files_and_variables_are_listed() {
             let text = fs::read_to_string(&path).unwrap();
             let shipped = text.split("#[cfg(test)]\nmod ").next().unwrap();
             for quoted in shipped.split('"').skip(1).step_by(2) {
-                let file = quoted
-                    .strip_suffix(".json")
-                    .or(quoted.strip_suffix(".sock"));
-                let file = file.is_some_and(|name| {
+                let is_socket = quoted.strip_suffix(".sock").is_some_and(|name| {
                     name.chars().all(|c| c.is_ascii_lowercase()) && !name.is_empty()
                 });
-                let variable = quoted.starts_with("ONEMAC_")
+                let is_variable = quoted.starts_with("ONEMAC_")
                     || ["NO_COLOR", "NOTIFY_SOCKET"].contains(&quoted);
-                if file || variable {
+                if is_socket || is_variable {
                     found.insert(quoted.to_owned());
                 }
             }
         }
     }
-    assert!(found.len() > 10, "{found:?}");
+    assert!(found.contains("control.sock"), "{found:?}");
+    assert!(found.contains("ONEMAC_LOG"), "{found:?}");
     for name in found {
         assert!(
             page.contains(&format!("`{name}`")),

@@ -25,7 +25,7 @@ fn analyze(shipped: &str, arguments: &[&str]) -> String {
         .output()
         .unwrap();
     let said = [output.stdout, output.stderr]
-        .map(|s| String::from_utf8_lossy(&s).into_owned())
+        .map(String::from_utf8_lossy_owned)
         .concat();
     assert!(
         output.status.success(),
@@ -95,6 +95,19 @@ fn exec_checks_can_see_and_signal_other_processes() {
         [None; 4]
     );
     assert!(value("CapabilityBoundingSet").is_some_and(|set| set.contains("CAP_KILL")));
+}
+
+/// systemd builds the sandbox for each command. On a host with many mounts, a second one outlasts
+/// the lease.
+#[test]
+fn restart_runs_no_command_but_the_agent() {
+    let unit = include_str!("../../examples/systemd/onemac.service");
+    let commands: Vec<&str> = unit
+        .lines()
+        .filter(|line| line.starts_with("Exec"))
+        .filter_map(|line| line.split('=').next())
+        .collect();
+    assert_eq!(commands, ["ExecStart", "ExecReload"]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 # Runs the agent on one host; start it on each. docs/how-to/containers.md explains the settings.
 services:
   onemac:
-    image: localhost/onemac:0.12.0
+    image: localhost/onemac:0.13.0
     network_mode: host
     init: true
     restart: unless-stopped

@@ -13,7 +13,7 @@ spec:
   terminationGracePeriodSeconds: 60
   containers:
     - name: onemac
-      image: localhost/onemac:0.12.0
+      image: localhost/onemac:0.13.0
       imagePullPolicy: IfNotPresent
       # The agent changes sysctls in /proc/sys/net, which is read-only in other containers.
       securityContext:

@@ -33,12 +33,13 @@ mod text;
 mod userdata;
 
 pub use desired::{
-    ALIVE_PORT, Affinity, CHECKS_GROUP, ComparedPort, DesiredState, FORWARD_SLOTS, Forward,
-    ForwardedConnection, Forwarding, Gateway, HostFirewall, Indexes, LOCAL_PRIORITY, Lease,
-    MAX_INTERNAL_INTERFACES, MAX_REMOTE_CONNECTIONS, NOTIFY_RATE, Persistence, Probes,
-    RELAYED_RETENTION, RealServer, Route, SIGHTING_RETENTION, ServerLocation, ServerTraffic,
-    Service, ServiceAddress, SliceState, TEST_CLIENT4, TEST_CLIENT6, Token, WILL_BE_MASKED,
-    director_source_mac, gateway_mac, joined_group, macvlan_mac, placeholder_network, ruleset,
+    ALIVE_PORT, Affinity, CHECKS_GROUP, ComparedPort, DesiredState, FORWARD_SLOTS, Filtering,
+    Forward, ForwardedConnection, Forwarding, Gateway, HostFirewall, Indexes, LOCAL_PRIORITY,
+    Lease, MAX_INTERNAL_INTERFACES, MAX_REMOTE_CONNECTIONS, NOTIFY_BURST, NOTIFY_RATE, Persistence,
+    Probes, RELAYED_RETENTION, RealServer, Route, SIGHTING_RETENTION, ServerLocation,
+    ServerTraffic, Service, ServiceAddress, SliceState, TEST_CLIENT4, TEST_CLIENT6, Token,
+    WILL_BE_MASKED, director_source_mac, gateway_mac, joined_group, macvlan_mac,
+    placeholder_network, ruleset,
 };
 pub use desired::{ForwardingGuard, GuardedInterface};
 pub use model::{MacAddr, PortRange, Protocol, TABLE};

@@ -1,7 +1,14 @@
 //! The sysctls that the VIP needs, as a table of path, value and reason. The agent reads, compares,
 //! writes and restores them.
 //!
-//! docs/reference/sysctls.md lists the settings that are deliberately omitted, and why.
+//! These settings are deliberately omitted:
+//!
+//! - `rp_filter` on the service interface is the operator's policy.
+//! - IPv6 `all/forwarding` makes the host ignore router advertisements.
+//! - `accept_redirects` cannot be turned off for a single interface.
+//! - `send_redirects` does not affect packets that are delivered locally.
+//! - `nf_conntrack_tcp_loose` applies to the whole host, and the rules work with either value. Only
+//!   a director with NAT needs the default of 1, to continue the connections of a failed director.
 
 use std::net::IpAddr;
 
@@ -30,8 +37,7 @@ impl Sysctl {
     /// Whether the effective value is acceptable, given the setting's own value and that of
     /// [`combined_with`](Self::combined_with), if any.
     ///
-    /// If this returns false even though `own` is correct, the `all` setting is overriding it. The
-    /// agent must not change that setting.
+    /// If this returns false even though `own` is correct, the `all` setting is overriding it.
     pub fn is_met(&self, own: u32, all: Option<u32>) -> bool {
         let effective = own.max(all.unwrap_or(0));
         self.accepted.contains(&effective) || (self.or_more && effective > self.value)

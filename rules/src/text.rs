@@ -337,7 +337,9 @@ impl Statement {
             Self::DuplicateTo(index) => format!("dup to numgen random mod 1 offset {index}"),
             Self::DuplicateByRoute(field) => format!("dup to {}", field.to_nft()),
             Self::AllowFragmentation => "ip frag-off set 0".into(),
-            Self::Limit(rate) => format!("limit rate {rate}/second burst {rate} packets"),
+            Self::Limit { per_second, burst } => {
+                format!("limit rate {per_second}/second burst {burst} packets")
+            }
             Self::Counter => "counter".into(),
             Self::Verdict(verdict) => verdict.to_nft(),
         }

@@ -117,7 +117,7 @@ def run_command(lab: Lab, host: Machine, line: str) -> None:
         lab.token = token_in(host.run(line))
     elif line == "onemac join":
         host.run(pasting(lab.token))
-    elif not line.startswith("apt install"):
+    elif not line.startswith(("apt install", "systemctl daemon-reload")):
         host.run(line)
 
 

@@ -14,7 +14,7 @@ from lab import ADDRESSES, Lab, expect, use_binary, wait_for
 from postgresql_pair import BIN, HOOK, Host, Pair, Write
 
 # Twice the time after which a second primary is barred.
-BAR_S = 60
+BAR_S = 68
 # Several times what a host needs to take clients, with the pair's lease and checks.
 TAKEOVER_S = 12
 LAG_S = 2

@@ -22,11 +22,10 @@ HOOK = "/etc/postgresql-role"
 HOOK_SCRIPT = f"""#!/bin/sh -e
 case $ONEMAC_ROLE in
 active)
-    touch /run/postgresql/was-active
     [ ! -e {DATA}/standby.signal ] || {BIN}/pg_ctl -D {DATA} --wait promote
     ;;
 standby)
-    [ ! -e /run/postgresql/was-active ] || {BIN}/pg_ctl -D {DATA} --wait --mode fast stop
+    [ "$ONEMAC_PREVIOUS_ROLE" != active ] || {BIN}/pg_ctl -D {DATA} --wait --mode fast stop
     ;;
 esac
 """

@@ -434,31 +434,15 @@ impl Host {
         run_to_completion(&mut command)
     }
 
-    /// Returns the cluster status as seen by this host.
+    /// Returns the cluster status as seen by this host. It comes from the control socket, because
+    /// starting a program costs fifty times as much. So it lacks what `onemac status --json` adds:
+    /// the kernel's packet counters, and the note about a changed config file.
     ///
     /// # Errors
     /// Returns an error if the agent does not respond.
     pub fn status(&self) -> Result<Value> {
-        let answer = self.onemac(&["status", "--json"])?;
-        if answer.code != 0 {
-            bail!(
-                "status on {} ended with {}: {}",
-                self.name(),
-                answer.code,
-                answer.stderr.trim()
-            );
-        }
-        serde_json::from_str(&answer.stdout)
-            .with_context(|| format!("status on {} printed {}", self.name(), answer.stdout))
-    }
-
-    /// Like [`Self::status`], but queries the agent directly and omits the kernel state. With many
-    /// agents, spawning a process for each one would take CPU time away from them.
-    ///
-    /// # Errors
-    /// Returns an error if the agent does not respond.
-    pub fn agent_status(&self) -> Result<Value> {
         self.query_agent("/status")
+            .with_context(|| format!("no status from {}", self.name()))
     }
 
     /// Returns the agent's events, oldest first.
@@ -800,7 +784,7 @@ pub(crate) fn run_to_completion(command: &mut Command) -> Result<CommandOutput> 
         .with_context(|| format!("could not start {command:?}"))?;
     Ok(CommandOutput {
         code: shell_code(output.status),
-        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        stdout: String::from_utf8_lossy_owned(output.stdout),
+        stderr: String::from_utf8_lossy_owned(output.stderr),
     })
 }

@@ -11,10 +11,11 @@ use serde_json::Value;
 use crate::clients::dns::Prober;
 use crate::host::Host;
 use crate::lab::Lab;
+use crate::reports::has_warning;
 use crate::vocabulary::known_code;
 
 /// The time within which the status must show an incident.
-const REPORT_LIMIT: Duration = Duration::from_secs(60);
+const REPORT_LIMIT: Duration = Duration::from_mins(1);
 /// Recovery includes hold-downs, and warnings about the recent past.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(150);
 
@@ -183,6 +184,10 @@ impl<'a> Incident<'a> {
     }
 
     fn check_report(&self, host: &Host) -> Result<()> {
+        // Most of the wait passes before this, and the command costs far more than the socket.
+        let status = host.status()?;
+        ensure!(has_warning(&status, self.code), "{}", status["warnings"]);
+
         let text = host.onemac(&["status"])?.stdout;
         let verdict = match self.verdict {
             Verdict::Warning => "WARNING:",
@@ -227,7 +232,7 @@ fn first_problem(host: &Host, text: &str) -> Result<Value> {
         .and_then(|line| line.strip_suffix(']')?.rsplit_once('['))
         .with_context(|| format!("no problem is listed:\n{text}"))?;
 
-    let status = host.agent_status()?;
+    let status = host.status()?;
     let warnings = status["warnings"].as_array().into_iter().flatten();
     let first = warnings
         .filter(|warning| warning["code"] == code)

@@ -21,7 +21,7 @@ use crate::processes::janitor::{self, Janitor};
 use crate::wait::{FatalError, poll_until};
 
 /// Timeout for a cluster to converge. It is generous because other work may be using both cores.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Describes the lab to build.
 #[derive(Clone, Debug)]
@@ -406,7 +406,7 @@ impl Lab {
         let mut views = BTreeSet::new();
         let mut owned = 0;
         for name in &living {
-            let status = self.host_named(name)?.agent_status()?;
+            let status = self.host_named(name)?.status()?;
             let takes_part = status["state"] == "serving" || status["state"] == "draining";
             ensure!(takes_part, "{name} is {}", status["state"]);
             ensure!(

@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn returns_as_soon_as_the_condition_holds() {
         let mut looks = 0;
-        poll_until(Duration::from_secs(60), || {
+        poll_until(Duration::from_mins(1), || {
             looks += 1;
             Ok(looks == 3)
         })
@@ -104,7 +104,7 @@ mod tests {
             looks += 1;
             Err(FatalError("dead".to_owned()).into())
         };
-        assert!(poll_until(Duration::from_secs(600), look).is_err());
+        assert!(poll_until(Duration::from_mins(10), look).is_err());
         assert_eq!(looks, 1);
     }
 
@@ -115,7 +115,7 @@ mod tests {
             Ok(true),
         ]
         .into_iter();
-        let error = poll_until(Duration::from_secs(600), || results.next().unwrap()).unwrap_err();
+        let error = poll_until(Duration::from_mins(10), || results.next().unwrap()).unwrap_err();
         assert!(error.is::<SafetyViolation>(), "{error}");
     }
 }

@@ -352,7 +352,7 @@ mod tests {
     /// dnsdist drops the odd TCP connection while its UDP socket overflows.
     #[test]
     fn dropped_connection_counts_as_a_timeout_only_beside_one() {
-        let deadline = Deadline::start(Duration::from_secs(3600));
+        let deadline = Deadline::start(Duration::from_hours(1));
         for (error, other_endpoint, expected) in [
             (Cause::Reset, Ending::TimedOut, Ending::TimedOut),
             (

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use onemac_config::{Role, RoleHook, program_name};
+use onemac_config::{Keyword, Role, RoleHook, program_name};
 use onemac_import::scripts::without_env;
 use onemac_linux::sys::set_cloexec_on_all_files;
 use rustix::process::geteuid;
@@ -19,7 +19,9 @@ use crate::argument_mask::ArgumentMask;
 use crate::deadline::Deadline;
 use crate::failure::{Cause, CommandError, Failure, MAX_EXCERPT_LEN, Note, Step, excerpt, io_text};
 use crate::hook_log::HookLog;
-use crate::launch::{Launch, USER, command_environment, command_path, unsplit_command};
+use crate::launch::{
+    Launch, USER, command_environment, command_path, unsplit_command, without_group,
+};
 use crate::local_output::{self, Output, Source};
 use crate::permissions::Examiner;
 use crate::running::{KilledRuns, Running};
@@ -78,14 +80,23 @@ impl Hook {
     }
 }
 
-/// Runs a role hook to completion, or kills it after its timeout. The service and the role are
-/// passed in environment variables.
+/// Runs a role hook to completion, or kills it after its timeout. The service, the role and the
+/// previous role are passed in environment variables.
 ///
 /// # Errors
 /// Returns a short message that explains why the command could not be run or how it failed.
-pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result<(), String> {
+pub async fn run_role_hook(
+    hook: &RoleHook,
+    service: &str,
+    role: Role,
+    previous: Option<Role>,
+) -> Result<(), String> {
     let user = user_of(hook);
-    let input = CommandInput::Role(service, role);
+    let input = CommandInput::Role {
+        service,
+        role,
+        previous,
+    };
     let deadline = Deadline::start(hook.timeout);
     let mut earlier = EarlierRuns::default();
 
@@ -106,8 +117,12 @@ pub(crate) enum CommandInput<'a> {
     Server(SocketAddr),
     /// Data on its standard input.
     Input(&'a [u8]),
-    /// A service and this host's new role in it, passed in environment variables.
-    Role(&'a str, Role),
+    /// A change of this host's role in a service, passed in environment variables.
+    Role {
+        service: &'a str,
+        role: Role,
+        previous: Option<Role>,
+    },
 }
 
 impl CommandInput<'_> {
@@ -121,7 +136,7 @@ impl CommandInput<'_> {
         match self {
             Self::Nothing | Self::Server(_) => None,
             Self::Input(_) => Some(HookLog::new("`on_event` command".into())),
-            Self::Role(service, role) => {
+            Self::Role { service, role, .. } => {
                 Some(HookLog::new(format!("`{role}` hook of service {service}")))
             }
         }
@@ -132,7 +147,7 @@ impl CommandInput<'_> {
         match self {
             Self::Nothing | Self::Server(_) => None,
             Self::Input(_) => Some(Source::EventHook),
-            Self::Role(service, _) => Some(Source::RoleHook {
+            Self::Role { service, .. } => Some(Source::RoleHook {
                 service: service.into(),
                 program: program_name(without_env(command).first()?).into(),
             }),
@@ -146,9 +161,14 @@ impl CommandInput<'_> {
                 command.env("SERVER_ADDRESS", server.ip().to_string());
                 command.env("SERVER_PORT", server.port().to_string());
             }
-            Self::Role(service, role) => {
+            Self::Role {
+                service,
+                role,
+                previous,
+            } => {
                 command.env("ONEMAC_SERVICE", service);
                 command.env("ONEMAC_ROLE", role.to_string());
+                command.env("ONEMAC_PREVIOUS_ROLE", previous.map_or("", Role::as_str));
             }
             Self::Input(data) => {
                 // Writing to a pipe would block if the input is large and the command does not read
@@ -220,8 +240,10 @@ impl<'a> Execution<'a> {
     ) -> Result<Self, Failure> {
         let mut running = launch(command, user, input).map_err(Cause::Setup)?;
 
-        // Checks run too often to prepare for the agent's end every time.
         let is_unlimited = matches!(lifetime, Lifetime::Unlimited);
+        running.is_lasting = is_unlimited;
+
+        // Checks run too often to prepare for the agent's end every time.
         if !input.is_check() && !is_unlimited {
             running.end_with_agent();
         }
@@ -298,7 +320,7 @@ impl<'a> Execution<'a> {
         };
 
         // A role hook that runs `systemctl stop` could deadlock with systemd while the agent stops.
-        let is_role_hook = matches!(self.input, CommandInput::Role(..));
+        let is_role_hook = matches!(self.input, CommandInput::Role { .. });
         tokio::select! {
             result = exit => result,
             never = stop_jobs::keep_unblocking(self.running.group), if is_role_hook => match never {},
@@ -340,8 +362,8 @@ fn explain_failure(
         CommandInput::Input(_) => None,
         _ => unprivileged(user),
     };
-    match Sandbox::detect(user).hint(command, output) {
-        Some(hint) => cause.with_note(Note::Restriction(hint)),
+    match Sandbox::detect(user).note(command, output) {
+        Some(note) => cause.with_note(note),
         None => cause,
     }
 }
@@ -354,7 +376,7 @@ fn unprivileged(user: Option<&str>) -> Option<&str> {
         "the agent's user"
     };
 
-    match user.unwrap_or(default) {
+    match without_group(user.unwrap_or(default)) {
         "root" | "0" => None,
         name => Some(name),
     }

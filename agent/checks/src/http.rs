@@ -326,7 +326,7 @@ mod tests {
             digest: None,
             has_host: true,
         };
-        let deadline = Deadline::start(Duration::from_secs(60));
+        let deadline = Deadline::start(Duration::from_mins(1));
         assert_eq!(
             send_request(client, "/", "www.example", wanted, deadline).await,
             Ok(None)
@@ -346,7 +346,7 @@ mod tests {
                 has_host,
             };
 
-            let deadline = Deadline::start(Duration::from_secs(60));
+            let deadline = Deadline::start(Duration::from_mins(1));
             let why = send_request(client, "/", "a", wanted, deadline)
                 .await
                 .unwrap_err();

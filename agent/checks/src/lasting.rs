@@ -7,6 +7,7 @@ use std::time::Duration;
 use onemac_config::{Role, RoleHook};
 use onemac_linux::sys::drop_realtime_priority;
 use tokio::runtime;
+use tokio::sync::oneshot;
 
 use crate::deadline::Deadline;
 use crate::exec::{self, CommandInput, Execution, Lifetime};
@@ -18,11 +19,14 @@ use crate::running::KilledRuns;
 const EXAMINATION_LIMIT: Duration = Duration::from_secs(10);
 
 /// A role hook that runs until it exits by itself, however long that takes and however much it
-/// prints. Dropping this value does not affect it, and neither does the end or restart of the agent.
+/// prints. If this value is dropped or the agent ends, the hook keeps running, and its further
+/// output is discarded.
 #[derive(Debug)]
 pub struct LastingHook {
     process_id: u32,
     outcome: Receiver<Result<(), String>>,
+    /// Dropping it ends the thread, which closes its file descriptors.
+    _interest: oneshot::Sender<()>,
 }
 
 impl LastingHook {
@@ -30,14 +34,25 @@ impl LastingHook {
     ///
     /// # Errors
     /// Returns a short message that explains why the command could not be started.
-    pub fn start(hook: &RoleHook, service: &str, role: Role) -> Result<Self, String> {
+    pub fn start(
+        hook: &RoleHook,
+        service: &str,
+        role: Role,
+        previous: Option<Role>,
+    ) -> Result<Self, String> {
         let (report_start, started) = channel();
         let (report_outcome, outcome) = channel();
+        let (interest, dropped) = oneshot::channel();
         let hook = hook.clone();
         let service = service.to_owned();
 
         let attend = move || {
-            let result = run(&hook, &service, role, |process_id| {
+            let input = CommandInput::Role {
+                service: &service,
+                role,
+                previous,
+            };
+            let result = run(&hook, input, dropped, |process_id| {
                 let _ = report_start.send(process_id);
             });
             let _ = report_outcome.send(result.map_err(|failure| failure.to_string()));
@@ -51,6 +66,7 @@ impl LastingHook {
             Ok(process_id) => Ok(LastingHook {
                 process_id,
                 outcome,
+                _interest: interest,
             }),
             Err(_) => Err(match outcome.recv() {
                 Ok(Err(why)) => why,
@@ -59,7 +75,7 @@ impl LastingHook {
         }
     }
 
-    /// Returns the ID of the hook's process, by which a later agent can tell that it still runs.
+    /// Returns the ID of the hook's process.
     #[must_use]
     pub fn process_id(&self) -> u32 {
         self.process_id
@@ -81,8 +97,8 @@ impl LastingHook {
 
 fn run(
     hook: &RoleHook,
-    service: &str,
-    role: Role,
+    input: CommandInput<'_>,
+    dropped: oneshot::Receiver<()>,
     on_start: impl FnOnce(u32),
 ) -> Result<(), Failure> {
     drop_realtime_priority().map_err(Cause::from)?;
@@ -92,7 +108,6 @@ fn run(
         .map_err(Cause::from)?;
 
     let user = exec::user_of(hook);
-    let input = CommandInput::Role(service, role);
     runtime.block_on(async {
         let mut examiner = Examiner::default();
         let approval = examiner.approve(&hook.command, Some(&user));
@@ -101,6 +116,11 @@ fn run(
 
         let execution = Execution::start(&hook.command, Some(&user), input, Lifetime::Unlimited)?;
         on_start(execution.process_id());
-        execution.finish(&mut KilledRuns::default()).await.map(drop)
+
+        let mut killed = KilledRuns::default();
+        tokio::select! {
+            result = execution.finish(&mut killed) => result.map(drop),
+            _ = dropped => Ok(()),
+        }
     })
 }

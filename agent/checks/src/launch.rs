@@ -50,7 +50,7 @@ pub fn command_environment(user: Option<&str>, path: &str) -> [(&'static str, St
     } else {
         geteuid().as_raw().to_string()
     };
-    let home = look_up_user(user.unwrap_or(&default))
+    let home = look_up_user(without_group(user.unwrap_or(&default)))
         .ok()
         .and_then(|account| account.home);
 
@@ -80,7 +80,7 @@ impl Account {
 /// How to start a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Launch<'a> {
-    /// The user to run it as, or `None` for the default user of checks.
+    /// `USER` or `USER:GROUP` to run it as, or `None` for the default user of checks.
     pub user: Option<&'a str>,
     /// Whether it is a health check, whose packets for a VIP must stay on this host.
     pub is_check: bool,
@@ -92,7 +92,7 @@ impl Launch<'_> {
     /// Returns the program and the arguments to put in front of the command.
     ///
     /// # Errors
-    /// Returns a message for the operator if setpriv or the user is missing.
+    /// Returns a message for the operator if setpriv, the user or the group is missing.
     pub fn prefix(self) -> Result<Vec<String>, String> {
         let Some(setpriv) = SETPRIV.iter().find(|path| Path::new(path).exists()) else {
             return Err(format!(
@@ -107,7 +107,9 @@ impl Launch<'_> {
         let mut words = vec![(*setpriv).to_owned(), format!("--pdeathsig={death_signal}")];
 
         let identity = identity(self.user)?;
-        if let Some(Account { uid, .. }) = identity {
+        if let Some(Account { uid, .. }) = identity
+            && uid != geteuid().as_raw()
+        {
             words.push(format!("--reuid={uid}"));
             words.push("--inh-caps=-all".into());
             if !self.is_unrestricted {
@@ -120,7 +122,7 @@ impl Launch<'_> {
             None => getegid().as_raw(),
         };
         if self.is_check && geteuid().is_root() {
-            // The nftables rules keep this group's packets for a VIP on this host. The user's own
+            // The nftables rules keep this group's packets for a VIP on this host. The account's
             // group is retained for file access.
             words.push(format!("--regid={LOCAL_CHECK_GID}"));
             words.push(format!("--groups={gid}"));
@@ -197,7 +199,8 @@ fn identity(user: Option<&str>) -> Result<Option<Account>, String> {
 
     let user = user.unwrap_or(USER);
     let account = look_up_user(user)?;
-    if account.uid == own.as_raw() {
+    let keeps_group = !user.contains(':') || account.gid == getegid().as_raw();
+    if account.uid == own.as_raw() && keeps_group {
         Ok(None)
     } else if own.is_root() {
         Ok(Some(account))
@@ -208,23 +211,57 @@ fn identity(user: Option<&str>) -> Result<Option<Account>, String> {
     }
 }
 
-/// Returns the account with which a command runs as `user`.
+/// Returns the first part of `USER:GROUP`.
+pub(crate) fn without_group(user: &str) -> &str {
+    user.split_once(':').map_or(user, |(name, _)| name)
+}
+
+/// Returns the account with which a command runs as `USER` or `USER:GROUP`. The group replaces the
+/// user's primary group.
 ///
-/// Only `/etc/passwd` is read, because lookups in other user databases may hang.
+/// Only `/etc/passwd` and `/etc/group` are read, because lookups in other user databases may hang.
 ///
 /// # Errors
 ///
-/// Returns a message for the operator if the file cannot be read or does not list the name.
+/// Returns a message for the operator if a file cannot be read or does not list the name.
 pub fn look_up_user(user: &str) -> Result<Account, String> {
-    let users = fs::read_to_string("/etc/passwd")
-        .map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
-
-    find_user(&users, user).ok_or_else(|| {
+    let name = without_group(user);
+    let mut account = find_user(&read_database("/etc/passwd")?, name).ok_or_else(|| {
         format!(
-            "user {user} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric \
+            "user {name} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric \
              ID"
         )
+    })?;
+
+    if let Some((_, group)) = user.split_once(':') {
+        account.gid = look_up_group(group)?;
+    }
+    Ok(account)
+}
+
+fn look_up_group(group: &str) -> Result<u32, String> {
+    if let Ok(gid) = group.parse() {
+        return Ok(gid);
+    }
+
+    find_group(&read_database("/etc/group")?, group).ok_or_else(|| {
+        format!(
+            "group {group} does not exist in /etc/group; for an LDAP or NIS group, give the \
+             numeric ID"
+        )
     })
+}
+
+fn read_database(path: &str) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|e| format!("cannot read {path}: {}", io_text(&e)))
+}
+
+/// Looks up a name in the contents of `/etc/group`, whose lines are `name:password:gid:members`.
+fn find_group(groups: &str, group: &str) -> Option<u32> {
+    let line = groups
+        .lines()
+        .find(|line| line.split(':').next() == Some(group))?;
+    line.split(':').nth(2)?.parse().ok()
 }
 
 /// Looks up a user by name or numeric ID in the contents of `/etc/passwd`.
@@ -266,6 +303,48 @@ mod tests {
         assert_eq!(
             command_path(Some("/snap/bin::.:/usr/bin".into())),
             "/snap/bin:/usr/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin:/bin"
+        );
+    }
+
+    #[test]
+    fn groups_are_found_by_their_whole_name() {
+        let groups = "broken\nstaff2:x:51:\nstaff:x:50:bob,eve\n";
+        assert_eq!(find_group(groups, "staff"), Some(50));
+        assert_eq!(find_group(groups, "bob"), None);
+        assert_eq!(find_group(groups, "broken"), None);
+    }
+
+    #[test]
+    fn root_with_any_group_counts_as_root() {
+        for user in ["root:root", "0:33", "root:no-such-group"] {
+            assert!(crate::is_root(user), "{user}");
+        }
+        assert!(!crate::is_root("65534:root"));
+    }
+
+    #[test]
+    fn hook_gets_the_group_as_its_primary_one() {
+        let options = |user| {
+            let launch = Launch {
+                user: Some(user),
+                is_check: false,
+                is_unrestricted: false,
+            };
+            launch.prefix().map(|words| words[2..].join(" "))
+        };
+
+        if !geteuid().is_root() {
+            assert!(
+                options("root:4242")
+                    .unwrap_err()
+                    .contains("must run as root")
+            );
+            return;
+        }
+        assert_eq!(options("root:4242").unwrap(), "--regid=4242 --clear-groups");
+        assert_eq!(
+            options("1234:4242").unwrap(),
+            "--reuid=1234 --inh-caps=-all --no-new-privs --regid=4242 --clear-groups"
         );
     }
 

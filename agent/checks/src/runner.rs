@@ -16,6 +16,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use onemac_config::{Check, ClusterConfig, Mode, Service};
 use onemac_core::attempt::Attempt;
+use onemac_core::health::{Pace, Rules};
 use onemac_core::time::Time;
 use onemac_linux::sys::drop_realtime_priority;
 use tokio::runtime;
@@ -89,6 +90,21 @@ impl Job {
         }
         jobs
     }
+
+    fn pace(&self) -> Pace {
+        let rules = Rules {
+            interval: self.check.interval,
+            healthy_interval: self.check.healthy_interval,
+            timeout: self.check.timeout,
+            fall: self.check.fall,
+            rise: self.check.rise,
+        };
+        if self.target.remote {
+            Pace::remote(rules)
+        } else {
+            Pace::local(rules)
+        }
+    }
 }
 
 /// The result of one check attempt.
@@ -106,6 +122,9 @@ pub struct Outcome {
     /// Whether the command was not run, because another user can change it. The result is then that
     /// of its last run, or a failure if this job has had none.
     pub is_refused: bool,
+    /// Whether the command was not run, because its files could not be examined in time. The result
+    /// is then a failure, which says nothing about the server.
+    pub is_unexamined: bool,
     /// When the attempt finished.
     pub at: Time,
     /// See [`Checker::percentage`].
@@ -219,7 +238,6 @@ impl SharedResources {
     /// start. A result that does not fit in the queue is dropped and counted in `lost`.
     async fn run_job(self, job: Job, mut random: Rng) {
         let job = Arc::new(job);
-        let interval = job.check.interval;
         let mut watch = Watch::new(Job::clone(&job), Arc::clone(&self.watch_sockets));
         let mut checker = Checker::new(job.check.kind.clone(), job.target.clone());
         let permits = match checker.sockets() {
@@ -229,36 +247,52 @@ impl SharedResources {
         let permits = u32::try_from(permits).unwrap_or(u32::MAX);
 
         // The first attempt runs immediately, because the service is not served until then. The
-        // second is delayed randomly to spread out the services' checks.
+        // second comes early by a random time, to spread out the services' checks. That would
+        // break the limit on connections that `healthy_interval` stands for.
         let mut history = History::default();
         let mut due = Instant::now();
-        let mut wait = interval.mul_f64(random.f64());
+        let mut pace = job.pace();
+        let mut spread = job.check.healthy_interval.is_none().then(|| random.f64());
         loop {
             sleep_until(due).await;
-            due = Instant::now() + wait;
-            wait = jittered(interval, &mut random);
+            let started_at = Instant::now();
 
             // Waiting for sockets does not count towards the timeout, so other services' broken
             // servers cannot use it up.
             let Ok(held) = self.sockets.acquire_many(permits).await else {
                 return;
             };
-            let (result, attempt) = watch.check(&mut checker).await;
+            let (mut result, attempt) = watch.check(&mut checker).await;
             drop(held);
+
+            if job.check.role.is_some() {
+                result = result.map_err(Failure::for_role_check);
+            }
 
             history.report_output(&job, &result);
             let is_refused = result.as_ref().is_err_and(Failure::is_refusal);
+            let is_unexamined = result.as_ref().is_err_and(Failure::is_examination_timeout);
             let outcome = history.complete(Outcome {
                 service: job.service.clone(),
                 index: job.index,
                 job: Arc::clone(&job),
                 result: result.map_err(|failure| failure.to_string()),
                 is_refused,
+                is_unexamined,
                 at: (self.clock)(),
                 percentage: checker.percentage(),
                 zone_version: checker.zone_version(),
                 attempt,
             });
+
+            let lacks_feedback = job.check.feedback && outcome.percentage.is_none();
+            let interval = pace.record(outcome.result.is_ok() && !lacks_feedback);
+            let wait = match spread.take() {
+                Some(fraction) => interval.mul_f64(fraction),
+                None => jittered(interval, &mut random),
+            };
+            due = started_at + wait;
+
             match self.results.try_send(outcome) {
                 Ok(()) => {}
                 Err(TrySendError::Full(_)) => {
@@ -283,6 +317,9 @@ impl History {
     /// Gives a refused attempt the result of the last run. One wrong deployment reaches all hosts,
     /// and must not stop the cluster.
     fn complete(&mut self, outcome: Outcome) -> Outcome {
+        if outcome.is_unexamined {
+            return outcome;
+        }
         if !outcome.is_refused {
             self.last_run = Some(outcome.clone());
             return outcome;
@@ -362,6 +399,45 @@ mod tests {
         };
         assert_eq!(times(1), times(1));
         assert_ne!(times(1), times(2));
+    }
+
+    #[test]
+    fn refusal_does_not_repeat_an_examination_timeout() {
+        let text = "{ cluster: a, secret_file: s, vips: [192.0.2.53],
+            hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }],
+            services: [{ name: db, ports: [1], check: { type: exec, command: [/bin/true] } }] }";
+        let config = onemac_config::parse("a.yaml", text).unwrap();
+        let job = Job::for_service(&config, &config.services[0], Path::new("/")).remove(0);
+        let pass = Outcome {
+            service: job.service.clone(),
+            index: 0,
+            job: Arc::new(job),
+            result: Ok(()),
+            is_refused: false,
+            is_unexamined: false,
+            at: Time::default(),
+            percentage: None,
+            zone_version: None,
+            attempt: Attempt::default(),
+        };
+        let timeout = Outcome {
+            result: Err("timed out".into()),
+            is_unexamined: true,
+            ..pass.clone()
+        };
+        let refusal = Outcome {
+            result: Err("refused".into()),
+            is_refused: true,
+            ..pass.clone()
+        };
+
+        let mut history = History::default();
+        assert_eq!(history.complete(timeout.clone()), timeout);
+        assert_eq!(history.complete(refusal.clone()), refusal);
+
+        history.complete(pass);
+        assert_eq!(history.complete(timeout.clone()), timeout);
+        assert_eq!(history.complete(refusal).result, Ok(()));
     }
 
     #[test]

@@ -30,6 +30,8 @@ pub(crate) struct Running {
     has_had_killer: bool,
     /// Whether the group has been signalled, or is to be left alone.
     is_settled: bool,
+    /// Whether dropping this value leaves the command running.
+    pub(crate) is_lasting: bool,
 }
 
 impl Running {
@@ -52,6 +54,7 @@ impl Running {
             killer: None,
             has_had_killer: false,
             is_settled: false,
+            is_lasting: false,
         })
     }
 
@@ -112,7 +115,9 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.terminate();
+        if !self.is_lasting {
+            self.terminate();
+        }
         if self.try_reap().is_none() || (self.has_had_killer && adopts_orphans()) {
             reap_later(self.group);
         }
@@ -124,15 +129,14 @@ pub(crate) fn adopts_orphans() -> bool {
     std::process::id() == 1
 }
 
-/// Reaps the commands that the previous agent left behind when it executed this one, except those
-/// in `awaited`, whose exit status the caller needs. Call this before any process is started.
-pub fn reap_inherited_children(awaited: &[u32]) {
+/// Reaps the commands that the previous agent left behind when it executed this one. Call this
+/// before any process is started.
+pub fn reap_inherited_children() {
     let list = format!("/proc/self/task/{}/children", std::process::id());
     let children = fs::read_to_string(list).unwrap_or_default();
 
     let ids = children.split_whitespace().flat_map(str::parse);
-    let others = ids.filter(|id: &i32| !awaited.contains(&id.unsigned_abs()));
-    for child in others.filter_map(Pid::from_raw) {
+    for child in ids.filter_map(Pid::from_raw) {
         in_reaper_thread(move || {
             let _ = retry_on_intr(|| waitpid(Some(child), WaitOptions::empty()));
         });

@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::{env, fs};
 
+use crate::failure::Note;
+
 /// The environment variable and its value with which the drop-in lifts the restrictions that the
 /// agent itself puts on commands.
 pub const UNRESTRICTED: (&str, &str) = ("ONEMAC_SCRIPTS", "unrestricted");
@@ -60,9 +62,18 @@ impl<'a> Sandbox<'a> {
         }
     }
 
-    /// Returns the likely cause and fix for a failure with this output, if the restrictions may
-    /// explain it.
-    pub(crate) fn hint(self, command: &[String], output: &str) -> Option<String> {
+    /// Returns a note for a failure with this output, if the restrictions may explain it.
+    pub(crate) fn note(self, command: &[String], output: &str) -> Option<Note> {
+        match self.hint(command, output) {
+            Some(hint) => Some(Note::Restriction(hint)),
+            // Commands such as `ss -p` and `mail` fail or hang without a message.
+            None if self.is_sandboxed && !is_unaffected(command) => Some(Note::Sandboxed),
+            None => None,
+        }
+    }
+
+    /// Returns the likely cause and fix, if there is a sign of a particular restriction.
+    fn hint(self, command: &[String], output: &str) -> Option<String> {
         let output = output.to_ascii_lowercase();
         if self.is_sandboxed
             && let Some(restriction) = evident_restriction(&output)
@@ -89,11 +100,6 @@ impl<'a> Sandbox<'a> {
                 "the command runs as {user}; set `user: root` if it needs privileges"
             )),
             None if is_denied && self.is_sandboxed => Some(sandbox_hint("limits what root may do")),
-            // Commands such as `ss -p` and `mail` fail or hang without a message.
-            _ if self.is_sandboxed && !is_unaffected(command) => Some(format!(
-                "it ran in the sandbox of the systemd unit; if it works in a shell, \
-                 {DROP_IN_ADVICE}"
-            )),
             _ => None,
         }
     }
@@ -170,12 +176,9 @@ mod tests {
     };
 
     fn hint(sandbox: Sandbox<'_>, command: &str, output: &str) -> String {
-        sandbox
-            .hint(
-                &command.split(' ').map(String::from).collect::<Vec<_>>(),
-                output,
-            )
-            .unwrap_or_default()
+        let command: Vec<String> = command.split(' ').map(String::from).collect();
+        let note = sandbox.note(&command, output);
+        note.map(|note| note.to_string()).unwrap_or_default()
     }
 
     #[test]

@@ -5,7 +5,6 @@
 //! is being stopped, it therefore tells systemd to ignore the ordering of the queued job that a
 //! hook is waiting for. It never stops a unit that has no such job.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +21,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Watches the process group of a hook. Drop the future when the hook has exited.
-pub(crate) async fn keep_unblocking(group: Pid) -> Infallible {
+pub(crate) async fn keep_unblocking(group: Pid) -> ! {
     loop {
         tokio::time::sleep(INTERVAL).await;
         if is_systemd_unit()
@@ -131,7 +130,7 @@ async fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
         &mut earlier,
     ))
     .await?;
-    Ok(String::from_utf8_lossy(&output).into_owned())
+    Ok(String::from_utf8_lossy_owned(output))
 }
 
 #[cfg(test)]

@@ -108,12 +108,30 @@ pub use read::GOSSIP_PLACEHOLDER;
 /// # Ok::<(), onemac_config::Problems>(())
 /// ```
 pub fn parse(file_name: &str, text: &str) -> Result<ClusterConfig, Problems> {
+    parse_file(file_name, text).map(|file| file.config)
+}
+
+/// A configuration, and what only its file shows.
+#[derive(Clone, Debug)]
+pub struct ConfigFile {
+    /// The settings, with defaults in place of the keys that the file leaves out.
+    pub config: ClusterConfig,
+    /// Whether the file has the key `link`.
+    pub is_link_explicit: bool,
+}
+
+/// Like [`parse`], but also tells a default from a setting with the same value.
+///
+/// # Errors
+///
+/// See [`parse`].
+pub fn parse_file(file_name: &str, text: &str) -> Result<ConfigFile, Problems> {
     let mut sink = problem::Sink::default();
-    let config = tree::build(text, &mut sink).and_then(|root| read::config(&root, &mut sink));
-    if let Some(config) = config
+    let file = tree::build(text, &mut sink).and_then(|root| read::file(&root, &mut sink));
+    if let Some(file) = file
         && sink.is_empty()
     {
-        return Ok(config);
+        return Ok(file);
     }
 
     // The other errors are probably only consequences of these characters.

@@ -353,12 +353,24 @@ fn role_hook(hook: &RoleHook) -> String {
     out.end()
 }
 
+impl Check {
+    /// Formats the check as it appears in [`ClusterConfig::to_yaml`].
+    #[must_use]
+    pub fn to_yaml(&self) -> String {
+        health_check(self)
+    }
+}
+
 fn health_check(check: &Check) -> String {
     let mut out = Flow::default();
     kind(&mut out, &check.kind);
     out.optional("port", check.port);
 
     out.key("interval", duration::print(check.interval));
+    out.optional(
+        "healthy_interval",
+        check.healthy_interval.map(duration::print),
+    );
     out.key("timeout", duration::print(check.timeout));
     out.key("fall", check.fall);
     out.key("rise", check.rise);

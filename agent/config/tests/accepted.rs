@@ -200,7 +200,7 @@ fn contract_backends() -> Backends {
         engine: Engine::Auto,
         scheduler: Scheduler::Mh,
         flags: vec![Flag::ShPort],
-        persistence: Some(Duration::from_secs(300)),
+        persistence: Some(Duration::from_mins(5)),
         netmask: Some(Netmask::V4(24)),
         fwmark: Some(7),
         gateway: Some(Gateway {
@@ -668,6 +668,39 @@ fn parses_every_check_type() {
     let default =
         services("- { name: default, check: { type: exec, command: [/bin/true], user: 65534 } }\n");
     assert_eq!(default[0].check[0].port, None, "a command needs no port");
+}
+
+#[test]
+fn user_may_name_a_group() {
+    for user in ["app:staff", "0:33", "root:ssl-cert"] {
+        let service = &services(&format!(
+            "- {{ name: db, ports: [1], mode: single, \
+             check: {{ type: exec, command: [/bin/true], user: {user} }}, \
+             role_hooks: [{{ when: [active], command: [/bin/true], user: {user} }}] }}\n"
+        ))[0];
+
+        let expected = CheckKind::Exec {
+            command: vec!["/bin/true".into()],
+            user: Some(user.into()),
+        };
+        assert_eq!(service.check[0].kind, expected);
+        assert_eq!(service.role_hooks[0].user.as_deref(), Some(user));
+    }
+}
+
+#[test]
+fn healthy_interval_is_optional_and_may_equal_the_interval() {
+    for (keys, expected) in [
+        ("interval: 2s", None),
+        ("healthy_interval: 15s", Some(ms(15_000))),
+        ("interval: 2s, healthy_interval: 2s", Some(ms(2000))),
+    ] {
+        let entry = format!("- {{ name: web, ports: [80], check: {{ type: tcp, {keys} }} }}\n");
+        let check = &services(&entry)[0].check[0];
+
+        assert_eq!(check.healthy_interval, expected);
+        assert_eq!(check.to_yaml().contains("healthy"), expected.is_some());
+    }
 }
 
 #[test]

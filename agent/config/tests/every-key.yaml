@@ -53,7 +53,7 @@ services:
     addresses: [{ address: 203.0.113.80/24, interface: eth2 }]
     routes: [{ to: default, via: 203.0.113.1, interface: eth2, source: 203.0.113.80, metric: 10, table: 100 }]
     role_hooks:
-      - { when: [standby, fault, stopped], command: [/usr/local/sbin/demote], user: postgres, timeout: 30s, kill: false, repeat: false }
+      - { when: [standby, fault, stopped], command: [/usr/local/sbin/demote], user: "postgres:ssl-cert", timeout: 30s, kill: false, repeat: false }
   - name: web
     ports: [443, 8000-8010]
     protocols: [tcp, esp]
@@ -80,6 +80,7 @@ services:
       client_cert: client.pem
       client_key: client.key
       interval: 1s
+      healthy_interval: 15s
       timeout: 500ms
       fall: 3
       rise: 2

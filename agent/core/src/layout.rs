@@ -28,13 +28,9 @@ pub struct Layout {
     loads: Loads,
     retry_times: RetryTimes,
     default_routers: PerVersion<DefaultRouter>,
-    #[serde(default, deserialize_with = "crate::recording::appended")]
     unclaimed_since: BTreeMap<String, Stamp>,
-    #[serde(default, deserialize_with = "crate::recording::appended")]
     staying: BTreeSet<String>,
-    #[serde(default, deserialize_with = "crate::recording::appended")]
     barred: BTreeSet<String>,
-    #[serde(default, deserialize_with = "crate::recording::appended")]
     pending_hooks: BTreeMap<String, u32>,
 }
 

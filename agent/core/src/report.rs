@@ -209,7 +209,7 @@ pub const PROTOCOL_VERSION: u8 = 16;
 
 /// The protocol version of the previous release. A peer with an older one is treated like a host
 /// with an older wire format, so the core never gets its reports.
-pub const PREVIOUS_PROTOCOL: u8 = 15;
+pub const PREVIOUS_PROTOCOL: u8 = 16;
 
 // All changes between two releases share one version.
 const _: () = assert!(PREVIOUS_PROTOCOL + 1 >= PROTOCOL_VERSION);
@@ -254,7 +254,7 @@ pub struct Details {
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub barred: BTreeSet<String>,
     /// The services whose next host must not start its `active` hooks yet, each with the seconds
-    /// that this host's hooks may take. That is 0 while this host is still active.
+    /// that this host's hooks may take. That is 0 while this host is active and runs none.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub pending_hooks: BTreeMap<String, u32>,
 }

@@ -21,7 +21,7 @@ pub enum Unhealthy {
     /// The health check has no result yet.
     Pending,
     /// The service is healthy, but the host waits for `preempt_delay` before it takes the service
-    /// back.
+    /// back, or for its `standby` hooks after a fault.
     PreemptDelay,
     /// The check passes again, but has failed so often that the service is held down.
     Flapping,
@@ -91,7 +91,7 @@ impl fmt::Display for Unhealthy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Pending => "waiting for the first health check result",
-            Self::PreemptDelay => "healthy, waiting for `preempt_delay` to expire",
+            Self::PreemptDelay => "healthy, waiting for `preempt_delay` or the `standby` hooks",
             Self::Flapping => "the health check passes again but is flapping, so it is held down",
             Self::Barred => "barred as a second primary",
             Self::Failed(error) => error,

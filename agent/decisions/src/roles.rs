@@ -3,6 +3,10 @@
 //!
 //! Roles follow from what the kernel accepts, except while a host is
 //! [reclaiming](Node::is_reclaiming) a service. They never influence which host serves.
+//!
+//! No role changes while the kernel installs the rules of a reload, so a host that fails meanwhile
+//! steps down late. A service that a reload makes active/standby has no role until its handover,
+//! and the hosts that served its ports keep serving them until then.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +39,9 @@ pub struct Transition {
     pub service: String,
     /// The new role.
     pub role: Role,
+    /// The role until now, which may be the same. It is `None` if the service has had none under
+    /// this agent, or since it was last added.
+    pub previous: Option<Role>,
     /// Whether this is the initial role, or the host has started or stopped being active.
     pub is_event: bool,
     /// Whether this host stays active after another host was active too.
@@ -44,6 +51,9 @@ pub struct Transition {
 }
 
 /// Detects that a peer which was considered down has been serving a service alongside this host.
+///
+/// A split brain goes unnoticed if the peer's agent has restarted or rejoined before the two hosts
+/// hear each other again.
 #[derive(Debug, Default)]
 pub(crate) struct SplitBrains {
     /// How often that has happened, for each service.
@@ -228,6 +238,7 @@ impl Roles {
                 transitions.push(Transition {
                     service: service.clone(),
                     role: Role::Active,
+                    previous: Some(Role::Active),
                     is_event: false,
                     ends_split_brain: true,
                     hooks: due_hooks(hooks, None, Role::Active),
@@ -288,6 +299,7 @@ impl Roles {
             transitions.push(Transition {
                 service: name.clone(),
                 role,
+                previous: known.map(|(old, _)| *old),
                 is_event,
                 ends_split_brain: false,
                 hooks: due,
@@ -307,6 +319,7 @@ impl Roles {
                 transitions.push(Transition {
                     service: name.clone(),
                     role: Role::Stopped,
+                    previous: Some(*role),
                     is_event: *role == Role::Active,
                     ends_split_brain: false,
                     hooks: due_hooks(hooks, Some(*role), Role::Stopped),

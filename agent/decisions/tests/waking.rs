@@ -22,7 +22,7 @@ use onemac_testkit::Rng;
 const STEP: Duration = Duration::from_millis(250);
 const TIMING: Timing = Timing {
     wait: Duration::from_secs(20),
-    repeat_for: Duration::from_secs(60),
+    repeat_for: Duration::from_mins(1),
 };
 /// The age at which the manual promises that a connection is known.
 const LISTED_AGE: Duration = Duration::from_secs(20);

@@ -15,6 +15,8 @@ use crate::pool::{Server, Target};
 
 /// How long a working server keeps its flows after it has stopped getting new ones, so that it can
 /// reply to the requests that it has already received.
+///
+/// Whatever the server sends to its former clients after that does not reach them.
 pub const REPLY_GRACE: Duration = Duration::from_secs(2);
 
 /// What happens to the flows of a server.

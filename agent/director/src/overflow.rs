@@ -10,7 +10,7 @@ use onemac_core::time::Time;
 
 /// How long the table counts as full after the last packet that did not fit. Once there is room, a
 /// connection is stored with its next packet.
-const HOLD: Duration = Duration::from_secs(60);
+const HOLD: Duration = Duration::from_mins(1);
 
 /// Tracks the counter of packets that did not fit.
 #[derive(Debug, Default)]

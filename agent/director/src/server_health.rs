@@ -7,7 +7,7 @@ use onemac_core::health::Health;
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
-use super::client_probe;
+use super::client_probe::{self, ClientProbe};
 use super::hosts::Hosts;
 use super::pool::{SLOW_START_COMPLETE, Server};
 use super::selector::Machines;
@@ -22,7 +22,8 @@ pub const STEPS: u16 = 10;
 pub struct ServerHealth {
     pub health: Option<Health>,
     /// Whether the server's replies would reach clients, if client probes are possible for it.
-    pub client_probe: Option<Health>,
+    pub(crate) client_probe: Option<ClientProbe>,
+    pub(crate) history: CheckHistory,
     /// Most recent health check error.
     pub why: Option<String>,
     /// Time at which the server last recovered, or otherwise began its slow start.
@@ -36,6 +37,17 @@ pub struct ServerHealth {
     pub has_just_passed: bool,
     /// When the latest series of failed checks began, if all of them were timeouts.
     pub timeouts_began_at: Option<Time>,
+}
+
+/// Whether a server's check has ever said anything about the server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CheckHistory {
+    #[default]
+    NeverRan,
+    /// It has never run, because its command is refused.
+    Refused,
+    /// It has run, or may have run under the previous agent.
+    HasRun,
 }
 
 /// The current period in which a server is unhealthy.
@@ -82,11 +94,7 @@ impl ServerHealth {
         machines: Machines<'_>,
         now: Time,
     ) -> Option<Unhealthy> {
-        if let ServerAddress::Ip(address) = server.address
-            && backends.method == Method::Direct
-            && !hosts.is_local(address)
-            && !machines.responding.contains(&address)
-        {
+        if is_unreachable(server, backends, hosts, machines) {
             return Some(Unhealthy::Failed(
                 "the server does not respond to ARP or NDP on this segment".into(),
             ));
@@ -103,13 +111,28 @@ impl ServerHealth {
         }
 
         if let Some(probe) = &self.client_probe
-            && !probe.is_healthy()
+            && !probe.health.is_healthy()
         {
             let reason = client_probe::failure_reason(backends.method);
             return Some(Unhealthy::Failed(reason.into()));
         }
         None
     }
+}
+
+/// Returns whether a server is reached by its MAC address, and does not respond to ARP or NDP.
+pub(crate) fn is_unreachable(
+    server: &Server,
+    backends: &Backends,
+    hosts: &Hosts,
+    machines: Machines<'_>,
+) -> bool {
+    let ServerAddress::Ip(address) = server.address else {
+        return false;
+    };
+    backends.method == Method::Direct
+        && !hosts.is_local(address)
+        && !machines.responding.contains(&address)
 }
 
 /// Returns the fraction of its weight that a server has reached during slow start. It rises in

@@ -13,7 +13,7 @@ const ID: u8 = 1;
 const TIMEOUT_MAX: u64 = 480 * 3600;
 
 /// The longest lease that a config allows.
-const LEASE_MAX: Duration = Duration::from_secs(60);
+const LEASE_MAX: Duration = Duration::from_mins(1);
 
 /// Global settings, each with the line where it was found.
 #[derive(Default)]

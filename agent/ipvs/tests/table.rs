@@ -1,11 +1,13 @@
 //! Checks that our netlink messages produce the same kernel table as running the ipvsadm commands
 //! that we print.
 //!
-//! These tests need a kernel with IPVS. Run them with `test-env/vm -- test-env/vm.d/ipvs`.
+//! These tests need a kernel with IPVS. `test-env/test --all` runs them on User Mode Linux.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::thread::sleep;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use onemac_ipvs::table::{
@@ -254,6 +256,10 @@ fn sync_daemons_timeouts_and_errors() -> Result<()> {
         both.iter()
             .try_for_each(|daemon| ipvs.start_sync_daemon(daemon))?;
         ensure!(ipvs.sync_daemons()? == both);
+
+        // Stopping a kernel thread that has not run yet yields EINTR, for which netlink sends no
+        // acknowledgement. On one CPU, the daemons' threads may run only once this one sleeps.
+        sleep(Duration::from_millis(100));
         both.iter()
             .try_for_each(|daemon| ipvs.stop_sync_daemon(daemon))?;
         ensure!(ipvs.sync_daemons()?.is_empty());

@@ -2,6 +2,13 @@
 //! backported.
 //!
 //! Use this only for behaviour that cannot be probed, or to explain a probe that has failed.
+//!
+//! The test suite does not run the kernels of RHEL 9.6, Ubuntu 24.04 (6.8) and Debian 13 (6.12). On
+//! each, a pair has passed one trial of drains and failovers, with flooding and in relay mode. The
+//! trials used User Mode Linux with Debian 12's programs, mostly on a simulated clock, and the
+//! first two kernels came from third parties' copies of their sources. All modules were built in,
+//! so loading them is untested. The refusal to start on Linux 5.10, and a boot with
+//! `ipv6.disable=1`, were also tried only outside the test suite.
 
 use std::fs;
 use std::sync::LazyLock;

@@ -33,7 +33,7 @@ pub(crate) fn script(shell: clap_complete::Shell) -> std::io::Result<String> {
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
         shell.write_registration(VARIABLE, BINARY_NAME, BINARY_NAME, BINARY_NAME, &mut script)?;
     }
-    Ok(String::from_utf8_lossy(&script).into_owned())
+    Ok(String::from_utf8_lossy_owned(script))
 }
 
 /// Adds completion candidates to every argument that takes a host name, service name or warning

@@ -1,7 +1,6 @@
 //! Loads the config and secret files, and derives this host's settings from them. The YAML parser
 //! is a separate crate. [`keepalived`] reads the config files of that program.
 
-pub mod changed_keys;
 pub mod combinations;
 mod disruptions;
 pub mod instance;

@@ -18,8 +18,8 @@ const EXAMINATION_LIMIT: Duration = Duration::from_secs(2);
 /// A command that runs as root.
 pub struct RootCommand<'a> {
     /// How messages refer to it.
-    name: String,
-    words: &'a [String],
+    pub name: String,
+    pub words: &'a [String],
     has_user_key: bool,
 }
 

@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use onemac_config::{ClusterConfig, Host, Keyword as _, Protocol, Track};
+use onemac_config::{ClusterConfig, ConfigFile, Host, Keyword as _, Protocol, Track};
 use onemac_core::node::ConnectionTracking;
 use onemac_decisions::comparison::ports::{Port, compared_ports};
 pub use onemac_decisions::core_config::{
@@ -38,10 +38,19 @@ pub fn load_config(file: &Path) -> Result<ClusterConfig> {
 
 /// Validates `text` as [`load_config`] would if `file` contained it.
 pub fn load_config_text(file: &Path, text: &str) -> Result<ClusterConfig> {
-    let config = onemac_config::parse(&file.display().to_string(), text)
+    Ok(parse_config_file(file, text)?.config)
+}
+
+/// Like [`load_config`], with what only the file shows.
+pub fn load_config_file(file: &Path) -> Result<ConfigFile> {
+    parse_config_file(file, &read_text(file)?)
+}
+
+fn parse_config_file(file: &Path, text: &str) -> Result<ConfigFile> {
+    let parsed = onemac_config::parse_file(&file.display().to_string(), text)
         .map_err(|e| Failure::File(e.to_string()))?;
-    instance::check_ipvs_allowed(&config)?;
-    Ok(config)
+    instance::check_ipvs_allowed(&parsed.config)?;
+    Ok(parsed)
 }
 
 /// Reads and decodes a config file.

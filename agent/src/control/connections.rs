@@ -36,7 +36,7 @@ pub(super) struct Limits {
 /// out.
 pub(super) const LIMITS: Limits = Limits {
     connections: 128,
-    idle: Duration::from_secs(60),
+    idle: Duration::from_mins(1),
     idle_when_full: Duration::from_millis(100),
 };
 
@@ -128,7 +128,7 @@ async fn respond(
     request: Request<Incoming>,
     router: Router,
     state: &watch::Sender<IdleSince>,
-) -> Result<Response, std::convert::Infallible> {
+) -> Result<Response, !> {
     // A client that withholds the body is idle too, so the router gets only complete requests.
     let (head, body) = request.into_parts();
     let request = match to_bytes(Body::new(body), MAX_BODY_BYTES).await {
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     const SHORT: Duration = Duration::from_millis(50);
-    const NEVER: Duration = Duration::from_secs(3600);
+    const NEVER: Duration = Duration::from_hours(1);
     /// Only a failing test waits for this long.
     const PATIENCE: Duration = Duration::from_secs(30);
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 use onemac_config::{ClusterConfig, Host};
 use onemac_core::node::{Checkpoint, Input, StartParams};
 use onemac_core::report::HostState;
-use onemac_decisions::agent::{Agent, Inheritance};
+use onemac_decisions::agent::Agent;
 use onemac_decisions::configs::{Configs, HashedConfig};
 use onemac_decisions::frames::Frames;
 use onemac_rules::DesiredState;
@@ -29,15 +29,15 @@ use tokio::sync::mpsc;
 
 pub use self::connections::closing::close_remaining_sockets;
 use self::connections::connection_lists::Connections;
+use self::connections::guest_flows::GuestFlows;
 use self::connections::waking::Waking;
 use self::context::Context;
 use self::detectors::comparison;
 use self::driver::{Activation, Driver, ExitState, Inputs, NoticeSources, Requests};
+use self::network::announcements::Announcements;
 use self::network::probes::Probes;
 use self::network::transports::Transports;
-use self::network::{probes, relay, slice_states};
-use self::process::bar_files::BarFiles;
-use self::process::drain_file::DrainFile;
+use self::network::{relay, slice_states};
 use self::process::run_files::{self, RunFiles};
 use self::process::signals::{RestartWatch, Signals};
 use self::reporting::housekeeping::Housekeeping;
@@ -45,7 +45,7 @@ use self::reporting::traffic_meter;
 use self::services::checks::Checks;
 use self::services::link_watch::LinkWatch;
 use self::services::real_servers::RealServers;
-use self::services::roles;
+use self::services::roles::{RoleRunner, last_roles};
 use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::{self, server};
@@ -60,14 +60,18 @@ pub use crate::kernel::lock::Lock;
 use crate::kernel::monitors::frame_watch;
 use crate::kernel::monitors::{boot_file, conntrack};
 use crate::kernel::netfilter::Committed;
+use crate::kernel::service_addresses::AddressKeeper;
 use crate::kernel::{Kernel, Leftover, PathState};
 use crate::observe::conditions::LocalFault;
 use crate::observe::events::Events;
 use crate::observe::log::Log;
 use crate::observe::warnings::Warnings;
+use crate::storage::catalog::{self, Lifetime};
 use crate::storage::checkpoint::CheckpointFile;
 use crate::storage::crash_marker;
-use crate::storage::generation_file::GenerationFile;
+use crate::storage::durable_file::DurableFile;
+use crate::storage::findings::{self, FindingsFile};
+use crate::storage::generation::Generation;
 use crate::storage::recording::{Entry, Recorder, RunHeader};
 use crate::storage::short_runs;
 use crate::util::clock::{self, Alarm};
@@ -108,9 +112,9 @@ pub async fn run(
     log: Log,
     memory_lock: std::result::Result<(), String>,
 ) -> Result<()> {
-    // After an agent was killed, its config can stand in for a file that has changed or is invalid.
+    // After a crash or a restart, the active config stands in for a changed or invalid file.
     let file_config = setup::load_config(file);
-    let resumed_config = run_files::killed_agent_config(run_dir, host, &file_config);
+    let resumed_config = run_files::previous_agent_config(run_dir, host, &file_config);
     let needs_reload = resumed_config.is_some();
     let config = resumed_config.map_or(file_config, Ok)?;
     let host = setup::pick_host(&config, host)?.clone();
@@ -124,7 +128,7 @@ pub async fn run(
     let _short_run = short_runs::Guard::begin(run_dir, clock::now());
 
     onemac_checks::set_host_name(&host.name);
-    onemac_checks::reap_inherited_children(&roles::running_hook_processes(run_dir));
+    onemac_checks::reap_inherited_children();
 
     let events = Events::open(run_dir, &config.cluster, &host.name)?;
     let warnings = Warnings::new(events.clone());
@@ -136,11 +140,18 @@ pub async fn run(
     // Use an absolute path, which stays valid if the process is restarted from another directory.
     let file = std::path::absolute(file).unwrap_or_else(|_| file.into());
     let (configs, generation) = restore_configs(&config, &host, &secrets, &file, run_dir);
+
+    let inherited_findings = findings::load(run_dir, &config, &host.name);
+    let inherited_roles = last_roles::load(run_dir);
+    let run = run_files::next_incarnation(run_dir)?;
+    last_roles::store(run_dir, run, inherited_roles);
+    let findings = FindingsFile::create(run_dir, run, inherited_findings);
+
     let context = Context {
         config,
         host,
         secrets,
-        run: run_files::next_incarnation(run_dir)?,
+        run,
         file,
         run_dir: run_dir.into(),
         binary: std::env::current_exe().map_err(Failure::failed)?,
@@ -193,9 +204,10 @@ pub async fn run(
             let kernel = Arc::new(kernel);
             let files = RunFiles {
                 checkpoint: checkpoint_file,
+                findings,
                 generation,
-                drain: DrainFile::open(&context.file),
-                bars: BarFiles::open(&context.file, &context.run_dir),
+                drain: DurableFile::open(&context.file, run_dir),
+                bars: DurableFile::open(&context.file, run_dir),
                 recorder,
             };
             let resources = Resources {
@@ -236,8 +248,7 @@ pub async fn run(
 
     let result = result.and(table.shutdown());
     control::remove_sockets(run_dir);
-    // `false` keeps the operator overrides, the shares and the applied config for the next agent.
-    run_files::remove(run_dir, false);
+    catalog::remove_files(run_dir, Lifetime::Teardown);
     result
 }
 
@@ -255,12 +266,13 @@ fn restore_configs(
     secrets: &Secrets,
     file: &Path,
     run_dir: &Path,
-) -> (Configs, GenerationFile) {
+) -> (Configs, DurableFile<Generation>) {
     let key = *secrets.hash_key();
     let hashed = HashedConfig::new(config.clone(), &key);
 
     let mut saved = run_files::load_config_state(run_dir);
-    let generation = GenerationFile::open(file, &hashed, &mut saved);
+    let generation = DurableFile::<Generation>::open(file, run_dir);
+    generation.get().restore(file, &hashed, &mut saved);
 
     let configs = Configs::new(hashed, key, host.clone(), file.display().to_string(), saved);
     (configs, generation)
@@ -403,9 +415,11 @@ async fn serve(
         agent.set_vip_holder(clock::now(), mac);
     }
 
-    let inherited = inheritance(&leftover, &context, &files);
+    let inherited = files.take_inheritance(&context, leftover.lease_until);
+    kernel
+        .return_path
+        .inherit_losses(inherited.findings.lost_return_path);
     agent.restore(clock::now(), inherited);
-    probes::inherit_router_faults(&mut agent, &context.warnings.inherited());
 
     let path = kernel.spawn_monitor(path_state.clone());
     let (frame_watch, frames) =
@@ -433,7 +447,9 @@ async fn serve(
         frame_watch,
         context.warnings.clone(),
     );
-    let housekeeping = Housekeeping::new(clock::now(), &context, &agent, &kernel, continued)?;
+    let housekeeping = Housekeeping::new(clock::now(), &context, &agent);
+    let addresses = AddressKeeper::spawn(&kernel, config);
+    let roles = RoleRunner::new(&context, addresses, continued)?;
     let mut driver = Driver {
         agent,
         kernel,
@@ -443,7 +459,10 @@ async fn serve(
         checks: Checks::default(),
         links: LinkWatch::default(),
         real_servers,
+        roles,
+        announcements: Announcements::default(),
         connections,
+        guest_flows: GuestFlows::default(),
         waking: Waking::new(),
         comparer: comparison::Comparer::new(),
         files,
@@ -463,21 +482,6 @@ async fn serve(
     driver.drive(inputs).await
 }
 
-/// Reads what the previous agent has left for this one.
-fn inheritance(leftover: &Leftover, context: &Context, files: &RunFiles) -> Inheritance {
-    let run_dir = &context.run_dir;
-    Inheritance {
-        lease_until: leftover.lease_until,
-        overrides: run_files::load_overrides(run_dir),
-        shares: run_files::take_shares(run_dir),
-        persistent_drain: files.drain.stored().clone(),
-        bars: files
-            .bars
-            .stored(&context.config.cluster, &context.host.name),
-        roles: roles::completed_roles(run_dir),
-    }
-}
-
 /// Starts the services. `continued` says whether the agent has resumed without rejoining.
 fn apply_initial_config(driver: &mut Driver, continued: bool, needs_reload: bool) -> Result<()> {
     driver.sync_config_files();
@@ -489,11 +493,11 @@ fn apply_initial_config(driver: &mut Driver, continued: bool, needs_reload: bool
     driver.persist_state();
 
     if needs_reload {
-        tracing::warn!(
-            "the config file has changed since the previous agent was killed; continuing with the \
-             previously active configuration and reloading the new one"
+        tracing::info!(
+            "the config file has changed, so the agent continues with the previously active \
+             configuration and reloads the file"
         );
-        driver.reload_and_log();
+        driver.reload_at_start();
     }
     Ok(())
 }

@@ -74,7 +74,19 @@ pub fn record(selector: &mut Selector, outcome: Outcome) {
             return;
         }
 
-        selector.record_check(&key, outcome.result, outcome.percentage, outcome.at);
+        if let Err(error) = &outcome.result
+            && outcome.is_refused
+            && selector.record_refusal(&key, error, outcome.at)
+        {
+            return;
+        }
+
+        match outcome.result {
+            Err(error) if outcome.is_unexamined => {
+                selector.record_unexamined(&key, &error, outcome.at);
+            }
+            result => selector.record_check(&key, result, outcome.percentage, outcome.at),
+        }
         selector.record_ending(&key, outcome.attempt.ending, outcome.at);
     }
 }

@@ -47,6 +47,8 @@ fn test_client(backends: &Backends, server: IpAddr) -> IpAddr {
 /// Builds the probe for one server. Returns `None` if there is nothing to probe, or if something
 /// that the method needs is missing: `direct` and `tunnel` need a VIP of the server's IP version,
 /// and `direct` also needs `mac`.
+///
+/// With `nat`, the probe goes to the real server's own address, and to its own port if it has one.
 pub fn build_probe(
     service: &Service,
     vips: &[IpAddr],

@@ -34,6 +34,9 @@ pub fn hosts_are_real_servers(config: &ClusterConfig) -> bool {
 
 /// Returns how many TCP connections to track per IP version on a machine with this much memory. At
 /// about 100 bytes each, they use less than 1 % of it.
+///
+/// If the memory changes, reloads and `onemac restart` keep the old size, until the agent is
+/// stopped and started.
 pub fn max_connections(memory_kib: u64) -> u32 {
     let one_in_16_kib = u32::try_from(memory_kib / 16)
         .unwrap_or(u32::MAX)

@@ -25,7 +25,8 @@ use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::service as codes;
 use crate::observe::status::Traffic;
 use crate::observe::warnings::Warnings;
-use crate::storage::kernel_objects::{Persisted, create_directory};
+use crate::storage::boot_file::{BootFile, create_directory};
+use crate::storage::catalog::IPVS_SERVICES;
 use crate::util::error::{Failure, Result};
 
 /// Utilisation of the connection maps, as a percentage, at which the warning is raised and below
@@ -34,7 +35,7 @@ const FULL_PERCENT: u64 = 80;
 const CLEAR_PERCENT: u64 = 70;
 
 /// The entries owned by this agent.
-type OwnedEntries = Persisted<BTreeSet<table::Key>>;
+type OwnedEntries = BootFile<BTreeSet<table::Key>>;
 
 /// This host's IPVS table, shared between the real server worker thread and the thread that shuts
 /// the agent down.
@@ -302,7 +303,7 @@ struct ManagedState {
 fn open(run_dir: &Path) -> Result<ManagedState> {
     let dir = directory(run_dir);
     Ok(ManagedState {
-        own: OwnedEntries::load(&dir, "services.json")?,
+        own: OwnedEntries::load(&dir, &IPVS_SERVICES)?,
         sysctls: sysctl::SavedSysctls::load(&dir, &Warnings::default())?,
         synchronisation: Synchronisation::load(&dir)?,
         timeouts: ManagedTimeouts::load(&dir)?,

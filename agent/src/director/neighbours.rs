@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{NeighbourMessage, NeighbourState};
 use nix::net::if_::if_nametoindex;
 use onemac_config::{ClusterConfig, Method};
@@ -227,11 +227,7 @@ impl Entry {
 }
 
 async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
-    let entries = rtnl::decodable(handle.neighbour().dump().execute());
-    let all = entries.try_filter_map(|neighbour| std::future::ready(Ok(read(&neighbour))));
-    all.try_collect()
-        .await
-        .map_err(cannot!("read the kernel's neighbour table"))
+    rtnl::neighbours(handle, AddressFamily::Unspec, |entry| read(&entry)).await
 }
 
 /// Makes the kernel probe a machine that it currently considers reachable.

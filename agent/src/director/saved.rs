@@ -1,13 +1,12 @@
 //! Real server state saved to a file in the run directory, so that the next agent can start without
-//! changing the forwarding.
+//! changing the forwarding. A reboot closes all connections, so it also discards the runtime changes.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use onemac_config::ClusterConfig;
-use onemac_director::selector::PreviousRun;
+use onemac_director::selector::{PreviousRun, Selection};
 use onemac_rules::Forward;
 use serde::{Deserialize, Serialize};
 
@@ -15,17 +14,19 @@ use super::changes::{Changes, Drains};
 use super::forwards::{self, Hosts, Neighbours};
 use super::pool::{self, Key};
 use super::virtual_services::{self, VirtualService};
-use crate::util::files::{self, boot_id};
+use crate::storage::boot_file::BootFile;
+use crate::storage::catalog::REAL_SERVERS;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedState {
-    /// Boot ID. A reboot closes all connections, so it also discards the runtime changes.
-    boot: String,
     pub changes: Changes,
     #[serde(default)]
     drains: Drains,
     #[serde(rename = "ill")]
     pub unhealthy: BTreeSet<Key>,
+    /// Those of them whose check has never run.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    unchecked: BTreeSet<Key>,
     /// Servers that were removed by a reload while they still had connections.
     #[serde(default)]
     pub former: BTreeSet<Key>,
@@ -36,19 +37,10 @@ pub struct SavedState {
     pub continued: bool,
 }
 
-fn path(run_dir: &Path) -> PathBuf {
-    run_dir.join("backends.json")
-}
-
-/// Removes the file.
-pub fn remove(run_dir: &Path) {
-    let _ = fs::remove_file(path(run_dir));
-}
-
 impl SavedState {
     pub fn new(
         changes: Changes,
-        unhealthy: BTreeSet<Key>,
+        selection: &Selection,
         former: BTreeSet<Key>,
         neighbours: &Neighbours,
     ) -> Self {
@@ -58,10 +50,10 @@ impl SavedState {
             .collect();
 
         SavedState {
-            boot: boot_id(),
             drains: changes.drains(),
             changes,
-            unhealthy,
+            unhealthy: selection.unhealthy_servers.clone(),
+            unchecked: selection.unchecked_servers.clone(),
             former,
             neighbours,
             continued: false,
@@ -70,20 +62,14 @@ impl SavedState {
 
     /// Reads the file. Returns the empty state if there is no readable file from the current boot.
     pub fn load(run_dir: &Path) -> Self {
-        let mut saved = files::read(&path(run_dir))
-            .filter(|saved: &SavedState| saved.boot == boot_id())
-            .unwrap_or_default();
+        let mut saved: Self = BootFile::open(run_dir, &REAL_SERVERS).value;
         saved.changes.merge(saved.drains.clone().into());
         saved
     }
 
     pub fn store(&self, run_dir: &Path) {
-        let path = path(run_dir);
-        if let Err(error) = files::write(&path, self) {
-            tracing::warn!(
-                "cannot write {}: {error}; runtime changes to real servers will be lost on restart",
-                path.display()
-            );
+        if let Err(error) = BootFile::new(run_dir, &REAL_SERVERS, self).save() {
+            tracing::warn!("{error}; runtime changes to real servers will be lost on restart");
         }
     }
 
@@ -91,6 +77,7 @@ impl SavedState {
         PreviousRun {
             changes: self.changes.clone(),
             unhealthy: self.unhealthy.clone(),
+            unchecked: self.unchecked.clone(),
             former: self.former.clone(),
             continued: self.continued,
         }
@@ -157,7 +144,7 @@ mod tests {
         let former = [("web".to_owned(), "192.0.2.22".to_owned())].into();
         let saved = SavedState::new(
             Changes::default(),
-            BTreeSet::new(),
+            &Selection::default(),
             former,
             &Neighbours::new(),
         );

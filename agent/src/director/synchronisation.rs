@@ -4,6 +4,9 @@
 //! IPVS has two sync daemons, which have no names. This agent records its daemons in the run
 //! directory before starting them, so that `onemac clean` can stop those of a killed agent. Daemons
 //! started by other software are never touched.
+//!
+//! The kernel delays each announcement by two seconds, so the connections of a director's last
+//! three seconds may not survive its failure.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +17,8 @@ use onemac_ipvs::Ipvs;
 use onemac_ipvs::table::{SyncDaemon, SyncRole};
 use serde::{Deserialize, Serialize};
 
-use crate::storage::kernel_objects::Persisted;
+use crate::storage::boot_file::BootFile;
+use crate::storage::catalog::IPVS_SYNC;
 use crate::util::error::{Failure, Result};
 
 /// The sync threshold consists of two numbers. By default a connection is synchronised at its third
@@ -49,7 +53,7 @@ impl OwnedState {
     }
 }
 
-pub struct Synchronisation(Persisted<OwnedState>);
+pub struct Synchronisation(BootFile<OwnedState>);
 
 /// Returns the master and backup daemons. Every director runs both, because it both sends and
 /// receives connections.
@@ -63,7 +67,7 @@ pub fn daemons(ConnectionSync { interface, id }: &ConnectionSync) -> [SyncDaemon
 
 impl Synchronisation {
     pub fn load(dir: &Path) -> Result<Self> {
-        Persisted::load(dir, "synchronisation.json").map(Self)
+        BootFile::load(dir, &IPVS_SYNC).map(Self)
     }
 
     /// Returns whether this agent has neither started a daemon nor changed the sysctl.

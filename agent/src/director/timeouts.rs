@@ -12,7 +12,8 @@ use onemac_ipvs::Ipvs;
 use onemac_ipvs::table::Timeouts;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::kernel_objects::Persisted;
+use crate::storage::boot_file::BootFile;
+use crate::storage::catalog::IPVS_TIMEOUTS;
 use crate::util::error::{Failure, Result};
 
 /// Timeouts before and after this agent's change.
@@ -22,7 +23,7 @@ struct Change {
     to: Timeouts,
 }
 
-pub struct ManagedTimeouts(Persisted<Option<Change>>);
+pub struct ManagedTimeouts(BootFile<Option<Change>>);
 
 /// Converts the configured timeouts. A value of 0 leaves that timeout unchanged.
 pub fn from_config(config: &IpvsTimeouts) -> Timeouts {
@@ -39,7 +40,7 @@ fn seconds(timeout: Option<Duration>) -> u32 {
 
 impl ManagedTimeouts {
     pub fn load(dir: &Path) -> Result<Self> {
-        Persisted::load(dir, "timeouts.json").map(Self)
+        BootFile::load(dir, &IPVS_TIMEOUTS).map(Self)
     }
 
     /// Returns whether the agent has left all timeouts unchanged.
@@ -116,7 +117,7 @@ mod tests {
     #[test]
     fn unset_timeouts_are_unchanged() {
         let wanted = IpvsTimeouts {
-            tcp: Some(Duration::from_secs(7200)),
+            tcp: Some(Duration::from_hours(2)),
             ..IpvsTimeouts::default()
         };
         let from = Timeouts {

@@ -43,6 +43,9 @@ pub struct ServerUpdate {
     /// For each service, the reason why this host cannot forward it to any server, or `None` if it
     /// can.
     pub unhealthy: BTreeMap<String, Option<String>>,
+    /// Services that are unhealthy only because their servers' checks are refused and have never
+    /// run.
+    pub refused: BTreeSet<String>,
     /// Servers that have become healthy or unhealthy.
     pub health_changes: Vec<HealthChange>,
     /// The removed servers that still have connections.

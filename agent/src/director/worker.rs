@@ -50,7 +50,7 @@ const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the IPVS table is reconciled even if its desired state has not changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which a round of client probes that has delivered no results is given up.
-const PROBE_ROUND_TIMEOUT: Duration = Duration::from_secs(3600);
+const PROBE_ROUND_TIMEOUT: Duration = Duration::from_hours(1);
 /// Interval at which an unchanged state is reported again. The event loop passes the counts on to
 /// the other directors, where they would otherwise expire.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -251,7 +251,7 @@ impl Worker {
             self.refresh_neighbours_if_due(now).await;
             if self.probe_round.is_next_due(now) {
                 self.probe_round = ProbeRound::InFlight { since: now };
-                self.send_client_probes(probe_sender.clone()).await;
+                self.send_client_probes(now, probe_sender.clone()).await;
             }
 
             self.evaluate_servers(now);
@@ -372,6 +372,7 @@ impl Worker {
         permit.send(Update::Servers(ServerUpdate {
             servers: servers.clone(),
             unhealthy: unhealthy.clone(),
+            refused: self.selection.refused.clone(),
             health_changes: take(&mut self.health_changes),
             removed_in_use: self.selector.removed_in_use().clone(),
         }));
@@ -454,7 +455,7 @@ impl Worker {
     fn save_state(&mut self) {
         let state = SavedState::new(
             self.selector.changes.clone(),
-            self.selection.unhealthy_servers.clone(),
+            &self.selection,
             self.selector.former.clone(),
             &self.neighbours.reachability.known,
         );
@@ -537,12 +538,12 @@ impl Worker {
         self.runner.replace(jobs);
     }
 
-    /// Sends client probes to the servers from background threads.
+    /// Sends the client probes that are due from background threads.
     ///
-    /// `done` receives each server's key and whether the server counts as responding.
-    async fn send_client_probes(&self, done: UnboundedSender<Vec<(Key, bool)>>) {
+    /// `done` receives each server's key and whether the server has replied.
+    async fn send_client_probes(&mut self, now: Time, done: UnboundedSender<Vec<(Key, bool)>>) {
         let mut probes = Vec::new();
-        let mut results = Vec::new();
+        let mut unsent = Vec::new();
         let mut timeout = Duration::ZERO;
         let selector = &self.selector;
         for service in &selector.services {
@@ -552,14 +553,17 @@ impl Worker {
                     timeout = timeout.max(check.timeout);
                 }
 
+                if !selector.is_probe_due(&key, now) {
+                    continue;
+                }
+
                 let macs = &self.neighbours.reachability.known;
                 let mac = pool::ip(server.address).and_then(|ip| macs.get(&ip));
                 let probe =
                     client_probe::build_probe(service, &self.vips, &server, mac, &selector.hosts);
                 match probe {
-                    Some(probe) if selector.has_client_probe(&key) => probes.push(probe),
-                    // A server that cannot be probed is treated as responding.
-                    _ => results.push((key, true)),
+                    Some(probe) => probes.push(probe),
+                    None => unsent.push(key),
                 }
             }
         }
@@ -572,14 +576,16 @@ impl Worker {
         for probe in probes {
             match devices.get(&probe.server) {
                 Some(device) => by_device.entry(*device).or_default().push(probe),
-                None => results.push((probe.key, true)),
+                None => unsent.push(probe.key),
             }
+        }
+        for key in &unsent {
+            self.selector.record_unsent_probe(key, now);
         }
 
         let gateway = self.gateway;
         tokio::task::spawn_blocking(move || {
-            results.extend(client_probe::send_probes(by_device, gateway, timeout));
-            let _ = done.send(results);
+            let _ = done.send(client_probe::send_probes(by_device, gateway, timeout));
         });
     }
 

@@ -9,7 +9,7 @@ use onemac_import::scripts::{
 };
 
 use super::unit::{Unit, search_path};
-use super::{Report, Site, script_security};
+use super::{Report, Severity, Site, script_security};
 use crate::config::instance::names;
 
 /// A role hook, or the `on_event` command.
@@ -108,7 +108,7 @@ fn report_sandboxed_hook(
     if let Some(reason) = &analysis.needs_drop_in {
         // A running agent reports the hooks that do fail, so a guess is not counted against it.
         report.add(
-            is_rehearsal,
+            Severity::problem_if(is_rehearsal),
             what,
             format!("it {reason}, which the sandbox prevents"),
             drop_in_advice(),
@@ -159,7 +159,7 @@ fn check_health_check(report: &mut Report, site: &Site<'_>, name: &str, check: &
         );
     } else if analysis.tests_keepalived {
         report.add(
-            is_rehearsal,
+            Severity::problem_if(is_rehearsal),
             format!("{name} tests whether keepalived is running"),
             "without keepalived, it would fail on every host",
             "remove that test",
@@ -175,7 +175,7 @@ fn check_health_check(report: &mut Report, site: &Site<'_>, name: &str, check: &
 pub fn report_address_search(report: &mut Report, name: &str, analysis: &Analysis, is_bad: bool) {
     if analysis.searches_addresses {
         report.add(
-            is_bad,
+            Severity::problem_if(is_bad),
             format!("{name} searches the host's addresses"),
             "under onemac every host has the VIP, so a script that looks for it acts as the \
              master on all of them",
@@ -230,7 +230,7 @@ fn start_problem(analysis: &Analysis, user: Option<&str>) -> Option<(String, &'s
         )),
         None => {
             let unknown_user = look_up_user(user?).err()?;
-            Some((unknown_user, "create the user, or correct `user`"))
+            Some((unknown_user, "create it, or correct `user`"))
         }
     }
 }
@@ -257,6 +257,9 @@ mod tests {
             start_problem(&analyse(&command, Some(find_program)), user).map(|(why, _)| why)
         };
         assert_eq!(problem(&["/bin/sh"], Some("root")), None);
+        assert_eq!(problem(&["/bin/sh"], Some("root:root")), None);
+        let unknown_group = problem(&["/bin/sh"], Some("root:no-such-group")).unwrap();
+        assert!(unknown_group.starts_with("group no-such-group does not exist"));
         assert_eq!(problem(&["/usr/bin/env", "sh"], Some("54321")), None);
         assert_eq!(
             problem(&["/bin/sh master"], None).unwrap(),

@@ -3,11 +3,12 @@
 
 use std::net::{IpAddr, UdpSocket};
 
-use onemac_config::{Engine, Link};
+use onemac_config::{ConfigFile, Engine, Link};
 use onemac_core::delivery::IpVersion;
 use onemac_ipvs::Ipvs;
 use onemac_rules::DesiredState;
 
+use super::rehearsal::Rehearsal;
 use super::site::Site;
 use super::unit::Unit;
 use super::{Report, commands, conntrack, files, firewall, listeners, machine, rehearsal};
@@ -56,7 +57,8 @@ pub async fn check_running_agent(report: &mut Report, status: &Status) {
                 host: &host,
                 agent: Some(status),
             };
-            site.check(report).await;
+            site.check_unit(report, Unit::read().as_ref());
+            site.check_host(report).await;
         }
         Err(error) => report.bad(
             format!("the agent could not restart with {}", file.display()),
@@ -70,30 +72,41 @@ pub async fn check_running_agent(report: &mut Report, status: &Status) {
 }
 
 impl Site<'_> {
-    /// Runs every check that depends on the configuration. If no agent is running, this includes a
-    /// rehearsal, which executes the services' health checks.
-    pub async fn check(&self, report: &mut Report) {
+    /// Runs every check that depends on the configuration, and a rehearsal, which executes the
+    /// services' health checks.
+    pub(super) async fn check_before_start(&self, report: &mut Report, parsed: &ConfigFile) {
         let unit = Unit::read();
-        files::check(report, self, unit.as_ref());
-        self.check_ipvs(report);
-        commands::check(report, self, unit.as_ref());
+        self.check_unit(report, unit.as_ref());
 
-        if self.agent.is_none() {
-            let is_migration = keepalived::manages(&self.config.vips);
-            rehearsal::check(report, self, unit.as_ref(), is_migration).await;
+        let rehearsal = Rehearsal {
+            is_migration: keepalived::manages(&self.config.vips),
+            is_link_explicit: parsed.is_link_explicit,
+        };
+        rehearsal::check(report, self, unit.as_ref(), rehearsal).await;
 
-            // Look again, because a script written for keepalived may stop it to force a failover.
-            if is_migration && !keepalived::manages(&self.config.vips) {
-                report.bad(
-                    "keepalived has stopped while the health checks were being tried",
-                    "a check script has probably stopped it, in a way that was not recognised",
-                    "run `systemctl start keepalived` now; then give onemac a copy of the script \
-                     that runs `exit 1` instead",
-                );
-                return;
-            }
+        // Look again, because a script written for keepalived may stop it to force a failover.
+        if rehearsal.is_migration && !keepalived::manages(&self.config.vips) {
+            report.bad(
+                "keepalived has stopped while the health checks were being tried",
+                "a check script has probably stopped it, in a way that was not recognised",
+                "run `systemctl start keepalived` now; then give onemac a copy of the script \
+                 that runs `exit 1` instead",
+            );
+            return;
         }
 
+        self.check_host(report).await;
+    }
+
+    /// Checks the files, the commands and the modules that the systemd unit needs.
+    fn check_unit(&self, report: &mut Report, unit: Option<&Unit>) {
+        files::check(report, self, unit);
+        self.check_ipvs(report);
+        commands::check(report, self, unit);
+    }
+
+    /// Checks the kernel, the network and the servers.
+    async fn check_host(&self, report: &mut Report) {
         let services = &self.config.services;
         if services.iter().any(|service| service.cut_connections) {
             machine::check_socket_destruction(report);

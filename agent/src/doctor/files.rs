@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::unit::Unit;
-use super::{Report, Site};
+use super::{Report, Severity, Site};
 use crate::config::secret::Secrets;
 use crate::config::setup;
 
@@ -105,7 +105,7 @@ fn check_access(
         "the owner and mode of {} exclude root, which cannot override them in the unit",
         closed.display()
     );
-    report.add(is_used, what, why, advice);
+    report.add(Severity::problem_if(is_used), what, why, advice);
     false
 }
 

@@ -1,5 +1,8 @@
 //! Reports the containers, virtual machines and VPN clients of this host that cannot reach a VIP on
 //! another host.
+//!
+//! The rules forward only a guest's TCP, UDP and ICMP over IPv4. Its other packets stay on its own
+//! host, or are dropped on a standby with `cut_connections`.
 
 use std::net::IpAddr;
 

@@ -107,6 +107,9 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
 }
 
 /// Returns the finding and the advice for a kernel that has failed the feature test.
+///
+/// Linux 6.12 allows the agent's rules in an unprivileged container, but 7.3 does not. The change
+/// appears to date from 7.1.
 fn explain_failed_trial(release: Release, is_unprivileged: bool) -> (&'static str, String) {
     const LACKS_FEATURE: &str = "the kernel lacks a feature that the agent needs";
 

@@ -28,13 +28,12 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
-use onemac_config::{ClusterConfig, Host};
+use onemac_config::{ClusterConfig, ConfigFile, Host};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 pub use self::commands::find_program;
 pub use self::firewall::client::{ClientFirewall, FirewallVerdict};
-pub use self::firewall::upgrade::{bypasses_firewall, rules_needed_for_upgrade};
 pub use self::listeners::unchecked_ports;
 pub use self::site::Site;
 pub use self::unit::search_path;
@@ -86,17 +85,30 @@ pub struct Report {
     pub notrack_rule: Option<KernelFault>,
 }
 
+/// Whether a finding makes `onemac doctor` fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Severity {
+    Note,
+    Problem,
+}
+
+impl Severity {
+    fn problem_if(condition: bool) -> Self {
+        if condition { Self::Problem } else { Self::Note }
+    }
+}
+
 impl Report {
     fn add(
         &mut self,
-        bad: bool,
+        severity: Severity,
         what: impl Into<String>,
         why: impl Into<String>,
         advice: impl Into<String>,
     ) {
         let finding = Finding {
             what: what.into(),
-            bad,
+            bad: severity == Severity::Problem,
             why: why.into(),
             advice: advice.into(),
             firewall: None,
@@ -110,16 +122,16 @@ impl Report {
 
     /// Records a check that passed. `why` explains why it matters.
     fn good(&mut self, what: impl Into<String>, why: impl Into<String>) {
-        self.add(false, what, why, NOTHING);
+        self.add(Severity::Note, what, why, NOTHING);
     }
 
     /// Records a finding that is harmless on its own, or a check that could not be run.
     fn note(&mut self, what: impl Into<String>, why: impl Into<String>, advice: impl Into<String>) {
-        self.add(false, what, why, advice);
+        self.add(Severity::Note, what, why, advice);
     }
 
     fn bad(&mut self, what: impl Into<String>, why: impl Into<String>, advice: impl Into<String>) {
-        self.add(true, what, why, advice);
+        self.add(Severity::Problem, what, why, advice);
     }
 
     fn firewall_fault(&mut self, text: Text, fault: FirewallFault, why: impl Into<String>) {
@@ -181,7 +193,7 @@ pub struct Diagnosis {
 /// Checks this machine against a configuration that no agent is using yet.
 pub async fn check_before_start(file: &Path, host: Option<&str>) -> Result<Diagnosis> {
     let mut report = Report::default();
-    check_file(&mut report, file, &setup::load_config(file)?, host).await?;
+    check_file(&mut report, file, &setup::load_config_file(file)?, host).await?;
     Ok(Diagnosis {
         report,
         agent_missing: false,
@@ -191,9 +203,10 @@ pub async fn check_before_start(file: &Path, host: Option<&str>) -> Result<Diagn
 async fn check_file(
     report: &mut Report,
     file: &Path,
-    config: &ClusterConfig,
+    parsed: &ConfigFile,
     host: Option<&str>,
 ) -> Result<()> {
+    let config = &parsed.config;
     let host = setup::pick_host(config, host)?;
     report.good(
         format!(
@@ -211,7 +224,7 @@ async fn check_file(
         host,
         agent: None,
     };
-    site.check(report).await;
+    site.check_before_start(report, parsed).await;
     Ok(())
 }
 
@@ -237,9 +250,9 @@ async fn check_without_agent(run_dir: &Path, why: String) -> Report {
         return report;
     }
 
-    let config = setup::load_config(&file);
-    let advice = match &config {
-        Ok(config) if keepalived::manages(&config.vips) => format!(
+    let parsed = setup::load_config_file(&file);
+    let advice = match &parsed {
+        Ok(parsed) if keepalived::manages(&parsed.config.vips) => format!(
             "nothing until the cutover, because keepalived manages the VIPs; `onemac doctor {}` \
              rehearses it",
             file.display()
@@ -252,8 +265,8 @@ async fn check_without_agent(run_dir: &Path, why: String) -> Report {
     };
     report.bad("no agent is running on this host", why, advice);
 
-    match config {
-        Ok(config) if is_unit => match check_file(&mut report, &file, &config, None).await {
+    match parsed {
+        Ok(parsed) if is_unit => match check_file(&mut report, &file, &parsed, None).await {
             // The machine has been checked along with the file.
             Ok(()) => return report,
             Err(error) => report_unusable_file(&mut report, &file, &error, is_unit),
@@ -270,7 +283,7 @@ async fn check_without_agent(run_dir: &Path, why: String) -> Report {
 fn report_unusable_file(report: &mut Report, file: &Path, error: &Failure, is_bad: bool) {
     if matches!(file.try_exists(), Ok(false)) {
         report.add(
-            is_bad,
+            Severity::problem_if(is_bad),
             format!("the config file {} does not exist", file.display()),
             "the systemd unit does not start without it",
             "create a cluster with `onemac init`, enter an existing one with `onemac join`, or \
@@ -278,7 +291,7 @@ fn report_unusable_file(report: &mut Report, file: &Path, error: &Failure, is_ba
         );
     } else {
         report.add(
-            is_bad,
+            Severity::problem_if(is_bad),
             format!("the agent cannot start with {}", file.display()),
             error.to_string(),
             format!(

@@ -49,10 +49,7 @@ pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
 /// Returns the inode behind an entry of `/proc/PID/fd`, if it is a socket.
 fn socket_inode(descriptor: &fs::DirEntry) -> Option<u64> {
     let target = fs::read_link(descriptor.path()).ok()?;
-    let digits = target
-        .to_str()?
-        .strip_prefix("socket:[")?
-        .strip_suffix(']')?;
+    let digits = target.to_str()?.strip_circumfix("socket:[", "]")?;
     digits.parse().ok()
 }
 

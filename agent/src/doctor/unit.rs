@@ -195,7 +195,7 @@ pub fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
     if !output.status.success() {
         return None;
     }
-    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+    Some(String::from_utf8_lossy_owned(output.stdout))
 }
 
 #[cfg(test)]

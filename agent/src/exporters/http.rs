@@ -5,7 +5,6 @@
 //! If there are too many connections, the oldest is closed.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -113,7 +112,7 @@ async fn bind(listen: SocketAddr) -> std::io::Result<TcpListener> {
 async fn serve_connection(stream: TcpStream, source: AgentCache) -> hyper::Result<()> {
     let respond = service_fn(move |request| {
         let source = source.clone();
-        async move { Ok::<_, Infallible>(respond(&request, &source).await) }
+        async move { Ok::<_, !>(respond(&request, &source).await) }
     });
     http1::Builder::new()
         .keep_alive(false)

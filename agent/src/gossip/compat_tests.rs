@@ -30,33 +30,15 @@ struct Release {
     sealed: &'static str,
 }
 
-const RELEASES: [Release; 2] = [
-    Release {
-        cluster: "bar",
-        secret: "320eaf697894bebc27a9e84a65dc0ba6cb13ae848fed0be929cfd514e164dd45",
-        protocol: 15,
-        frames: include_str!("released/0.10.0/frames.txt"),
-        sequence: [119, 120],
-        peer_messages: include_str!("released/0.10.0/peer-messages.txt"),
-        sealed: include_str!("released/0.10.0/sealed.txt"),
-    },
-    Release {
-        cluster: "lab",
-        secret: "f0b78228e1ca8835dbf274d0e135e17239b66ef535dcf66c4254bbb1c7d16bda",
-        protocol: 15,
-        frames: include_str!("released/0.11.0/frames.txt"),
-        sequence: [139, 140],
-        peer_messages: include_str!("released/0.11.0/peer-messages.txt"),
-        sealed: include_str!("released/0.11.0/sealed.txt"),
-    },
-];
-
-/// Peer messages that are only sent after a host has failed, and are missing from the files.
-const AFTER_A_FAILURE: [&str; 2] = [
-    "ListConnections 0702b299ca8cad340001036170700601c102288e04",
-    "Connections 0703b299ca8cad3400036170700601c102288e04\
-     03000a4e010dc1e002000a4e011393b002000a4e0109bdc603",
-];
+const RELEASES: [Release; 1] = [Release {
+    cluster: "lab",
+    secret: "dfc01667a01482106082eff72793563ef671649bd33a3d7bf8a716be967023d0",
+    protocol: 16,
+    frames: include_str!("released/0.12.0/frames.txt"),
+    sequence: [130, 131],
+    peer_messages: include_str!("released/0.12.0/peer-messages.txt"),
+    sealed: include_str!("released/0.12.0/sealed.txt"),
+}];
 
 fn bytes(digits: &str) -> Vec<u8> {
     let digits: Vec<u8> = digits
@@ -124,9 +106,9 @@ fn verifies_and_decodes_released_frames() {
 fn released_peer_messages_keep_their_encoding() {
     let recorded = RELEASES.iter().map(|release| release.peer_messages);
     let lines: Vec<&str> = recorded.flat_map(str::lines).collect();
-    assert_eq!(lines.len(), 26);
+    assert_eq!(lines.len(), 14);
 
-    for line in lines.into_iter().chain(AFTER_A_FAILURE) {
+    for line in lines {
         let (variant, digits) = line.split_once(' ').unwrap();
         let message = PeerMessage::decode(&bytes(digits)).expect(variant);
 

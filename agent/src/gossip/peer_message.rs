@@ -1,5 +1,8 @@
 //! Agent-to-agent messages other than reports, such as operator commands for another host, their
 //! results, and connection lists for the successors of a failed host.
+//!
+//! The lists in a `Tally` have one entry for each window of the comparison, so the windows' lengths
+//! are part of the protocol.
 
 use std::net::IpAddr;
 

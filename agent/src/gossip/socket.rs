@@ -25,7 +25,7 @@ use crate::util::clock;
 /// Maximum size of a UDP payload over IPv4, in bytes.
 pub const DATAGRAM_MAX: usize = 65_507;
 /// Time without authentication failures from an address after which the next one is logged.
-const UNAUTHENTICATED_LOG_GAP: Duration = Duration::from_secs(60);
+const UNAUTHENTICATED_LOG_GAP: Duration = Duration::from_mins(1);
 
 /// Send buffer size in bytes. Datagrams for hosts that do not respond to ARP stay in this buffer,
 /// so it must hold three seconds of traffic for each of 63 peers. That is about 60 datagrams per

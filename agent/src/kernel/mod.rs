@@ -6,6 +6,17 @@
 //! thread, [`interfaces::link`] creates the interface, and [`sysctl`] applies the settings. [`frames::conflict`] probes
 //! the network for other machines that use the VIPs. A single function in `packet_path` both
 //! creates and repairs all of this.
+//!
+//! The service interface is tracked by its index, so it can be renamed, or come back with a
+//! different MAC address or MTU.
+//!
+//! Linux 6.1 deletes a netdev chain together with its interface, and does not count that as a
+//! transaction. The agent therefore lists its chains after the kernel has reported the removal of
+//! such an interface, before it updates the rules for a changed interface or config, and before it
+//! brings the macvlan interface up.
+//!
+//! If another program keeps undoing the agent's changes, the host releases its slices until ten
+//! seconds have passed without a repair (`monitors::interference`).
 
 pub mod connection_reset;
 pub mod conntrack_limit;

@@ -3,6 +3,11 @@
 //! The guard's table ends with its socket, so the next agent gets that socket as its standard
 //! input. No other descriptor would do: all others are marked close-on-exec whenever a command
 //! starts.
+//!
+//! There is no guard while no agent runs, as after a crash or in the middle of
+//! `systemctl restart onemac`. If the ruleset is flushed then, the host resets the connections that
+//! it relays, and those of its own programs to other hosts. The latter can also be reset by a saved
+//! ruleset that contains onemac's tables, until the agent has corrected them.
 
 use std::fs::File;
 use std::io;

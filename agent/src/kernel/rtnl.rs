@@ -58,6 +58,21 @@ pub fn decodable<T>(replies: impl Stream<Item = Reply<T>>) -> impl Stream<Item =
     replies.filter(|reply| ready(!matches!(reply, Err(Protocol(MalformedMessage { .. })))))
 }
 
+/// Reads the neighbour table of one address family, or of IPv4 and IPv6 with `Unspec`. It can be
+/// large, so only what `parse` returns is kept.
+pub async fn neighbours<T>(
+    handle: &Handle,
+    family: AddressFamily,
+    mut parse: impl FnMut(NeighbourMessage) -> Option<T>,
+) -> Result<Vec<T>> {
+    let request = handle.neighbour().dump().match_family(family);
+    let entries = decodable(request.execute()).try_filter_map(|entry| ready(Ok(parse(entry))));
+    entries
+        .try_collect()
+        .await
+        .map_err(cannot!("read the kernel's neighbour table"))
+}
+
 /// Returns the route that the kernel chooses for a query, or `None` if it has no usable one.
 pub async fn lookup(handle: &Handle, query: RouteMessage) -> Option<RouteMessage> {
     let replies = handle.route().lookup(query).ok()?.execute();

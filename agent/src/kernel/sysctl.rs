@@ -19,6 +19,7 @@ use super::lock::{Lock, common_file};
 use crate::config::instance;
 use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
+use crate::storage::catalog::SYSCTLS;
 use crate::util::container::WRITABLE_SYSCTLS;
 use crate::util::error::Result;
 use crate::util::files;
@@ -57,7 +58,7 @@ impl SavedSysctls {
     /// Loads the sysctls that a previous run in this directory changed and did not restore. An
     /// unreadable file is renamed, since its contents cannot be recovered anyway.
     pub fn load(run_dir: &Path, warnings: &Warnings) -> Result<Self> {
-        Self::from_file(run_dir.join("sysctls.json"), warnings)
+        Self::from_file(SYSCTLS.path(run_dir), warnings)
     }
 
     fn from_file(file: PathBuf, warnings: &Warnings) -> Result<Self> {
@@ -488,7 +489,7 @@ fn lro_path(device: &str) -> String {
 
 /// Returns the interface if this is the path of an LRO setting.
 fn lro_device(path: &str) -> Option<&str> {
-    path.strip_prefix("ethtool/")?.strip_suffix("/lro")
+    path.strip_circumfix("ethtool/", "/lro")
 }
 
 /// Reads the current value of a sysctl.

@@ -94,7 +94,7 @@ async fn start(
         listen_addr: address(number),
         seed_nodes: seeds,
         failure_detector_config: FailureDetectorConfig::default(),
-        marked_for_deletion_grace_period: Duration::from_secs(3600),
+        marked_for_deletion_grace_period: Duration::from_hours(1),
         catchup_callback: None,
         extra_liveness_predicate: None,
     };
@@ -160,7 +160,7 @@ fn damaged_chitchat_messages_do_not_panic() {
         runtime.block_on(async {
             let (feed, messages) = mpsc::channel(16);
             let transport = ReplayTransport(Mutex::new(Some(messages)));
-            let one = start(2, Vec::new(), Duration::from_secs(3600), &transport).await;
+            let one = start(2, Vec::new(), Duration::from_hours(1), &transport).await;
             for _ in 0..MESSAGES {
                 if let Ok(message) =
                     ChitchatMessage::deserialize(&mut samples.mutated(rng).as_slice())

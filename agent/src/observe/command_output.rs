@@ -1,10 +1,8 @@
 //! Leaves the output of checks and hooks out of text that already contains it: the journal, and
-//! what the previous release has sent or saved.
+//! the events that releases up to 0.11.0 have saved.
 //!
 //! A command can print a credential that is in no config file, so no list of values can make its
 //! output safe. It is recognised by the words that introduce it.
-
-use onemac_core::unhealthy::Unhealthy;
 
 const LEFT_OUT: &str = "(output left out)";
 
@@ -28,11 +26,6 @@ pub fn leave_out(line: &str) -> String {
         Some(colon) => format!("{}: {LEFT_OUT}", &line[..colon]),
         None => line.into(),
     }
-}
-
-/// Removes the output from a reason that a peer has reported.
-pub fn leave_out_of_reason(reason: &Unhealthy) -> Unhealthy {
-    Unhealthy::decode(&leave_out(&reason.clone().encode()))
 }
 
 fn introduces_output(text: &str) -> bool {
@@ -83,15 +76,6 @@ mod tests {
                 format!("a onemac[7]: {hook}: {LEFT_OUT}")
             );
         }
-    }
-
-    #[test]
-    fn reason_of_an_older_peer_keeps_its_kind() {
-        let reason = Unhealthy::Standby("exited with status 1: hidden".into());
-        assert_eq!(
-            leave_out_of_reason(&reason),
-            Unhealthy::Standby(format!("exited with status 1: {LEFT_OUT}"))
-        );
     }
 
     #[test]

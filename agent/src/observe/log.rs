@@ -22,7 +22,7 @@ use crate::observe::warnings::Warnings;
 const QUEUE: usize = 2048;
 
 /// How long the warning about dropped lines lasts after the last loss.
-const WARNING_DURATION: Duration = Duration::from_secs(600);
+const WARNING_DURATION: Duration = Duration::from_mins(10);
 
 /// A handle to the log queue. Clones share the same queue.
 #[derive(Clone)]
@@ -163,11 +163,7 @@ impl Log {
 
 /// Shortens text to at most `max_bytes`, without splitting a character.
 pub(super) fn truncate_to_bytes(text: &mut String, max_bytes: usize) {
-    let mut end = max_bytes.min(text.len());
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.truncate(end);
+    text.truncate(text.floor_char_boundary(max_bytes));
 }
 
 /// Lets `tracing` use the log as a writer. Each write is one line.

@@ -151,7 +151,8 @@ impl Warnings {
     }
 
     /// Returns the problems that an earlier agent has reported, and this one has not seen yet. A
-    /// detector that normally takes its time can confirm these at once.
+    /// detector that normally takes its time can confirm these at once. They come from the event
+    /// log, so they must not decide who serves.
     pub fn inherited(&self) -> Vec<ProblemId> {
         self.tracker.lock().inherited().cloned().collect()
     }

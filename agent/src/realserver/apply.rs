@@ -9,11 +9,10 @@ use super::record::Record;
 use crate::kernel::interfaces::link::Links;
 use crate::kernel::sysctl;
 use crate::observe::warnings::Warnings;
-use crate::storage::kernel_objects::create_directory;
+use crate::storage::boot_file::create_directory;
+use crate::storage::catalog::REAL_SERVER_STEPS;
 use crate::util::error::Result;
 use crate::util::files::Origin;
-
-const FILE: &str = "steps.json";
 
 /// Returns the directory that records the applied steps. It is separate from an agent's files in
 /// the same run directory, and is specific to the network namespace because several real servers
@@ -37,7 +36,7 @@ pub async fn own_addresses() -> Result<Vec<(IpAddr, String)>> {
 /// rolled back completely.
 pub async fn apply(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let _lock = acquire_lock(run_dir)?;
-    let is_first_plan = Record::load(&directory(run_dir), FILE)
+    let is_first_plan = Record::load(&directory(run_dir), &REAL_SERVER_STEPS)
         .is_ok_and(|record| !record.value.contains_key(service));
 
     let applied = apply_plan(plan, service, run_dir).await;
@@ -59,7 +58,7 @@ async fn apply_plan(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<St
     ensure_no_vip_conflict(&links, plan).await?;
 
     let dir = directory(run_dir);
-    let mut record = Record::load(&dir, FILE)?;
+    let mut record = Record::load(&dir, &REAL_SERVER_STEPS)?;
     let wanted: Vec<&Step> = plan.tunnels.iter().chain(&plan.steps).collect();
     let mut changed = undo_steps_except(&links, &mut record, service, &wanted).await?;
 
@@ -198,7 +197,7 @@ fn acquire_lock(run_dir: &Path) -> Result<File> {
 async fn revert(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let links = Links::open()?;
     let dir = directory(run_dir);
-    let mut record = Record::load(&dir, FILE)?;
+    let mut record = Record::load(&dir, &REAL_SERVER_STEPS)?;
 
     let mut removed = undo_steps_except(&links, &mut record, service, &[]).await?;
     record.value.remove(service);

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::plan::Step;
-use crate::storage::kernel_objects::Persisted;
+use crate::storage::boot_file::BootFile;
 
 /// The applied steps, keyed by service.
-pub type Record = Persisted<BTreeMap<String, Vec<Step>>>;
+pub type Record = BootFile<BTreeMap<String, Vec<Step>>>;
 
 impl Record {
     /// Returns whether any service has recorded this step.

@@ -4,13 +4,13 @@ use std::path::Path;
 
 use onemac_config::ClusterConfig;
 
-use super::kernel_objects::Persisted;
-
-/// Name of the copy.
-pub const FILE: &str = "definition.json";
+use super::boot_file::BootFile;
+use super::catalog::ACTIVE_CONFIG;
 
 /// Returns the active configuration of the running or killed agent.
 pub fn load(run_dir: &Path) -> Option<ClusterConfig> {
-    let text = Persisted::<String>::load(run_dir, FILE).ok()?.value;
-    onemac_config::parse(FILE, &text).ok()
+    let text = BootFile::<String>::load(run_dir, &ACTIVE_CONFIG)
+        .ok()?
+        .value;
+    onemac_config::parse(ACTIVE_CONFIG.name, &text).ok()
 }

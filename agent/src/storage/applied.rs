@@ -106,10 +106,9 @@ pub fn contains(file: &Path, text: &str) -> bool {
 
 /// Returns the path of the backup, such as `cluster.yaml.former`.
 fn backup_path(file: &Path) -> PathBuf {
-    let mut name = file.as_os_str().to_owned();
-    name.push(".former");
+    let backup = file.with_added_extension("former");
     // Keep a symlink by replacing its target.
-    fs::canonicalize(&name).unwrap_or_else(|_| name.into())
+    fs::canonicalize(&backup).unwrap_or(backup)
 }
 
 fn describe_error(file: &Path, error: &io::Error) -> String {

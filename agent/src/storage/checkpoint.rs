@@ -1,7 +1,6 @@
 //! The checkpoint file, `life.json` in the run directory. It saves an agent's state for the next
 //! agent that starts during the same boot.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,14 +10,12 @@ use onemac_core::view::ConfigId;
 use onemac_decisions::message::VERSION;
 use serde::{Deserialize, Serialize};
 
+use super::boot_file::BootFile;
+use super::catalog::CHECKPOINT;
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::host::STATE_NOT_SAVED;
 use crate::observe::warnings::Warnings;
 use crate::util::clock;
-use crate::util::files;
-
-/// Name of the checkpoint file.
-pub const FILE: &str = "life.json";
 
 /// Version of the file format. A file that has a different version or cannot be parsed is ignored.
 const FORMAT_VERSION: u32 = 1;
@@ -30,12 +27,10 @@ const SLOW_WARNING_DURATION: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileContent {
     form: u32,
-    /// The kernel's boot ID. The file is invalid after a reboot.
-    boot: String,
     host: String,
     /// The configuration that the kernel was set up for.
     #[serde(rename = "definition")]
-    config: ConfigId,
+    pub config: ConfigId,
     /// The protocol version that the agent used.
     #[serde(rename = "speaks")]
     protocol: u8,
@@ -47,8 +42,8 @@ pub struct FileContent {
 /// The checkpoint file and its desired contents.
 #[derive(Debug)]
 pub struct CheckpointFile {
-    path: PathBuf,
-    content: FileContent,
+    run_dir: PathBuf,
+    file: BootFile<FileContent>,
     warnings: Warnings,
     /// Whether the desired contents still have to be written.
     unwritten: bool,
@@ -60,7 +55,6 @@ impl CheckpointFile {
     pub fn new(run_dir: &Path, host: &str, config: ConfigId, warnings: Warnings) -> Self {
         let content = FileContent {
             form: FORMAT_VERSION,
-            boot: files::boot_id(),
             host: host.into(),
             config,
             protocol: VERSION,
@@ -68,8 +62,8 @@ impl CheckpointFile {
         };
 
         CheckpointFile {
-            path: run_dir.join(FILE),
-            content,
+            run_dir: run_dir.into(),
+            file: BootFile::new(run_dir, &CHECKPOINT, content),
             warnings,
             unwritten: false,
         }
@@ -87,12 +81,10 @@ impl CheckpointFile {
     }
 
     fn read(&self) -> Option<FileContent> {
-        let mut last: FileContent = files::read(&self.path)?;
-        let ours = &self.content;
-        let is_ours = last.form == FORMAT_VERSION
-            && last.boot == ours.boot
-            && last.host == ours.host
-            && last.config == ours.config;
+        let mut last = load(&self.run_dir)?;
+        let ours = &self.file.value;
+        let is_ours =
+            last.form == FORMAT_VERSION && last.host == ours.host && last.config == ours.config;
         if !is_ours {
             return None;
         }
@@ -105,7 +97,7 @@ impl CheckpointFile {
 
     /// Saves this state for a later agent. Returns whether the write succeeded.
     pub fn save(&mut self, core: Option<Box<Checkpoint>>) -> bool {
-        self.content.core = core;
+        self.file.value.core = core;
         self.write()
     }
 
@@ -132,23 +124,23 @@ impl CheckpointFile {
 
     /// Records that the kernel is now set up for a different configuration.
     pub fn change_config(&mut self, config: ConfigId) {
-        self.content.config = config;
+        self.file.value.config = config;
         self.write();
     }
 
     /// Writes the file. If that fails, removes it, because an agent that resumed from a stale
     /// checkpoint would contradict later reports.
     fn write(&mut self) -> bool {
-        let written = files::write(&self.path, &self.content);
+        let written = self.file.write();
         self.unwritten = written.is_err();
         let Err(why) = written else {
             self.warnings.clear(&STATE_NOT_SAVED);
             return true;
         };
 
-        let file = self.path.clone();
+        let file = self.file.path().to_owned();
         let error = why.to_string();
-        let fault = match fs::remove_file(&self.path) {
+        let fault = match self.file.remove() {
             Err(removal) if removal.kind() != ErrorKind::NotFound => LocalFault::CheckpointStale {
                 file,
                 error,
@@ -161,14 +153,15 @@ impl CheckpointFile {
     }
 }
 
-/// Returns the ID of the configuration that the previous agent set the kernel up for.
-pub fn config(run_dir: &Path) -> Option<ConfigId> {
-    Some(files::read::<FileContent>(&run_dir.join(FILE))?.config)
+/// Reads what the previous agent has stored, whether or not this one can resume from it.
+pub fn load(run_dir: &Path) -> Option<FileContent> {
+    BootFile::open(run_dir, &CHECKPOINT).value
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
     use std::process::Command;
 
     fn checkpoint(config: ConfigId) -> Box<Checkpoint> {
@@ -267,7 +260,7 @@ mod tests {
         let id = ConfigId([1; 16]);
         let warnings = Warnings::default();
         let mut file = CheckpointFile::new(dir, "a", id, warnings.clone());
-        file.save_and_warn_if_slow(Duration::from_secs(3600), Some(checkpoint(id)));
+        file.save_and_warn_if_slow(Duration::from_hours(1), Some(checkpoint(id)));
         assert_eq!(warnings.list(), []);
         file.save_and_warn_if_slow(Duration::ZERO, Some(checkpoint(id)));
         warnings.expire(clock::now());
@@ -291,7 +284,7 @@ mod tests {
         let checkpoint = checkpoint(id);
         assert!(file.save(Some(checkpoint.clone())));
         assert_eq!(new("a", id).read().unwrap().core, Some(checkpoint));
-        file.content.protocol += 1;
+        file.file.value.protocol += 1;
         assert!(file.write());
         assert_eq!(new("a", id).read().unwrap().core, None);
         assert_eq!(new("b", id).read(), None);

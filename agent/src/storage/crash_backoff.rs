@@ -7,18 +7,16 @@ use std::time::Duration;
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::util::files;
-
-const FILE: &str = "crashes.json";
+use super::boot_file::BootFile;
+use super::catalog::CRASHES;
 
 /// The delay after each crash of a series. systemd allows 90 s for a start.
 const DELAYS_S: [u64; 6] = [0, 5, 10, 20, 40, 60];
 /// A crash begins a new series if the previous one is this old.
-const SERIES_GAP: Duration = Duration::from_secs(10 * 60);
+const SERIES_GAP: Duration = Duration::from_mins(10);
 
 #[derive(Serialize, Deserialize)]
 struct LastCrash {
-    boot: String,
     at: Time,
     earlier_crashes: usize,
 }
@@ -31,12 +29,11 @@ pub fn record(run_dir: &Path, now: Time) {
     };
 
     let crash = LastCrash {
-        boot: files::boot_id(),
         at: now,
         earlier_crashes,
     };
     // Without the file, the next agent merely starts at once.
-    let _ = files::write(&run_dir.join(FILE), &crash);
+    let _ = BootFile::new(run_dir, &CRASHES, crash).write();
 }
 
 /// Returns how long a new agent must wait before it starts.
@@ -50,8 +47,7 @@ pub fn remaining_delay(run_dir: &Path, now: Time) -> Duration {
 }
 
 fn load(run_dir: &Path) -> Option<LastCrash> {
-    let last: LastCrash = files::read(&run_dir.join(FILE))?;
-    (last.boot == files::boot_id()).then_some(last)
+    BootFile::open(run_dir, &CRASHES).value
 }
 
 #[cfg(test)]

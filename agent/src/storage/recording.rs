@@ -226,7 +226,7 @@ mod tests {
                 services: ["default".into(), "vpn".into()].into(),
                 sessions: ["vpn".into()].into(),
                 lasting: ["default".into()].into(),
-                drain_timeout: Duration::from_secs(600),
+                drain_timeout: Duration::from_mins(10),
                 reset_after: [("default".into(), Duration::from_secs(5))].into(),
             },
             incarnation: 7,

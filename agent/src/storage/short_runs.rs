@@ -5,27 +5,24 @@
 //!
 //! A killed agent can record nothing, so each run counts itself until it has lasted or has exited.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use onemac_core::time::{Time, Timing};
 use serde::{Deserialize, Serialize};
 
-use crate::util::files;
-
-const FILE: &str = "short-runs.json";
+use super::boot_file::BootFile;
+use super::catalog::SHORT_RUNS;
 
 /// An agent that has run its event loop for this long no longer counts.
 pub const SHORT_RUN: Duration = Duration::from_secs(3);
 /// This outlasts the longest lease, and leaves room within the 90 s that systemd allows for a start.
 const MAX_DELAY: Duration = Duration::from_secs(75);
 /// So long after the last start, the peers have taken over, even if that start was slow.
-const SERIES_GAP: Duration = Duration::from_secs(60);
+const SERIES_GAP: Duration = Duration::from_mins(1);
 
 #[derive(Serialize, Deserialize)]
 struct Series {
-    boot: String,
     last_started_at: Time,
     runs: u32,
 }
@@ -37,13 +34,12 @@ impl<'a> Guard<'a> {
     pub fn begin(run_dir: &'a Path, now: Time) -> Self {
         let earlier_runs = load(run_dir).map_or(0, |series| series.runs);
         let series = Series {
-            boot: files::boot_id(),
             last_started_at: now,
             runs: earlier_runs.saturating_add(1),
         };
 
         // Without the file, the next agent merely starts at once.
-        let _ = files::write(&run_dir.join(FILE), &series);
+        let _ = BootFile::new(run_dir, &SHORT_RUNS, series).write();
         Guard(run_dir)
     }
 }
@@ -56,7 +52,7 @@ impl Drop for Guard<'_> {
 
 /// Ends the series, because this agent has lasted or is exiting by itself.
 pub fn clear(run_dir: &Path) {
-    let _ = fs::remove_file(run_dir.join(FILE));
+    SHORT_RUNS.remove(run_dir);
 }
 
 /// Returns whether a new agent must wait before it starts, if it has peers.
@@ -69,6 +65,9 @@ pub fn must_wait(run_dir: &Path, now: Time) -> bool {
 ///
 /// The peers must have time to declare this host down and to agree on a view without it. If
 /// possible, it is also back well before they reset its connections.
+///
+/// That is impossible unless `reset_after` is well above the lease, and the wait can then cost the
+/// host its connections.
 pub fn delay(timing: Timing, reset_after: Duration) -> Duration {
     let needed = timing.expiry() + timing.heartbeat * 3;
     let ample = timing.expiry() * 3;
@@ -77,8 +76,7 @@ pub fn delay(timing: Timing, reset_after: Duration) -> Duration {
 }
 
 fn load(run_dir: &Path) -> Option<Series> {
-    let series: Series = files::read(&run_dir.join(FILE))?;
-    (series.boot == files::boot_id()).then_some(series)
+    BootFile::open(run_dir, &SHORT_RUNS).value
 }
 
 #[cfg(test)]

@@ -61,8 +61,10 @@ pub struct Origin {
 }
 
 impl Origin {
+    /// The namespace is that of the calling thread, because `doctor` tries the kernel on a thread
+    /// with a namespace of its own.
     pub fn current() -> Self {
-        let namespace = fs::read_link("/proc/self/ns/net").unwrap_or_default();
+        let namespace = fs::read_link("/proc/thread-self/ns/net").unwrap_or_default();
         Origin {
             boot: boot_id(),
             namespace: namespace.display().to_string(),
@@ -115,4 +117,23 @@ fn may_be_in_namespace(process: &Path, namespace: &str) -> bool {
 
 fn names_namespace(file: &Path, namespace: &str) -> bool {
     fs::metadata(file).is_ok_and(|metadata| format!("net:[{}]", metadata.ino()) == namespace)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The kernel reuses the numbers of namespaces, so such a thread can find a file with its own.
+    #[test]
+    #[ignore = "needs root"]
+    fn file_of_the_threads_own_namespace_is_valid() {
+        let namespace = onemac_testkit::Netns::new().unwrap();
+        let origin = Origin {
+            boot: boot_id(),
+            namespace: format!("net:[{}]", fs::metadata(namespace.path()).unwrap().ino()),
+        };
+
+        let is_valid = namespace.within(|| Ok(origin.is_valid(Path::new("file"))));
+        assert!(is_valid.unwrap().unwrap());
+    }
 }

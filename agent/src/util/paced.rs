@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn job_is_not_due_until_its_run_is_collected() {
-        let much_later = clock::now() + Duration::from_secs(3600);
+        let much_later = clock::now() + Duration::from_hours(1);
         let (release, released) = mpsc::channel();
         let mut job: PacedJob<u8> = PacedJob::new("test");
         assert!(job.is_due(Time::default(), PACE));

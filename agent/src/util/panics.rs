@@ -5,6 +5,11 @@
 //! - The end of a thread inside [`essential`] ends the agent.
 //! - A [supervised](mark_task_as_supervised) tokio task is restarted by its supervisor.
 //! - Any other panic, such as that of another task, causes a warning until the next restart.
+//!
+//! Paced jobs, the closer, the exporters, the ARP responder, the event writer, the traffic and load
+//! meters and chitchat's task are restarted. A panic in the role hooks' thread ends the agent with
+//! exit code 1, and no `stopped` hooks run. `storage::crash_backoff` delays the starts that follow
+//! such exits.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};

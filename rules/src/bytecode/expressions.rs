@@ -265,14 +265,14 @@ pub(super) fn bitwise(register: u32, mask: &[u8], xor: &[u8]) -> Bytecode {
     }
 }
 
-/// Matches up to this many packets per second, with a burst of the same size.
-pub(super) fn limit(per_second: u32) -> Bytecode {
+/// Matches up to this many packets per second, and up to `burst` at once.
+pub(super) fn limit(per_second: u32, burst: u32) -> Bytecode {
     Bytecode {
         name: c"limit",
         attributes: vec![
             (sys::NFTNL_EXPR_LIMIT_RATE, U64(per_second.into())),
             (sys::NFTNL_EXPR_LIMIT_UNIT, U64(1)),
-            (sys::NFTNL_EXPR_LIMIT_BURST, U32(per_second)),
+            (sys::NFTNL_EXPR_LIMIT_BURST, U32(burst)),
             (sys::NFTNL_EXPR_LIMIT_TYPE, U32(NFT_LIMIT_PKTS)),
             (sys::NFTNL_EXPR_LIMIT_FLAGS, U32(0)),
         ],

@@ -262,7 +262,7 @@ impl Statement {
                 immediate(Bytes(vec![0; 8])),
                 compare_register(REG_SECOND, Op::Ne, vec![0; 4]),
             ]),
-            Self::Limit(rate) => code.push(limit(*rate)),
+            Self::Limit { per_second, burst } => code.push(limit(*per_second, *burst)),
             Self::Counter => code.push(without_attributes(c"counter")),
             Self::Verdict(verdict) => code.push(verdict.lower()),
         }

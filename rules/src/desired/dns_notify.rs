@@ -4,6 +4,15 @@
 //! These rules run before the slice lookup, and a message that they do not accept goes on to it. The
 //! slice's owner therefore still gets a message that is fragmented or above the rate limit. Only the
 //! Ethernet header is rewritten, so access lists and TSIG see what the primary has sent.
+//!
+//! A duplicate only makes a secondary check the serial again. The sets of nameservers have only
+//! ports that carry DNS, because another protocol's payload can look like a NOTIFY. Those are 53
+//! and the ports of the `dns` checks, where the service has them, or else its first port.
+//!
+//! In relay mode, the receiver broadcasts the frame, which needs no list of hosts. A receiver
+//! without a lease also relays it to the owner. The comparison of hosts ignores the replies in
+//! other hosts' slices, but with `track: sessions`, an answered message counts as a session in the
+//! primary's slice.
 
 use std::net::IpAddr;
 
@@ -25,6 +34,13 @@ use crate::model::*;
 /// How many NOTIFY messages per second and IP version reach every host. Each host replies, so
 /// without a limit a forged source would get several replies for every packet. BIND sends 20.
 pub const NOTIFY_RATE: u32 = 100;
+/// How many may arrive at once. NSD and PowerDNS do not pace their messages when many zones change,
+/// and the reply of the slice's owner ends their retries, so the other hosts get no second chance.
+pub const NOTIFY_BURST: u32 = 10_000;
+const NOTIFY_LIMIT: Statement = Statement::Limit {
+    per_second: NOTIFY_RATE,
+    burst: NOTIFY_BURST,
+};
 
 /// Sets of the VIPs and ports on which nameservers listen.
 const NAMESERVERS: [&str; 2] = ["nameservers4", "nameservers6"];
@@ -128,11 +144,7 @@ impl Plan<'_> {
         }
 
         for version in self.notified_versions() {
-            let within_limit = [
-                Statement::Limit(NOTIFY_RATE),
-                Statement::Counter,
-                goto(NOTIFY_ALL),
-            ];
+            let within_limit = [NOTIFY_LIMIT, Statement::Counter, goto(NOTIFY_ALL)];
             rules.push(rule(
                 "Every host replies, so the rate is limited.",
                 "DNS NOTIFY for every host",
@@ -195,7 +207,7 @@ impl Plan<'_> {
 
             let copy = [
                 self.has_lease(),
-                Statement::Limit(NOTIFY_RATE),
+                NOTIFY_LIMIT,
                 expect_reply(),
                 Statement::SetPriority(0),
                 set_macs(all_hosts, self.wanted.interface_mac),

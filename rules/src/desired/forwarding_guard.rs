@@ -2,6 +2,10 @@
 //!
 //! NAT needs the kernel to forward from the clients' and the real servers' interfaces. Without these
 //! rules, any neighbour could then use the host as a router.
+//!
+//! The chain must outlast a crash, but must not block the operator's forwarding when a saved
+//! ruleset is loaded at boot. Its rule `meta length != 0 accept` therefore overwrites the length in
+//! a way that nft does not list, and matches only once nft has loaded it from text.
 
 use std::collections::BTreeSet;
 

@@ -7,27 +7,36 @@ use super::Forwarding;
 /// [`Netfilter::host_firewall`]: crate::netlink::Netfilter::host_firewall
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostFirewall {
-    /// Whether another program's prerouting or input chain can drop or reject a packet.
-    pub filters_inbound: bool,
-    /// Whether an input chain can.
-    pub filters_input: bool,
+    /// Where another program's chain can drop or reject an inbound packet.
+    pub filtering: Filtering,
     /// Whether another program's rule uses conntrack state or NAT.
     pub uses_conntrack: bool,
+}
+
+/// The last hook at which a firewall can refuse an inbound packet. It may also do so at earlier ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Filtering {
+    /// It accepts every packet.
+    #[default]
+    Nowhere,
+    /// Before the routing decision, at the ingress or the prerouting hook.
+    Prerouting,
+    /// On the way to a local socket.
+    Input,
 }
 
 impl HostFirewall {
     /// A firewall that does all of this, which is assumed of one that has not been read.
     pub const STATEFUL: Self = Self {
-        filters_inbound: true,
-        filters_input: true,
+        filtering: Filtering::Input,
         uses_conntrack: true,
     };
 
     /// Whether a director's flows would miss some of its rules, if they were forwarded at once.
     pub fn is_bypassed_by(self, method: Forwarding) -> bool {
         match method {
-            Forwarding::Direct => self.filters_inbound,
-            Forwarding::Nat => self.filters_input,
+            Forwarding::Direct => self.filtering >= Filtering::Prerouting,
+            Forwarding::Nat => self.filtering >= Filtering::Input,
             Forwarding::Ipvs { .. } => false,
         }
     }
@@ -35,8 +44,7 @@ impl HostFirewall {
     /// Returns what either firewall does.
     pub fn union(self, other: Self) -> Self {
         Self {
-            filters_inbound: self.filters_inbound || other.filters_inbound,
-            filters_input: self.filters_input || other.filters_input,
+            filtering: self.filtering.max(other.filtering),
             uses_conntrack: self.uses_conntrack || other.uses_conntrack,
         }
     }

@@ -8,6 +8,13 @@
 //! A renewal is not a transaction, because transactions would keep other processes from reading
 //! nftables. Instead, the agent sends tiny frames that never leave the host. An egress rule
 //! recognises them by a token and adds the quantum they carry to the set.
+//!
+//! Only root can read the token.
+//!
+//! nft 1.1.3 refuses to add bytes of a packet to a set of times, and would reject a saved ruleset
+//! that does. The rule therefore loads `meta time`, and overwrites that register with the time from
+//! the frame in a way that nft does not list. A copy of the rule that was loaded from text cannot
+//! renew the lease, and the agent replaces it.
 
 use std::{fmt, ops::Range, time::Duration};
 

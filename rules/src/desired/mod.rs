@@ -2,16 +2,10 @@
 //!
 //! This is the only module that knows why each rule exists. It is a pure function: the same
 //! [`DesiredState`] always yields the same [`Ruleset`], and nothing is read from the machine.
-//! docs/internals/ruleset.md and docs/internals/ruleset-details.md explain the result.
 //!
-//! An upgrade or a rollback updates the tables of another release in place, which limits what may
-//! change:
-//!
-//! - The name of a set, or of a chain that a map points to, must stay. Agents read their state back
-//!   by these names, and a lookup can miss an element that is being replaced.
-//! - A set may be added or removed, unless the previous release reads its state from it.
-//! - A chain that gets another hook or priority needs a new name.
-//! - Rules and comments may change.
+//! docs/internals/ruleset.md explains the result. Read its constraints before you change a rule or
+//! rename a set: they concern the cost per packet, validation by Linux 6.1, saved rulesets, and
+//! upgrades, which update the tables of another release in place.
 
 mod comparison;
 mod director;
@@ -58,9 +52,9 @@ use self::director::gateway;
 pub use self::director::gateway::{Gateway, gateway_mac};
 pub use self::director::peer_directors::director_source_mac;
 pub use self::director::persistent::Persistence;
-pub use self::dns_notify::NOTIFY_RATE;
+pub use self::dns_notify::{NOTIFY_BURST, NOTIFY_RATE};
 pub use self::forwarding_guard::{ForwardingGuard, GuardedInterface};
-pub use self::host_firewall::HostFirewall;
+pub use self::host_firewall::{Filtering, HostFirewall};
 pub use self::lease::{Lease, Token};
 pub use self::local::clients::{CHECKS_GROUP, LOCAL_PRIORITY};
 pub use self::local::guests::placeholder_network;
@@ -78,6 +72,7 @@ pub use self::relay::probe::{TEST_CLIENT4, TEST_CLIENT6};
 pub(crate) use self::reverse_path::REVERSE_PATH;
 pub(crate) use self::routed::TRANSIT;
 pub use self::service_addresses::ServiceAddress;
+pub(crate) use self::slices::lookup::INGRESS_PRIORITY;
 pub(crate) use self::slices::lookup_rules::FAST;
 use self::slices::lookup_rules::{FastLookup, SlowLookup, Source, drop_unmapped_slice};
 pub(crate) use self::slices::maps::{CHAINS, SETTLED, STATES};

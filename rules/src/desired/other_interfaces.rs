@@ -1,5 +1,13 @@
 //! Drops packets and ARP requests for the VIPs that arrive on an interface other than the service
 //! interface, because they have bypassed the slice and lease checks.
+//!
+//! A second NIC on the same segment would otherwise answer ARP with its own MAC address, and one
+//! host would receive all clients. The rules also cover interfaces that are created later, even
+//! while no agent is running.
+//!
+//! Internal interfaces are exempt, but ARP for a VIP is not answered on them, so containers reach
+//! it through their default gateway. If the host is itself a container, its second NIC is a veth,
+//! and may be mistaken for an internal interface.
 
 use std::net::IpAddr;
 

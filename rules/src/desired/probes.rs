@@ -24,7 +24,7 @@ use crate::model::*;
 pub(crate) const PROBE_SETS: [&str; 2] = ["probed4", "probed6"];
 /// How long an address stays in these sets. This is longer than a host's probe interval in a
 /// cluster of any size.
-pub(crate) const PROBE_RETENTION: Duration = Duration::from_secs(60);
+pub(crate) const PROBE_RETENTION: Duration = Duration::from_mins(1);
 /// Set of the MAC addresses from which probes are accepted.
 pub(crate) const HOSTS: &str = "hosts";
 /// Capacity of the host set, which exceeds the number of hosts in any configuration.
@@ -115,7 +115,7 @@ impl Plan<'_> {
                 version.match_protocol(),
                 is(Field::UdpDport, Value::Number2(port)),
                 is_in(Field::EtherSaddr, HOSTS),
-                Statement::Limit(PER_SECOND),
+                Statement::limit(PER_SECOND),
                 record_sender(version),
                 goto(delivery_chain),
             ],

@@ -11,7 +11,7 @@ use crate::model::*;
 
 const ROUTED: &str = "routed";
 /// `RTN_UNICAST` (linux/rtnetlink.h).
-const OTHER_MACHINE: Value = Value::Named4(1, "unicast");
+pub(super) const OTHER_MACHINE: Value = Value::Named4(1, "unicast");
 
 const ETHERTYPE: RawField = RawField {
     base: Base::Link,

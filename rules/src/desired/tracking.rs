@@ -154,6 +154,9 @@ impl Plan<'_> {
     /// Builds the chain that checks whether a marked packet's connection is known. It always
     /// exists, because its rules keep conntrack active, and conntrack must know a connection before
     /// its slice moves.
+    ///
+    /// A segment of an unknown connection creates no conntrack entry, regardless of
+    /// `nf_conntrack_tcp_loose`.
     pub(super) fn known_connections_chain(&self) -> Chain {
         let mut rules = vec![
             rule(

@@ -74,6 +74,7 @@ struct Base {
 enum Kind {
     Incoming,
     Outgoing,
+    Forwarding,
     /// Incoming packets, whose destination the chain may rewrite.
     Translating,
 }
@@ -197,26 +198,14 @@ impl Firewall {
             .collect()
     }
 
-    /// Evaluates the rules for a packet addressed to this host, or for its reply.
+    /// Evaluates the rules that a packet meets on its [`Leg`].
     pub fn evaluate(&self, packet: &Packet) -> Outcome {
-        self.evaluate_chains(packet, |_| true)
-    }
-
-    /// Evaluates only the chains that an incoming packet traverses before DNAT.
-    pub fn evaluate_before_dnat(&self, packet: &Packet) -> Outcome {
-        self.evaluate_chains(packet, |base| {
-            base.hook as i32 == libc::NF_INET_PRE_ROUTING && base.priority < libc::NF_IP_PRI_NAT_DST
-        })
-    }
-
-    fn evaluate_chains(&self, packet: &Packet, is_selected: impl Fn(&Base) -> bool) -> Outcome {
         let packet = &Packet {
             tracked: packet.tracked && self.notrack_rule(packet).is_none(),
             ..packet.clone()
         };
 
         let mut bases = self.base_chains(packet, packet.kind());
-        bases.retain(|(base, ..)| is_selected(base));
         bases.sort_by_key(|(base, ..)| (base.hook, base.priority));
 
         let mut outcome = Outcome::Passes;

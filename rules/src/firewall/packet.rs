@@ -8,7 +8,7 @@ use super::Kind;
 use crate::model::Protocol;
 
 /// Which packet of a flow the rules see.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leg {
     /// The first incoming packet.
     Request,
@@ -16,6 +16,12 @@ pub enum Leg {
     Reply,
     /// The request as a director sends it to itself, once the input rules have admitted it.
     Copy,
+    /// The request in the forward hook, once a director has translated it. Its destination and port
+    /// are those of the real server.
+    Forwarded {
+        /// The index and name of the interface that leads to the real server.
+        output: (u32, String),
+    },
 }
 
 /// A packet of a flow from a client or another host.
@@ -28,7 +34,7 @@ pub struct Packet {
     /// The source address, or `None` for any source, in which case conditions on the source are
     /// unknown.
     pub from: Option<IpAddr>,
-    /// The destination, which is one of this host's addresses or a VIP.
+    /// The destination, which is one of this host's addresses, a VIP or a real server.
     pub to: IpAddr,
     /// Transport protocol.
     pub protocol: Protocol,
@@ -52,6 +58,8 @@ const ACK: u8 = 16;
 const ESTABLISHED: u32 = 2;
 const NEW: u32 = 8;
 const UNTRACKED: u32 = 64;
+/// The flag `dnat` of `ct status`, from the same file.
+const DESTINATION_TRANSLATED: u8 = 32;
 
 /// A value that a rule can load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,12 +78,17 @@ impl Packet {
         match self.leg {
             Leg::Request => Kind::Incoming,
             Leg::Reply | Leg::Copy => Kind::Outgoing,
+            Leg::Forwarded { .. } => Kind::Forwarding,
         }
     }
 
     /// Whether this is the reply.
     pub fn is_reply(&self) -> bool {
         self.leg == Leg::Reply
+    }
+
+    pub(super) fn is_translated(&self) -> bool {
+        matches!(self.leg, Leg::Forwarded { .. })
     }
 
     pub(super) fn load(&self, field: Field) -> Vec<Byte> {
@@ -104,10 +117,15 @@ impl Packet {
                 known(&state.to_ne_bytes())
             }
             Field::ConntrackStatus if self.is_reply() => vec![None; 4],
-            // The first packet of a connection is not yet translated, expected or replied to. On
-            // little-endian machines, those bits are in the first byte.
+            // The first packet of a connection is not yet expected, replied to or masqueraded. On
+            // little-endian machines, those bits and `dnat` are in the first byte.
             Field::ConntrackStatus if cfg!(target_endian = "little") => {
-                vec![Some(0), None, None, None]
+                let flags = if self.is_translated() {
+                    DESTINATION_TRANSLATED
+                } else {
+                    0
+                };
+                vec![Some(flags), None, None, None]
             }
             Field::ConntrackStatus | Field::Unknown => vec![None; 16],
         }
@@ -121,9 +139,12 @@ impl Packet {
 
         // If a packet has no such interface, the kernel reports index 0 and an empty name.
         let none = &(0, String::new());
-        let is_incoming = self.leg == Leg::Request;
-        let (input_index, input_name) = if is_incoming { &self.interface } else { none };
-        let (output_index, output_name) = if is_incoming { none } else { &self.interface };
+        let ((input_index, input_name), (output_index, output_name)) = match &self.leg {
+            Leg::Request => (&self.interface, none),
+            Leg::Reply | Leg::Copy => (none, &self.interface),
+            Leg::Forwarded { output } => (&self.interface, output),
+        };
+        let is_incoming = self.kind() != Kind::Outgoing;
 
         Some(match key {
             libc::NFT_META_IIF => input_index.to_ne_bytes().to_vec(),

@@ -353,6 +353,7 @@ fn conntrack(parameters: &[u8], packet: &Packet) -> Option<Match> {
     const ALIAS: u16 = 1 << 13;
     const ESTABLISHED: u16 = 1 << 1;
     const NEW: u16 = 1 << 3;
+    const DNAT: u16 = 1 << 7;
     const UNTRACKED: u16 = 1 << 8;
 
     let match_flags = u16_at(parameters, 146)?;
@@ -364,6 +365,7 @@ fn conntrack(parameters: &[u8], packet: &Packet) -> Option<Match> {
 
     let state = match (packet.tracked, packet.is_reply()) {
         (false, _) => UNTRACKED,
+        (true, false) if packet.is_translated() => NEW | DNAT,
         (true, false) => NEW,
         (true, true) => ESTABLISHED,
     };

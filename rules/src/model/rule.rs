@@ -128,8 +128,13 @@ pub enum Statement {
     DuplicateByRoute(Field),
     /// `ip frag-off set 0`: clears the flags of an unfragmented packet, and updates the checksum.
     AllowFragmentation,
-    /// `limit rate number/second burst number packets`: matches up to this many packets per second.
-    Limit(u32),
+    /// `limit rate number/second burst number packets`: a token bucket.
+    Limit {
+        /// The number of packets that match per second in the long run.
+        per_second: u32,
+        /// The number of packets that match at once after a quiet period.
+        burst: u32,
+    },
     /// Counts packets and bytes.
     Counter,
     /// Applies a verdict, which terminates the rule.
@@ -137,6 +142,14 @@ pub enum Statement {
 }
 
 impl Statement {
+    /// Matches up to this many packets per second, with a burst of the same size.
+    pub(crate) fn limit(per_second: u32) -> Self {
+        Self::Limit {
+            per_second,
+            burst: per_second,
+        }
+    }
+
     /// Returns the name of the set or map that the statement uses, if any.
     pub(crate) fn set(&self) -> Option<&str> {
         match self {

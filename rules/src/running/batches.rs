@@ -3,6 +3,10 @@
 //! The kernel does not preempt a transaction for other work, and it allocates memory for each
 //! element if any process on the machine is listening for changes. In an unprivileged container,
 //! a transaction must also fit into a send buffer of a few hundred kilobytes.
+//!
+//! Changes of existing maps are not split here: a repair, a start over tables with another number
+//! of `slices`, and a reload that moves ports between services. If such a transaction does not fit
+//! into the send buffer, the rules are installed as they are the first time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

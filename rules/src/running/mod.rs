@@ -2,13 +2,18 @@
 //!
 //! [`crate::desired`] computes which elements differ and interprets those in the kernel, while
 //! [`crate::netlink`] writes and reads them. This is the only module that uses both.
+//!
+//! In normal operation, only set elements and the temporary chains change. When a chain is deleted,
+//! the kernel drops any packets that are waiting in an NFQUEUE. Before Linux 6.17, a lookup during
+//! a commit can miss an element that is being replaced. That can drop a packet, but never accepts
+//! one by mistake.
 
 mod batches;
 mod comparison;
 #[cfg(test)]
 mod container_tests;
 mod counters;
-mod persistence;
+mod director_connections;
 mod probes;
 mod readback;
 mod renewal;
@@ -20,7 +25,7 @@ mod splitting;
 
 pub use self::comparison::Sighting;
 pub use self::counters::PacketCounts;
-pub use self::persistence::{ForwardedConnections, PersistentClient, StoredConnection};
+pub use self::director_connections::{ForwardedConnections, PersistentClient, StoredConnection};
 pub use self::probes::ProbeArrivals;
 pub use self::readback::ReadBack;
 pub use self::renewal::Renewal;

@@ -215,14 +215,23 @@ fn is_lease_in_effect(quantum: Quantum, all: &Range<u64>, found: &Found, now: Du
     found.keys().all(|start| quantum.number(*start) < all.end)
 }
 
-/// Returns the lease remaining in the kernel, which is the first contiguous run of quanta, or
-/// `None` if there is no lease.
+/// Returns the lease remaining in the kernel, or `None` if there is no lease.
 pub(super) fn remaining_lease(sets: &[FoundSet], found: &Found) -> Option<Lease> {
     let longest = sets.iter().find(|set| set.name == LEASE)?.timeout?;
     let quantum = Quantum::for_lease(Duration::from_millis(longest));
+    lease_at(now_unix(), quantum, found)
+}
+
+/// Returns the first contiguous run of quanta that have not passed.
+///
+/// A renewal that sends all its quanta, as the first one of a resumed agent does, can add one that
+/// has already passed and expired. That element then stays for a whole lease, with a gap after it.
+fn lease_at(now: Duration, quantum: Quantum, found: &Found) -> Option<Lease> {
+    let current = quantum.number(now.as_nanos() as u64);
     let numbers: BTreeMap<u64, u64> = found
         .iter()
         .map(|(start, left_ms)| (quantum.number(*start), *left_ms))
+        .filter(|(number, _)| *number >= current)
         .collect();
 
     let mut last = *numbers.keys().next()?;
@@ -235,4 +244,23 @@ pub(super) fn remaining_lease(sets: &[FoundSet], found: &Found) -> Option<Lease>
         timeout,
         deadline_unix_ns: quantum.start(last + 1),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passed_quantum_does_not_hide_the_lease() {
+        let quantum = Quantum::for_lease(Duration::from_secs(3));
+        let now = Duration::from_nanos(quantum.start(110) + 1);
+        let deadline = |numbers: &[u64]| {
+            let found = numbers.iter().map(|&number| (quantum.start(number), 900));
+            lease_at(now, quantum, &found.collect()).map(|lease| lease.deadline_unix_ns)
+        };
+
+        assert_eq!(deadline(&[100, 110, 111]), Some(quantum.start(112)));
+        assert_eq!(deadline(&[109, 110, 112]), Some(quantum.start(111)));
+        assert_eq!(deadline(&[100]), None);
+    }
 }

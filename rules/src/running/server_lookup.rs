@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use super::persistence::family;
+use super::director_connections::family;
 use crate::{
     desired::{FORWARD_SLOTS, Forward},
     netlink::{Error, Netfilter, read},

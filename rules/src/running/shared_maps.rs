@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::persistence::{address, family};
+use super::director_connections::{address, family};
 use super::readback::find_map;
 use crate::{
     desired::{

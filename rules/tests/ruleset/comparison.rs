@@ -75,7 +75,7 @@ fn request_from(from: SocketAddr, port: usize) -> SocketAddr {
 
     let socket = UdpSocket::bind(from).unwrap();
     socket
-        .set_read_timeout(Some(Duration::from_secs(60)))
+        .set_read_timeout(Some(Duration::from_mins(1)))
         .unwrap();
     socket.send_to(b"?", vip(from.ip())).unwrap();
     socket.recv(&mut [0; 8]).unwrap();

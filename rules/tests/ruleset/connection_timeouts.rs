@@ -67,7 +67,7 @@ fn syn_only_connection_has_short_timeout() {
 fn entries_that_packets_have_extended_can_be_saved_and_loaded() {
     let saved = in_namespace(|| {
         let mut host = director(Some(Persistence {
-            time: Duration::from_secs(300),
+            time: Duration::from_mins(5),
             keeping: vec![0],
         }));
 

@@ -53,7 +53,7 @@ fn lists_connections_with_state_and_age() {
         assert_eq!(connection.state, TcpState::Established);
         assert!(connection.replied && connection.is_live());
         assert!(
-            connection.age.unwrap() < Duration::from_secs(600),
+            connection.age.unwrap() < Duration::from_mins(10),
             "{connection:?}"
         );
     }

@@ -4,8 +4,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
+use onemac_rules::model::Statement;
 use onemac_rules::{
-    DesiredState, MacAddr, NOTIFY_RATE, PacketCounts, SliceState, netlink::Netfilter, ruleset,
+    DesiredState, MacAddr, NOTIFY_BURST, NOTIFY_RATE, PacketCounts, SliceState, netlink::Netfilter,
+    ruleset,
 };
 
 use crate::common::{frame::*, link::Link, nameservers::*, outcome::*, *};
@@ -355,7 +357,7 @@ fn standby_in_a_routed_network_relays_a_local_notify() {
     });
 }
 
-const FLOOD: u64 = 6 * NOTIFY_RATE as u64;
+const FLOOD: u64 = (NOTIFY_BURST + 10 * NOTIFY_RATE) as u64;
 
 /// Sends [`FLOOD`] messages. Returns where they went, and how many the rate limit may have passed.
 fn flood(host: &mut Host, to: MacAddr, packet: &[u8]) -> (Seen, std::ops::RangeInclusive<u64>) {
@@ -363,7 +365,7 @@ fn flood(host: &mut Host, to: MacAddr, packet: &[u8]) -> (Seen, std::ops::RangeI
     let start = Instant::now();
     let seen = send_all(host, &vec![&frame[..]; FLOOD as usize]);
 
-    let burst = u64::from(NOTIFY_RATE);
+    let burst = u64::from(NOTIFY_BURST);
     let refilled = (start.elapsed().as_secs_f64() * f64::from(NOTIFY_RATE)).ceil();
     (seen, burst..=burst + refilled as u64)
 }
@@ -400,6 +402,33 @@ fn receiver_relays_notifies_above_the_limit_to_the_owner() {
     }
 }
 
+/// An agent that takes over from 0.12.0 finds rules that differ from its own only in the burst.
+#[test]
+#[ignore = "needs root"]
+fn rules_with_a_smaller_burst_are_replaced() {
+    in_namespace(|| {
+        let wanted = ruleset(&with_nameservers(dual_stack()));
+        let mut old = wanted.clone();
+        let chains = old.tables.iter_mut().flat_map(|table| &mut table.chains);
+        let rules = chains.flat_map(|chain| &mut chain.rules);
+        for statement in rules.flat_map(|rule| &mut rule.statements) {
+            if let Statement::Limit { per_second, burst } = statement {
+                *burst = *per_second;
+            }
+        }
+
+        let has_large_burst = || {
+            let listing = run("nft", &["--terse", "list", "ruleset"]);
+            listing.contains("limit rate 100/second burst 10000 packets")
+        };
+        Netfilter::open().unwrap().install(&old).unwrap();
+        assert!(!has_large_burst());
+
+        Netfilter::open().unwrap().install(&wanted).unwrap();
+        assert!(has_large_burst());
+    });
+}
+
 #[test]
 #[ignore = "needs root"]
 fn port_unreachable_is_sent_for_a_query_but_not_for_a_notify() {
@@ -425,7 +454,7 @@ fn port_unreachable_is_sent_for_a_query_but_not_for_a_notify() {
     });
 }
 
-/// The rules without nameservers are those of the previous release, and of a config without the check.
+/// The rules without nameservers are those of a config without the check.
 #[test]
 #[ignore = "needs root"]
 fn rules_come_and_go_without_replacing_a_table() {

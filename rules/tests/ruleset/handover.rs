@@ -1,5 +1,5 @@
 //! Tests a complete handover of all slices between two hosts, following the steps in
-//! docs/internals/handover.md with live servers and clients. No datagram may be lost or answered
+//! docs/internals/protocol.md with live servers and clients. No datagram may be lost or answered
 //! twice, no connection may break, and no new connection may be delayed. Requires root.
 
 use std::{
@@ -20,7 +20,7 @@ use nix::libc;
 use onemac_rules::{MacAddr, SliceState};
 
 /// Timeout for any step, generous enough for a heavily loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Delay between steps, long enough for many packets to be sent.
 const STEP: Duration = Duration::from_millis(150);
 

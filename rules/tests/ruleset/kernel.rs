@@ -571,7 +571,7 @@ fn changes_succeed_during_concurrent_commits() {
             }
             println!("one change: {:?} on average", started.elapsed() / 300);
             // Wait until a commit by the other process is detected.
-            let patience = Instant::now() + Duration::from_secs(60);
+            let patience = Instant::now() + Duration::from_mins(1);
             while !netfilter.needs_verification().unwrap() {
                 assert!(Instant::now() < patience, "nobody else seems to commit");
                 thread::sleep(Duration::from_millis(5));
@@ -756,7 +756,7 @@ fn lease_expires_and_can_be_renewed() {
                 .unwrap()
                 .expect("a lease that was just renewed");
             assert!(left <= without.longest_lease, "{left:?}");
-            let patience = Instant::now() + Duration::from_secs(60);
+            let patience = Instant::now() + Duration::from_mins(1);
             while netfilter.lease_left().unwrap().is_some() {
                 assert!(Instant::now() < patience, "the lease does not end");
                 thread::sleep(Duration::from_millis(5));

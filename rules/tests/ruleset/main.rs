@@ -36,3 +36,4 @@ mod structure;
 mod successor;
 mod text;
 mod verification;
+mod vip_sources;

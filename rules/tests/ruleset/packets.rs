@@ -315,7 +315,7 @@ fn drops_vip_traffic_without_a_lease() {
                 },
             )
             .unwrap();
-        let patience = Instant::now() + Duration::from_secs(60);
+        let patience = Instant::now() + Duration::from_mins(1);
         while netfilter.lease_left().unwrap().is_some() {
             assert!(Instant::now() < patience, "the lease does not end");
             thread::sleep(Duration::from_millis(5));

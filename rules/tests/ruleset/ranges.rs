@@ -109,13 +109,13 @@ fn ranges_change_within_the_existing_tables() {
             netfilter.install(&rulesets[0]).unwrap();
             let handles = table_handles();
 
-            for pair in rulesets.windows(2) {
+            for [old, new] in rulesets.array_windows() {
                 if reads_kernel {
-                    netfilter.install(&pair[1]).unwrap();
+                    netfilter.install(new).unwrap();
                 } else {
-                    assert!(netfilter.update(&pair[0], &pair[1]).unwrap());
+                    assert!(netfilter.update(old, new).unwrap());
                 }
-                assert_eq!(netfilter.verify(&pair[1]).unwrap(), []);
+                assert_eq!(netfilter.verify(new).unwrap(), []);
                 assert_eq!(table_handles(), handles);
             }
         });

@@ -2,8 +2,6 @@
 //! tables, to the file that is loaded at boot. That happens before the agent starts, and possibly
 //! before the interface exists. Requires root.
 
-use std::collections::BTreeSet;
-
 use crate::common::{frame::*, link::*, outcome::CLIENT4, *};
 use onemac_linux::release::{Feature, Release};
 use onemac_rules::netlink::Netfilter;
@@ -79,6 +77,9 @@ fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
 
 /// Only the chains' hooks refer to the interface. Kernels before 6.16 require it to exist, and
 /// docs/reference/firewalls.md describes the workaround.
+///
+/// On those kernels, a saved ruleset therefore fails at boot if the service interface is a bond, a
+/// VLAN or a bridge. It also fails if a service has a `gateway` or `addresses`.
 #[test]
 #[ignore = "needs root"]
 fn saved_ruleset_loads_without_the_interface() {
@@ -175,30 +176,16 @@ fn maps_of_the_previous_release_stay_in_use() {
     });
 }
 
-/// Release 0.11.0 replaces a table in which one of its sets has another type.
+/// A director that has run since release 0.11.0 is recognised by these names.
 #[test]
-fn sets_whose_type_has_changed_have_new_names() {
-    let former = [
-        "inside",
-        "quoted4",
-        "quoted6",
-        "directed_errors4",
-        "directed_errors6",
-    ];
+fn new_sets_do_not_take_the_former_names_of_the_connection_maps() {
     let former_maps = ["connections", "more_connections", "inherited"];
-    let mut taken = BTreeSet::from(former.map(String::from));
-    for version in [4, 6] {
-        taken.extend(former_maps.map(|map| format!("{map}{version}")));
-    }
 
     for (name, wanted) in example_states() {
         for set in ruleset(&wanted).tables.iter().flat_map(|table| &table.sets) {
-            let of_service = set.name.starts_with("quoted4_") || set.name.starts_with("quoted6_");
-            assert!(
-                !taken.contains(&set.name) && !of_service,
-                "{name}: {}",
-                set.name
-            );
+            let stem = set.name.strip_suffix(['4', '6']);
+            let is_taken = stem.is_some_and(|stem| former_maps.contains(&stem));
+            assert!(!is_taken, "{name}: {}", set.name);
         }
     }
 }

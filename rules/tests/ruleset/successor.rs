@@ -18,7 +18,7 @@ use onemac_rules::{
 use socket2::SockRef;
 
 /// Timeout for any step, generous enough for a heavily loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const CLIENTS: [fn(u8) -> IpAddr; 2] = [client4, client6];
 
 /// Opens a connection from the client's namespace. Returns it with the number of the host that

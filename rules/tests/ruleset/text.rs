@@ -1,4 +1,4 @@
-//! Tests the text form of the ruleset against golden files and the documentation.
+//! Tests the text form of the ruleset against golden files.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
@@ -9,26 +9,6 @@ fn golden(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
         .join(format!("{name}.nft"))
-}
-
-/// docs/reference/sysctls.md explains every setting.
-#[test]
-fn every_sysctl_is_documented() {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/sysctls.md");
-    let page = fs::read_to_string(path).unwrap();
-    for (v4, v6) in [(true, true), (true, false)] {
-        for setting in onemac_rules::sysctl::for_interfaces("DEVICE", "onemac0", v4, v6, true) {
-            let row = format!(
-                "`{}` | {} |",
-                setting.path.replace("DEVICE", "*device*"),
-                setting.value
-            );
-            assert!(
-                page.contains(&row),
-                "docs/reference/sysctls.md has no row {row}"
-            );
-        }
-    }
 }
 
 /// The files let a reviewer see how a change affects the rules of a plain host, a relay and a

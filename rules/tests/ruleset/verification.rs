@@ -79,6 +79,12 @@ fn verification_detects_each_kind_of_tampering() {
                 Some("elements { 00:00:00:00:00:01 : goto leased }"),
             ),
             (
+                "insert rule netdev onemac vip_source accept".into(),
+                format!("{table}, chain vip_source, rule 1"),
+                None,
+                Some("immediate reg 0 accept"),
+            ),
+            (
                 "flush set netdev onemac vips6".into(),
                 format!("{table}, set vips6"),
                 Some("elements { 2001:db8::53 }"),

@@ -40,7 +40,7 @@ fn xdp_drops_only_what_the_rules_drop() {
             let wanted = random_desired_state(&mut rng, plain_states);
             netfilter.install(&ruleset(&wanted)).unwrap();
             reject.commit(&wanted).unwrap();
-            reject.renew(Duration::from_secs(600)).unwrap();
+            reject.renew(Duration::from_mins(10)).unwrap();
             let frames: Vec<Frame> = (0..FRAMES)
                 .map(|n| random_frame(&mut rng, &wanted, n))
                 .collect();
@@ -98,7 +98,7 @@ fn passes_old_and_new_slices_during_rule_change() {
         let dropped = || [drops(&program, &frame(1)), drops(&program, &frame(2))];
         reject.commit(&owning(&[a])).unwrap();
         assert_eq!(dropped(), [false, false], "it has no time yet");
-        reject.renew(Duration::from_secs(600)).unwrap();
+        reject.renew(Duration::from_mins(10)).unwrap();
         assert_eq!(dropped(), [false, true]);
         reject.prepare(&owning(&[b])).unwrap();
         assert_eq!(dropped(), [false, false]);
@@ -125,7 +125,7 @@ fn passes_a_dns_notify_in_a_foreign_slice() {
         let (mut reject, program) = XdpFilter::load().unwrap();
         let wanted = with_nameservers(with_services(&dual_stack(), [catch_all()]));
         reject.commit(&wanted).unwrap();
-        reject.renew(Duration::from_secs(600)).unwrap();
+        reject.renew(Duration::from_mins(10)).unwrap();
 
         let dropped = |protocol: u8, message: &[u8]| {
             let datagram = udp(4000, 53, message);

@@ -36,13 +36,17 @@ list_tests() {
 check_tiers() {
     local tests tier entry status=0
     tests=$(list_tests -E 'all()') || return
-    for tier in default all heavy not-on-uml; do
+    for tier in default all heavy not-on-uml only-on-uml; do
         while read -r entry; do
             grep -qx -e "${entry//\*/.*}" <<<"$tests" && continue
             echo "test-env/lib/tiers/$tier.txt: no test matches '${entry#* }'. Correct or remove that line." >&2
             status=1
         done < <(tier_entries "$tier")
     done
+    if list_tests -E "$(listed_in only-on-uml) & $(listed_in not-on-uml)" | grep ''; then
+        echo "These tests are in only-on-uml.txt and in not-on-uml.txt, so they would never run." >&2
+        status=1
+    fi
     test-env/lib/tiers/targets.py --check <<<"$tests" || status=1
     return "$status"
 }

@@ -1,6 +1,7 @@
 /*
- * A model of the rule in docs/internals/serving.md and agent/core/src/node/yielding/mod.rs. Run it with test-env/model-check.
- * README.md explains the checks and lists what the model leaves out.
+ * A model of the rule in docs/internals/protocol.md and agent/core/src/node/yielding/mod.rs.
+ * Run it with test-env/model-check. README.md explains the checks and lists what the model leaves
+ * out.
  *
  * All hosts move in lockstep. In each tick, faults may change, and then every running host sends one report, receives those that
  * get through, updates its grade and applies the rule.

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::network::netns::Netns;
 
 /// Timeout for a response. It is long because a browser is slow on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Options for running as root and without a GPU.
 const OPTIONS: &[&str] = &[

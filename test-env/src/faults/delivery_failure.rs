@@ -13,7 +13,7 @@ use crate::reports::warning_says;
 use crate::wait::FatalError;
 
 const CODE: &str = "vip-traffic-not-received";
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Lab {

@@ -108,7 +108,7 @@ impl Hypervisor {
 
     /// Stops the host's agent, whatever it is doing, and its link. Returns whether the agent was
     /// idle. If not, a report that it was just sending may arrive after the pause and cost a peer
-    /// its lease, as docs/internals/serving.md explains.
+    /// its lease, because its acknowledgements are outdated and it carries no promise.
     ///
     /// # Errors
     /// Returns an error if the host has no agent.

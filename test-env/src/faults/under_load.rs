@@ -22,7 +22,7 @@ const LOAD: Load = Load {
 };
 /// Timeout for every client to be served again. After this, the cluster is considered not to have
 /// recovered.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Quiet period before and after the fault.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// A duration longer than the expiry time of the default timing.

@@ -21,7 +21,7 @@ use crate::processes::agent::binary;
 use crate::processes::process::find_thread;
 
 /// Timeout for an operation. It is generous because other work may be using both CPUs.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Addresses that [`Change::MoreVips`] adds.
 const MORE_VIPS: [&str; 2] = ["192.0.2.54", "2001:db8:0:1::54"];
 

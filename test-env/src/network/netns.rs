@@ -3,8 +3,12 @@
 use std::ops::Deref;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use onemac_testkit::command;
+
+/// These programs use only netlink. They start directly in the namespace, which saves the process
+/// and the mounts with which `ip netns exec` provides a matching `/sys`.
+const NETLINK_PROGRAMS: [&str; 5] = ["conntrack", "ip", "nft", "ss", "tc"];
 
 /// A named network namespace, as managed by `ip netns`. It is not removed on drop, because the
 /// janitor removes all of a lab's namespaces together.
@@ -51,10 +55,8 @@ impl Netns {
     /// Returns an error at the first line that fails. The message includes the whole batch and the
     /// line number.
     pub fn ip(&self, batch: &str) -> Result<String> {
-        command::run_with_input(
-            Command::new("ip").args(["-n", &self.name, "-batch", "-"]),
-            batch,
-        )
+        self.within(|| command::run_with_input(Command::new("ip").args(["-batch", "-"]), batch))
+            .with_context(|| format!("in {}", self.name))
     }
 
     /// Returns a command that runs in this namespace, with a matching `/sys`. `ip netns exec` execs
@@ -71,6 +73,11 @@ impl Netns {
     /// # Errors
     /// See [`crate::run`].
     pub fn run(&self, program: &str, args: &[&str]) -> Result<String> {
+        if NETLINK_PROGRAMS.contains(&program) {
+            return self
+                .within(|| command::run(program, args))
+                .with_context(|| format!("in {}", self.name));
+        }
         command::run_command(self.command(program).args(args))
     }
 

@@ -21,6 +21,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::{Context, Result};
 
 use crate::network::netns::Netns;
+use crate::wait::{PATIENCE, poll_until};
 
 /// Fixed addresses. Labs are isolated from each other, so they all use the same ones.
 pub mod addr {
@@ -268,7 +269,24 @@ pub(crate) fn build_host(
         ))?;
     }
     netns.sysctl(HOST_LATE_SYSCTLS)?;
+
+    let nics = if gossip_network { 2 } else { 1 };
+    wait_for_ipv6(&netns, nics)?;
     Ok(netns)
+}
+
+/// Waits until each of a host's NICs has local routes for its link-local and its global address.
+///
+/// The kernel adds those from work queues, even without duplicate address detection. On a busy
+/// machine, they could otherwise appear after a test has recorded the host's initial state.
+fn wait_for_ipv6(netns: &Netns, nics: usize) -> Result<()> {
+    poll_until(PATIENCE, || {
+        let routes = netns.ip("route show table all type local")?;
+        let count = |prefix| routes.matches(prefix).count();
+        Ok(count("local fe80:") == nics && count("local 2001:db8:") == nics)
+    })
+    .context("a new host's IPv6 addresses did not become usable")?;
+    Ok(())
 }
 
 /// Connects the NIC of host `number` and configures the host's addresses and routes.

@@ -17,7 +17,7 @@ pub fn binary() -> Result<PathBuf> {
 
     let path = match std::env::var_os("ONEMAC_BIN") {
         Some(path) => PathBuf::from(path),
-        None => nearest_binary(&std::env::current_exe()?)
+        None => nearest_file(&std::env::current_exe()?, "onemac")
             .with_context(|| format!("onemac is not in the build directory. {ADVICE}"))?,
     };
     ensure!(
@@ -28,12 +28,22 @@ pub fn binary() -> Result<PathBuf> {
     Ok(path.canonicalize()?)
 }
 
-/// Returns the `onemac` beside a program, or in the nearest directory above it. Cargo keeps tests
+/// Returns the path of another of the workspace's binaries, such as `onemac-lab`.
+///
+/// # Errors
+/// Returns an error if it has not been built.
+pub fn built_program(name: &str) -> Result<PathBuf> {
+    nearest_file(&std::env::current_exe()?, name).with_context(|| {
+        format!("{name} is not in the build directory. Build it with `cargo build --workspace`.")
+    })
+}
+
+/// Returns the file `name` beside a program, or in the nearest directory above it. Cargo keeps tests
 /// and examples below the directory of the binaries, at a depth that it does not promise.
-fn nearest_binary(program: &Path) -> Option<PathBuf> {
+fn nearest_file(program: &Path, name: &str) -> Option<PathBuf> {
     let directories = program.ancestors().skip(1);
     directories
-        .map(|directory| directory.join("onemac"))
+        .map(|directory| directory.join(name))
         .find(|path| path.is_file())
 }
 
@@ -62,7 +72,7 @@ mod tests {
             "examples/demo",
             "onemac-lab",
         ] {
-            let found = nearest_binary(&target.path().join(program));
+            let found = nearest_file(&target.path().join(program), "onemac");
             assert_eq!(found.as_ref(), Some(&binary), "{program}");
         }
     }

@@ -53,7 +53,10 @@ pub struct Keepalived {
 }
 
 /// Starts keepalived on a host with these flags and this configuration.
-pub(crate) fn launch(host: &Host, flags: &str, config: &str) -> Result<Process> {
+///
+/// # Errors
+/// Returns an error if keepalived cannot be started.
+pub fn launch(host: &Host, flags: &str, config: &str) -> Result<Process> {
     let dir = host.dir().join("keepalived");
     let script = format!(
         "keepalived {flags} --dont-fork --log-console --log-detail -f /etc/keepalived/lab.conf"

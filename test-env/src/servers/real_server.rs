@@ -21,7 +21,7 @@ use crate::wait::poll_until;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The nginx configuration. It responds with the server's name, and at `/load` with the text set by
-/// [`RealServer::set_load`].
+/// [`RealServer::set_load`]. Further directives can log requests in the format `check`.
 const NGINX: &str = "user root;
 worker_processes 1;
 error_log stderr;
@@ -29,6 +29,7 @@ pid /run/nginx.pid;
 events {}
 http {
     access_log off;
+    log_format check 'NAME $request_method $host $request_uri';
     keepalive_timeout 1h;
     keepalive_requests 1000000;
     server {
@@ -38,6 +39,7 @@ http {
         listen [::]:8080;
         location / { return 200 NAME; }
         location = /load { root /etc/nginx; }
+        DIRECTIVES
     }
 }
 ";
@@ -46,10 +48,20 @@ http {
 #[derive(Debug)]
 pub struct RealServer {
     number: u8,
-    behind: bool,
+    placement: Placement,
+    directives: String,
     netns: Netns,
     dir: PathBuf,
     web: Option<Process>,
+}
+
+/// The network that a real server is connected to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// The LAN, with the router as its gateway.
+    Lan,
+    /// The network of the hosts' second interfaces, with [`GATEWAY4`] and [`GATEWAY6`].
+    BehindDirectors,
 }
 
 /// The IPv4 gateway for real servers behind the directors.
@@ -63,7 +75,7 @@ impl RealServer {
     /// # Errors
     /// Returns an error if any step of the setup fails.
     pub fn start(lab: &Lab, number: u8) -> Result<Self> {
-        Self::plug(lab, number, false)
+        Self::start_with(lab, number, Placement::Lan, "")
     }
 
     /// Like [`Self::start`], but places the server behind the directors, where it is only reachable
@@ -72,15 +84,26 @@ impl RealServer {
     /// # Errors
     /// Returns an error if any step of the setup fails.
     pub fn start_behind_directors(lab: &Lab, number: u8) -> Result<Self> {
-        Self::plug(lab, number, true)
+        Self::start_with(lab, number, Placement::BehindDirectors, "")
     }
 
-    fn plug(lab: &Lab, number: u8, behind: bool) -> Result<Self> {
+    /// Like [`Self::start`], but on either network, and with further directives in nginx's `server`
+    /// block.
+    ///
+    /// # Errors
+    /// Returns an error if any step of the setup fails.
+    pub fn start_with(
+        lab: &Lab,
+        number: u8,
+        placement: Placement,
+        directives: &str,
+    ) -> Result<Self> {
         let name = format!("s{number}");
         let netns = Netns::create(&format!("{}{name}", lab.prefix()))?;
         let mut server = Self {
             number,
-            behind,
+            placement,
+            directives: directives.to_owned(),
             netns,
             dir: lab.dir().join(name),
             web: None,
@@ -91,13 +114,13 @@ impl RealServer {
             &server.name(),
             &server.mac(),
         )?;
-        if behind {
+        if server.is_behind() {
             lab.switch()
                 .netns()
                 .ip(&format!("link set {} master br1", server.name()))?;
         }
         let (v4, v6) = (server.v4(), server.v6());
-        let (router4, router6) = if behind {
+        let (router4, router6) = if server.is_behind() {
             (GATEWAY4, GATEWAY6)
         } else {
             (addr::ROUTER4, addr::ROUTER6)
@@ -108,6 +131,10 @@ impl RealServer {
         ))?;
         server.start_web()?;
         Ok(server)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.placement == Placement::BehindDirectors
     }
 
     /// Assigns the VIPs to the server without advertising them, as the `direct` and `tunnel`
@@ -176,7 +203,7 @@ impl RealServer {
     #[must_use]
     pub fn v4(&self) -> IpAddr {
         let last = 150 + self.number;
-        if self.behind {
+        if self.is_behind() {
             Ipv4Addr::new(10, 77, 0, last).into()
         } else {
             Ipv4Addr::new(192, 0, 2, last).into()
@@ -186,7 +213,12 @@ impl RealServer {
     /// Returns the server's IPv6 address.
     #[must_use]
     pub fn v6(&self) -> IpAddr {
-        let [a, b, c, d, ..] = if self.behind { GATEWAY6 } else { addr::VIP6 }.segments();
+        let [a, b, c, d, ..] = if self.is_behind() {
+            GATEWAY6
+        } else {
+            addr::VIP6
+        }
+        .segments();
         Ipv6Addr::new(a, b, c, d, 0, 0, 2, self.number.into()).into()
     }
 
@@ -204,7 +236,9 @@ impl RealServer {
         )?;
         fs::write(
             self.dir.join("etc/nginx/lab.conf"),
-            NGINX.replace("NAME", &self.name()),
+            NGINX
+                .replace("NAME", &self.name())
+                .replace("DIRECTIVES", &self.directives),
         )?;
         let mut process = Process::start(command, "nginx", &self.dir.join("log"), false)?;
         let listening = poll_until(TIMEOUT, || {

@@ -4,7 +4,7 @@
 //! name.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -157,13 +157,27 @@ impl HttpClients {
         addresses: Vec<IpAddr>,
         port: u16,
     ) -> Result<Self> {
+        Self::connect_each(clients, addresses, |client| match client {
+            IpAddr::V4(_) => (addr::VIP4, port).into(),
+            IpAddr::V6(_) => (addr::VIP6, port).into(),
+        })
+    }
+
+    /// Like [`Self::connect_from_addresses`], but for any server address.
+    ///
+    /// # Errors
+    /// Returns an error if a client cannot connect or gets no response.
+    pub fn connect_to(clients: &Netns, addresses: Vec<IpAddr>, server: SocketAddr) -> Result<Self> {
+        Self::connect_each(clients, addresses, |_| server)
+    }
+
+    fn connect_each(
+        clients: &Netns,
+        addresses: Vec<IpAddr>,
+        server_of: impl Fn(IpAddr) -> SocketAddr + Sync,
+    ) -> Result<Self> {
         let come = |client: IpAddr| -> Result<HttpClient> {
-            let vip: IpAddr = if client.is_ipv4() {
-                addr::VIP4.into()
-            } else {
-                addr::VIP6.into()
-            };
-            let stream = connect_from(client, SocketAddr::new(vip, port), TIMEOUT)?;
+            let stream = connect_from(client, server_of(client), TIMEOUT)?;
             let mut visitor = HttpClient {
                 client,
                 connection: BufReader::new(stream),
@@ -213,6 +227,26 @@ impl HttpClients {
             ensure!(
                 who == host,
                 "{client} had a connection to {host} and was answered by {who}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Sends another request on every connection to the given host, and expects a reset for each.
+    ///
+    /// # Errors
+    /// Returns an error for the first connection that gets a response, or fails in another way.
+    pub fn expect_resets(&mut self, host: &str) -> Result<()> {
+        for visitor in self.visitors.iter_mut().filter(|it| it.host == host) {
+            let outcome = visitor.request();
+            let error = outcome
+                .as_ref()
+                .err()
+                .and_then(|error| error.downcast_ref());
+            ensure!(
+                error.map(io::Error::kind) == Some(io::ErrorKind::ConnectionReset),
+                "{} got no reset, but {outcome:?}",
+                visitor.client
             );
         }
         Ok(())

@@ -35,11 +35,11 @@ const QUERIES: Load = Load {
 /// A lease that is long enough not to expire because of other work on the machine.
 const LEASE: &str = "3s";
 /// Timeout for each wait. It is long so that a busy machine does not cause a failure.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 /// Timeout for every client to be served again.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Timeout for all work related to closed connections to finish.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long conntrack keeps closed connections.
 const CONNTRACK_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use onemac_test_env::built_program;
 
 #[test]
 #[ignore = "needs root"]
@@ -41,7 +42,7 @@ fn returning_host_harms_no_client() -> Result<()> {
 
 fn run(arguments: &[&str]) -> Result<()> {
     // A longer reduction could exceed the time limit of a test.
-    let status = Command::new(env!("CARGO_BIN_EXE_onemac-combinations"))
+    let status = Command::new(built_program("onemac-combinations")?)
         .args(["--reduce-for", "60"])
         .args(arguments)
         .status()?;

@@ -16,6 +16,8 @@ mod hardened;
 mod harness;
 mod health;
 mod host_setup;
+mod ipvlan;
+mod ipvs;
 mod long_lived;
 mod migration;
 mod network;

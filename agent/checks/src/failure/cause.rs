@@ -77,6 +77,8 @@ pub(crate) enum Note {
     HasOutput,
     /// How a command's restrictions may have made it fail.
     Restriction(String),
+    /// The command ran in the sandbox, although nothing points to that as the cause.
+    Sandboxed,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -56,9 +56,25 @@ impl Failure {
         matches!(*self.cause, Cause::Command(CommandError::Refused { .. }))
     }
 
+    /// Whether a command was not started, because its files could not be examined in time.
+    pub(crate) fn is_examination_timeout(&self) -> bool {
+        matches!(*self.cause, Cause::TimedOut { step, .. } if step == Step::Examination)
+    }
+
     /// Returns the endpoints that failed.
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = (SocketAddr, Protocol)> {
         self.place.iter().chain(&self.others).copied()
+    }
+
+    /// Returns the failure as that of a role check. Its command exits with an error on every healthy
+    /// replica, which is no reason to suspect the sandbox.
+    pub(crate) fn for_role_check(mut self) -> Self {
+        if let Cause::Noted(cause, Note::Sandboxed) = &*self.cause
+            && self.exit_code.is_some()
+        {
+            self.cause = cause.clone();
+        }
+        self
     }
 
     pub(crate) fn with_ending(self, ending: Ending) -> Self {
@@ -148,11 +164,7 @@ pub(crate) fn excerpt(bytes: &[u8]) -> String {
     let mut line = words.join(" ");
 
     if line.len() > MAX_EXCERPT_LEN {
-        let end = (0..=MAX_EXCERPT_LEN)
-            .rev()
-            .find(|at| line.is_char_boundary(*at))
-            .unwrap_or(0);
-        line.truncate(end);
+        line.truncate(line.floor_char_boundary(MAX_EXCERPT_LEN));
         line.push('…');
     }
     line
@@ -200,6 +212,18 @@ mod tests {
             Failure::from(Cause::Closed).to_string(),
             "connection closed"
         );
+    }
+
+    #[test]
+    fn role_check_that_exits_blames_the_sandbox_only_with_evidence() {
+        let text = |note, exit_code| {
+            let failure = Failure::of_command(Cause::Closed.with_note(note), exit_code, None);
+            failure.for_role_check().to_string()
+        };
+
+        assert!(!text(Note::Sandboxed, Some(2)).contains("sandbox"));
+        assert!(text(Note::Sandboxed, None).contains("sandbox"));
+        assert!(text(Note::Restriction("sandbox".into()), Some(2)).contains("sandbox"));
     }
 
     #[test]

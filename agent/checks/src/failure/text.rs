@@ -12,6 +12,7 @@ use onemac_config::Keyword;
 use super::cause::{Cause, CommandError, DnsError, HttpError, Note, Step};
 use crate::dns::known_rcode;
 use crate::local_output;
+use crate::sandbox::DROP_IN_ADVICE;
 
 impl Display for Cause {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -72,6 +73,11 @@ impl Display for Note {
             }
             Self::HasOutput => f.write_str(&local_output::reference()),
             Self::Restriction(hint) => write!(f, " ({hint})"),
+            Self::Sandboxed => write!(
+                f,
+                " (it ran in the sandbox of the systemd unit; if it works in a shell, \
+                 {DROP_IN_ADVICE})"
+            ),
         }
     }
 }

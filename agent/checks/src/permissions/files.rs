@@ -63,5 +63,5 @@ fn read_script(path: &Path) -> Option<String> {
             return None;
         }
     }
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    Some(String::from_utf8_lossy_owned(bytes))
 }

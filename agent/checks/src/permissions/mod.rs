@@ -9,7 +9,7 @@ mod writers;
 use std::fmt;
 use std::path::Path;
 
-use onemac_import::scripts::{File, analyse};
+use onemac_import::scripts::{Analysis, File, analyse};
 use rustix::process::geteuid;
 
 pub(crate) use self::examiner::Examiner;
@@ -17,7 +17,7 @@ pub use self::files::find_program;
 use self::files::locate;
 use self::mounts::Mounts;
 use self::writers::{Flaw, Writer};
-use crate::launch::look_up_user;
+use crate::launch::{look_up_user, without_group};
 
 /// The reason why root must not run a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,17 +29,36 @@ pub struct Exposure {
 }
 
 impl Exposure {
-    /// Examines the program, the script behind a wrapper, the scripts that it sources or calls, and
-    /// the directories and links on the way to them. `search_path` is the command's `PATH`.
+    /// Examines the program, the script behind a wrapper, the scripts that it certainly sources or
+    /// calls, and the directories and links on the way to them. `search_path` is the command's
+    /// `PATH`.
     ///
     /// This blocks for as long as a mount with one of these files hangs.
     #[must_use]
     pub fn of(command: &[String], search_path: &str) -> Option<Self> {
         let mounts = Mounts::default();
+        let analysis = analyse_files(command, search_path, &mounts);
+        let files = [analysis.own_files, analysis.called_files].concat();
+        Self::of_files(files, search_path, &mounts)
+    }
+
+    /// Examines each script that a command names, but that root does not certainly run. Such a
+    /// script is no reason to refuse the command.
+    #[must_use]
+    pub fn of_named_scripts(command: &[String], search_path: &str) -> Vec<Self> {
+        let mounts = Mounts::default();
+        let files = analyse_files(command, search_path, &mounts).named_files;
+        files
+            .into_iter()
+            .filter_map(|file| Self::of_files(vec![file], search_path, &mounts))
+            .collect()
+    }
+
+    fn of_files(files: Vec<String>, search_path: &str, mounts: &Mounts) -> Option<Self> {
         let mut first_file = None;
         let mut flaws = Vec::new();
 
-        for file in files_to_run(command, search_path, &mounts) {
+        for file in files {
             let Some(path) = locate(&file, search_path) else {
                 continue;
             };
@@ -91,10 +110,10 @@ impl fmt::Display for Exposure {
     }
 }
 
-/// Whether this name or ID stands for the user ID 0.
+/// Whether this name or ID stands for the user ID 0, with whatever group.
 #[must_use]
 pub fn is_root(user: &str) -> bool {
-    look_up_user(user).is_ok_and(|account| account.is_root())
+    look_up_user(without_group(user)).is_ok_and(|account| account.is_root())
 }
 
 /// Whether this process would run a command as root. `user` is as in [`crate::Launch`].
@@ -104,7 +123,7 @@ fn runs_as_root(user: Option<&str>) -> bool {
 
 /// A path on a network file system is opened only if the command certainly runs it. Scripts often
 /// name a mount in order to test or release it, and must not be held up when it hangs.
-fn files_to_run(command: &[String], search_path: &str, mounts: &Mounts) -> Vec<String> {
+fn analyse_files(command: &[String], search_path: &str, mounts: &Mounts) -> Analysis {
     let analyse_with = |may_be_remote: &dyn Fn(&str) -> bool| {
         let find = |name: &str| -> Option<File> {
             let path = Path::new(name);
@@ -125,5 +144,5 @@ fn files_to_run(command: &[String], search_path: &str, mounts: &Mounts) -> Vec<S
             analysis = analyse_with(&|name| analysis.runs(name));
         }
     }
-    [analysis.own_files, analysis.called_files].concat()
+    analysis
 }

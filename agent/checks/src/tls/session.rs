@@ -17,7 +17,7 @@ use super::errors::{library, reason};
 use super::files;
 
 /// How often the system's CA certificates are read again. They only change with system updates.
-const REFRESH: Duration = Duration::from_secs(3600);
+const REFRESH: Duration = Duration::from_hours(1);
 
 /// `SSL_OP_LEGACY_SERVER_CONNECT`, which the bindings do not name: accept servers without secure
 /// renegotiation (RFC 5746).

@@ -144,6 +144,36 @@ async fn reports_unknown_user() {
 }
 
 #[tokio::test]
+async fn reports_unknown_group() {
+    let check = exec("true", Some("root:no-such-group"));
+    let failure = check_once(&check, &target(LONG)).await.unwrap_err();
+
+    let message = failure.with_local_output();
+    assert!(
+        message.starts_with("group no-such-group does not exist in /etc/group"),
+        "{message}"
+    );
+}
+
+#[tokio::test]
+async fn runs_a_script_that_only_its_group_may_read() {
+    use std::os::unix::fs::{PermissionsExt, chown};
+
+    if !geteuid().is_root() {
+        return;
+    }
+    let script = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+    chown(&script, None, Some(4242)).unwrap();
+    std::fs::set_permissions(&script, PermissionsExt::from_mode(0o640)).unwrap();
+
+    let command = format!("/bin/sh {}", script.path().display());
+    for (user, passes) in [("nobody", false), ("nobody:4242", true)] {
+        let result = check_once(&exec(&command, Some(user)), &target(LONG)).await;
+        assert_eq!(result.is_ok(), passes, "{user}");
+    }
+}
+
+#[tokio::test]
 async fn runs_unprivileged_with_minimal_environment_and_no_inherited_files() {
     let who = failure_message("id -un; exit 1", LONG).await;
     let rights = failure_message(

@@ -36,7 +36,7 @@ fn run_and_exit(hook: RoleHook) -> Result<(), String> {
     let agent = std::thread::spawn(move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().unwrap();
-        runtime.block_on(run_role_hook(&hook, "db", Role::Active))
+        runtime.block_on(run_role_hook(&hook, "db", Role::Active, None))
     });
     agent.join().unwrap()
 }
@@ -115,12 +115,28 @@ fn lasting_hook_outlives_the_wait_and_reports_its_outcome() {
     let directory = tempfile::tempdir().unwrap();
     let script = "until [ -e go ]; do sleep 0.05; done; head -c 2000000 /dev/zero; exit 3";
 
-    let hook = LastingHook::start(&hook(directory.path(), script), "db", Role::Standby).unwrap();
+    let hook =
+        LastingHook::start(&hook(directory.path(), script), "db", Role::Standby, None).unwrap();
     assert_eq!(hook.wait(Duration::from_millis(100)), None);
     assert!(is_running(&hook.process_id().to_string()));
 
     fs::write(directory.path().join("go"), "").unwrap();
     assert_eq!(hook.wait(LONG), Some(Err("exited with status 3".into())));
+}
+
+#[test]
+fn lasting_hook_outlives_its_handle_and_is_reaped() {
+    let directory = tempfile::tempdir().unwrap();
+    let script = "until [ -e go ]; do sleep 0.05; done; head -c 2000000 /dev/zero && touch done";
+
+    let hook =
+        LastingHook::start(&hook(directory.path(), script), "db", Role::Standby, None).unwrap();
+    let process = Path::new("/proc").join(hook.process_id().to_string());
+    drop(hook);
+
+    fs::write(directory.path().join("go"), "").unwrap();
+    wait_until("the hook is reaped", || !process.exists());
+    assert!(directory.path().join("done").exists());
 }
 
 #[test]
@@ -130,7 +146,7 @@ fn lasting_hook_that_cannot_start_says_why() {
         ..hook(Path::new("/"), "true")
     };
 
-    let why = LastingHook::start(&hook, "db", Role::Standby).unwrap_err();
+    let why = LastingHook::start(&hook, "db", Role::Standby, None).unwrap_err();
     assert!(why.contains("does not exist"), "{why}");
 }
 
@@ -163,7 +179,7 @@ fn only_a_lasting_hook_outlives_the_agent() {
 fn start_hooks_and_exit(directory: &Path) -> ! {
     let script = "timeout 60 sh -c 'until [ -e go ]; do sleep 0.05; done' && \
                   head -c 2000000 /dev/zero && touch done";
-    let _lasting = LastingHook::start(&hook(directory, script), "db", Role::Standby).unwrap();
+    let _lasting = LastingHook::start(&hook(directory, script), "db", Role::Standby, None).unwrap();
 
     let script = "trap '' TERM; sleep 1; echo $$ >id; mv id ordinary; exec sleep 100";
     let ordinary = RoleHook {

@@ -87,6 +87,26 @@ fn http() -> CheckKind {
 }
 
 #[tokio::test]
+async fn healthy_interval_slows_down_only_a_check_that_has_passed() {
+    let port = serve(read_until_closed).await;
+    let mut jobs = vec![
+        job("passing", CheckKind::Tcp, port, 100, 30_000),
+        job("failing", CheckKind::Tcp, closed_port().await, 100, 30_000),
+    ];
+    for job in &mut jobs {
+        job.check.healthy_interval = Some(Duration::from_hours(1));
+    }
+    let rise = usize::from(jobs[0].check.rise);
+
+    let (_runner, mut results) = Runner::start(jobs, 1, clock).unwrap();
+    let found = gather(&mut results, 2, rise).await;
+    assert_eq!(found["passing"].len(), rise);
+    for _ in 0..5 {
+        assert_eq!(next(&mut results).await.service, "failing");
+    }
+}
+
+#[tokio::test]
 async fn delivers_timestamped_results_repeatedly() {
     let port = serve(read_until_closed).await;
     let jobs = vec![
@@ -343,6 +363,10 @@ async fn script_that_cannot_be_opened_fails_only_its_own_check() {
     let found = gather(&mut results, 2, 3).await;
     assert!(found["hung"].iter().all(|it| it.result.is_err()));
     assert!(found["hung"].iter().all(|it| !it.is_refused));
+    let is_examined = geteuid().is_root();
+    for outcome in &found["hung"] {
+        assert_eq!(outcome.is_unexamined, is_examined);
+    }
     assert!(found["other"].iter().all(|it| it.result.is_ok()));
 
     // This closes its standard input.

@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 
 /// A timeout that is only reached by a check that would otherwise hang forever.
-pub const LONG: Duration = Duration::from_secs(60);
+pub const LONG: Duration = Duration::from_mins(1);
 /// A timeout for attempts that are expected to time out.
 pub const SHORT: Duration = Duration::from_millis(300);
 

@@ -18,6 +18,8 @@ pub struct Check {
     pub port: Option<u16>,
     /// Time between attempts, 100 ms to 1 h.
     pub interval: Duration,
+    /// Time between attempts once `rise` of them in a row have passed, from `interval` to 1 h.
+    pub healthy_interval: Option<Duration>,
     /// Time after which an attempt fails, 10 ms to 1 h. An attempt that outlasts `interval` delays
     /// the next one.
     pub timeout: Duration,
@@ -47,6 +49,7 @@ impl Check {
             kind,
             port: None,
             interval: Duration::from_secs(1),
+            healthy_interval: None,
             timeout: Duration::from_millis(500),
             fall: 3,
             rise: 2,
@@ -153,7 +156,7 @@ pub enum CheckKind {
     Exec {
         /// The command and its arguments; the first is an absolute path.
         command: Vec<String>,
-        /// The user to run the command as, by name or UID.
+        /// The user to run the command as, by name or UID, optionally followed by `:GROUP`.
         user: Option<String>,
     },
 }

@@ -163,7 +163,7 @@ impl Default for Timing {
         Self {
             heartbeat: Duration::from_millis(100),
             lease: Duration::from_millis(800),
-            drain_timeout: Duration::from_secs(600),
+            drain_timeout: Duration::from_mins(10),
             reset_after: Duration::from_secs(5),
             stop_timeout: None,
         }
@@ -425,7 +425,7 @@ impl ServiceRoute {
 pub struct LoadSignal {
     /// The command and its arguments; the first is an absolute path.
     pub command: Vec<String>,
-    /// The user to run the command as, by name or UID, or `None` for the user of `exec` checks.
+    /// The user to run the command as, like that of a check, or `None` for the user of `exec` checks.
     pub user: Option<String>,
     /// Time after which the command is killed, 10 ms to 1 min.
     pub timeout: Duration,
@@ -443,7 +443,7 @@ pub struct RoleHook {
     pub when: Vec<Role>,
     /// The command and its arguments; the first is an absolute path.
     pub command: Vec<String>,
-    /// The user to run the command as, by name or UID, or `None` for the agent's own user.
+    /// The user to run the command as, like that of a check, or `None` for the agent's own user.
     pub user: Option<String>,
     /// Time after which the host stops waiting for the command, 100 ms to 10 min.
     pub timeout: Duration,
@@ -456,7 +456,7 @@ pub struct RoleHook {
 
 impl RoleHook {
     /// The default `timeout`.
-    pub const TIMEOUT: Duration = Duration::from_secs(60);
+    pub const TIMEOUT: Duration = Duration::from_mins(1);
 }
 
 /// A host that may serve a service.

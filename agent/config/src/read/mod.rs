@@ -33,7 +33,6 @@ pub(crate) use ports::print as print_range;
 
 use std::path::PathBuf;
 
-use crate::contradictions;
 use crate::fields::Fields;
 use crate::keywords::{Affinity, Link, Partition, Xdp};
 use crate::limits::{DEFAULT_SLICES, MAX_SLICES, MIN_SLICES};
@@ -43,13 +42,20 @@ use crate::problem::Sink;
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Node;
+use crate::{ConfigFile, contradictions};
 
 /// Reads the whole config.
 ///
 /// Even if this returns `Some`, the config is valid only if `sink` is empty.
-pub(crate) fn config(root: &Node, sink: &mut Sink) -> Option<ClusterConfig> {
+pub(crate) fn file(root: &Node, sink: &mut Sink) -> Option<ConfigFile> {
     let top = Fields::open(&root_slot(root), &schema::TOP, sink)?;
+    Some(ConfigFile {
+        is_link_explicit: top.get("link").is_some(),
+        config: config(root, &top, sink)?,
+    })
+}
 
+fn config(root: &Node, top: &Fields<'_>, sink: &mut Sink) -> Option<ClusterConfig> {
     let cluster = top.required("cluster", |slot| name::label(slot, sink));
     let secret_file = top.required("secret_file", |slot| path(slot, sink));
     let (vips, vip_prefixes) = top

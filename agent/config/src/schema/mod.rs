@@ -548,7 +548,7 @@ pub(crate) static LOAD_SIGNAL: Section = Section {
             COMMAND,
             "a list with the absolute path of an executable, followed by its arguments",
         ),
-        optional("user", Text, "a user name or numeric user ID"),
+        optional("user", Text, "`USER` or `USER:GROUP`, by name or ID"),
         optional(
             "timeout",
             Millis(10, MINUTE),
@@ -571,7 +571,7 @@ pub(crate) static ROLE_HOOK: Section = Section {
             COMMAND,
             "a list with the absolute path of an executable, followed by its arguments",
         ),
-        optional("user", Text, "a user name or numeric user ID"),
+        optional("user", Text, "`USER` or `USER:GROUP`, by name or ID"),
         optional(
             "timeout",
             Millis(100, 10 * MINUTE),
@@ -671,9 +671,14 @@ pub(crate) static CHECK: Section = Section {
             COMMAND,
             "a list with the absolute path of an executable, followed by its arguments",
         ),
-        optional("user", Text, "a user name or numeric user ID"),
+        optional("user", Text, "`USER` or `USER:GROUP`, by name or ID"),
         optional(
             "interval",
+            Millis(100, HOUR),
+            "a duration from {min} to {max}",
+        ),
+        optional(
+            "healthy_interval",
             Millis(100, HOUR),
             "a duration from {min} to {max}",
         ),
@@ -723,7 +728,8 @@ pub(crate) static CHECK: Section = Section {
         ("run_as", "user"),
         ("every", "interval"),
         ("inter", "interval"),
-        ("delay_loop", "interval"),
+        ("delay_loop", "healthy_interval"),
+        ("delay_before_retry", "interval"),
         ("connect_timeout", "timeout"),
         ("connect_port", "port"),
         ("status_code", "status"),

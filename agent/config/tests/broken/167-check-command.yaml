@@ -22,4 +22,4 @@ services:
     check: { type: exec, command: "/bin/sh -c 'exit 1'" }
   - name: f
     ports: [6]
-    check: { type: exec, command: [/bin/true, "\e"], user: "a:b" }
+    check: { type: exec, command: [/bin/true, "\e"], user: "a b" }

@@ -131,7 +131,10 @@ fn check_kind() -> BoxedStrategy<CheckKind> {
             }
         }),
         name().prop_map(|host| CheckKind::Smtp { host }),
-        (command(), option::of("[a-zA-Z0-9_][a-zA-Z0-9_.$-]{0,20}"))
+        (
+            command(),
+            option::of("[a-zA-Z0-9_][a-zA-Z0-9_.$-]{0,20}(:[a-z]{1,9}|:[0-9]{1,2})?")
+        )
             .prop_map(|(command, user)| CheckKind::Exec { command, user }),
     ]
     .boxed()
@@ -142,13 +145,14 @@ pub fn check(of_servers: bool) -> BoxedStrategy<Check> {
         check_kind(),
         option::of(1..=u16::MAX),
         100..3_600_000_u64,
+        option::of(100..3_600_000_u64),
         10..3_600_000_u64,
         1..=100_u8,
         1..=100_u8,
         any::<bool>(),
     )
         .prop_map(
-            move |(kind, port, interval, timeout, fall, rise, feedback)| Check {
+            move |(kind, port, interval, healthy, timeout, fall, rise, feedback)| Check {
                 role: None,
                 active_only: false,
                 start_period: Duration::from_secs(30),
@@ -162,6 +166,7 @@ pub fn check(of_servers: bool) -> BoxedStrategy<Check> {
                 },
                 kind,
                 interval: Duration::from_millis(interval),
+                healthy_interval: healthy.map(|ms| Duration::from_millis(ms.max(interval))),
                 timeout: Duration::from_millis(timeout),
                 fall,
                 rise,

@@ -130,7 +130,7 @@ pub fn services(vips: Vec<IpAddr>) -> BoxedStrategy<Vec<Service>> {
                                 && mode == Mode::Single
                                 && all_failed == AllFailed::Serve
                                 && backends.is_none())
-                            .then_some(Duration::from_secs(60)),
+                            .then_some(Duration::from_mins(1)),
                             affinity,
                             cut_connections: preempt && mode == Mode::Single,
                             follows: None,

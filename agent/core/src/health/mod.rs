@@ -9,17 +9,20 @@
 //! service has stayed healthy. A service whose checks stop reporting results is considered
 //! unhealthy.
 
+mod pace;
+
 use core::time::Duration;
 
+pub use self::pace::Pace;
 use crate::time::Time;
 
 /// Maximum hold-down time. This bounds how long an operator has to wait after repairing a flapping
 /// service.
-pub const MAX_HOLD_DOWN: Duration = Duration::from_secs(300);
+pub const MAX_HOLD_DOWN: Duration = Duration::from_mins(5);
 
 /// A failure within this time of a recovery counts as flapping, unless the current hold-down time
 /// implies a longer window. A cluster can sustain one move per minute indefinitely.
-const FLAP_WINDOW: Duration = Duration::from_secs(60);
+const FLAP_WINDOW: Duration = Duration::from_mins(1);
 
 /// How long a check may be overdue before the missing result counts as a failure. A machine that
 /// starves its checks for this long is starving its services too.
@@ -30,6 +33,8 @@ const CHECK_GRACE_PERIOD: Duration = Duration::from_secs(30);
 pub struct Rules {
     /// Time between two checks.
     pub interval: Duration,
+    /// Time between two checks while they pass, if that has its own setting. See [`Pace`].
+    pub healthy_interval: Option<Duration>,
     /// Time limit of one check. A check that outlasts the interval delays the next one.
     pub timeout: Duration,
     /// Number of consecutive failures that make the service unhealthy. 0 is treated as 1.
@@ -42,6 +47,11 @@ impl Rules {
     /// Returns the time between two results when every check times out.
     fn slowest_interval(self) -> Duration {
         self.interval.max(self.timeout)
+    }
+
+    /// Returns how much later a failure may be noticed because of `healthy_interval`.
+    fn healthy_pause(self) -> Duration {
+        self.healthy_interval.unwrap_or_default()
     }
 }
 
@@ -293,13 +303,15 @@ impl Health {
 
     /// Returns the window after a recovery in which a failure counts as a strike.
     ///
-    /// It includes the `fall` check intervals that are needed to detect a failure. A service that
+    /// It includes the check intervals that are needed to detect a failure. A service that
     /// was held down for a long time must also stay healthy for longer.
     fn flap_window(&self) -> Duration {
         let fall = u32::from(self.rules.fall.max(1));
         let detection_time = self.rules.slowest_interval().saturating_mul(fall);
         let window = FLAP_WINDOW.max(self.hold_down_time() * 2);
-        window.saturating_add(detection_time)
+        window
+            .saturating_add(self.rules.healthy_pause())
+            .saturating_add(detection_time)
     }
 
     /// Returns how long the checks may produce no results before they are considered broken.
@@ -307,6 +319,7 @@ impl Health {
         self.rules
             .slowest_interval()
             .saturating_mul(u32::from(self.rules.fall.max(1)) + 1)
+            .saturating_add(self.rules.healthy_pause().saturating_mul(2))
             .saturating_add(CHECK_GRACE_PERIOD)
     }
 

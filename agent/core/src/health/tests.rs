@@ -7,6 +7,7 @@ use super::*;
 
 const RULES: Rules = Rules {
     interval: Duration::from_secs(1),
+    healthy_interval: None,
     timeout: Duration::from_millis(500),
     fall: 3,
     rise: 2,
@@ -248,9 +249,25 @@ fn health_state_survives_a_change_of_rules() {
 }
 
 #[test]
+fn healthy_interval_extends_the_wait_for_results_but_not_the_hold_down() {
+    let rules = Rules {
+        healthy_interval: Some(Duration::from_mins(10)),
+        fall: 1,
+        ..RULES
+    };
+    let mut health = Health::new(rules, at(0));
+    health.record_check(at(0), true);
+
+    // The first attempt after the recovery fails, and is as late as its jitter allows.
+    assert_eq!(health.tick(at(659)), None);
+    health.record_check(at(659), false);
+    assert_eq!(health.held_down_until(), Some(at(663)));
+}
+
+#[test]
 fn extreme_values_do_not_overflow() {
     let rules = Rules {
-        interval: Duration::from_secs(3600),
+        interval: Duration::from_hours(1),
         fall: 0,
         rise: u8::MAX,
         ..RULES

@@ -327,10 +327,7 @@ fn truncate_with_ellipsis(text: &str, bytes: usize) -> String {
     }
 
     let room = bytes.saturating_sub('…'.len_utf8());
-    let end = (0..=room)
-        .rev()
-        .find(|&end| text.is_char_boundary(end))
-        .unwrap_or(0);
+    let end = text.floor_char_boundary(room);
     format!("{}…", &text[..end])
 }
 

@@ -6,6 +6,16 @@
 //! that the kernel accepts. It does not know what its peers have acknowledged, so it neither renews
 //! its lease nor acquires slices until all peers have acknowledged it again. If they do not do so
 //! in time, the lease expires and a new incarnation starts.
+//!
+//! If saving a checkpoint takes longer than one lease, the host loses its slices. If it cannot be
+//! saved, the agent deletes it, because a stale checkpoint is worse than none. The next agent also
+//! allows for a deletion that has failed.
+//!
+//! A checkpoint has neither the peers' claims nor their details. Until a peer's first report
+//! arrives (`Node::awaits_first_report`), the peer counts as alive, but no rule relies on its
+//! details (`Node::is_heard`). The view markers follow from those details, so until the agent has
+//! heard all members, it adds only its own `stays` and `barred`, which it finds in the checkpoint's
+//! view.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,9 @@
 //! Keeps established connections on their host while their slices move.
+//!
+//! The old owner reports a slice as moving until a conntrack scan that started after the handover
+//! finds no connections in it, or until `drain_timeout` expires. For a service with lasting
+//! connections, that timeout runs only while the host is drained or leaving, or its own view makes
+//! it ineligible, and starts afresh each time.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

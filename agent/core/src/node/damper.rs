@@ -1,4 +1,10 @@
 //! Holds down a host whose faults keep recurring, so that its clients are not moved back and forth.
+//!
+//! The faults are yielding, isolation, a delivery failure, and a lease that is lost through the
+//! host's own pause or network. The hold-down counts from the end of the fault. After any of them,
+//! a host is also held down for as long as it keeps losing probes to a router that replies reliably
+//! to a serving peer. A router that limits ARP may lose the peer's probes too, and then only the
+//! hold-down time applies.
 
 use core::time::Duration;
 
@@ -10,7 +16,7 @@ use crate::time::Time;
 /// Hold-down time after the first repeated fault. It doubles with each further one.
 const FIRST_HOLD_DOWN: Duration = Duration::from_secs(10);
 /// A fault is a repeat if it comes within this time of the end of the previous hold-down.
-const REPEAT_WINDOW: Duration = Duration::from_secs(60);
+const REPEAT_WINDOW: Duration = Duration::from_mins(1);
 
 /// The recent faults of this host.
 #[derive(Clone, Copy, Debug, Default, Serialize)]

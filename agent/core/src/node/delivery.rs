@@ -11,6 +11,19 @@
 //! its slices move in a planned handover. A host that yields to a peer with a better grade
 //! ([`super::yielding`]) reports one too. If all hosts of a service have a delivery failure, it is
 //! ignored.
+//!
+//! If the probes of an IP version are missing, what follows depends on how far they get:
+//!
+//! - They reach the firewall's input rules. The rule that drops them may match only the probe port
+//!   and let clients through, so the hosts only show a warning.
+//! - They reach the service interface, but not the input rules, because of a reverse-path filter or
+//!   a missing address. The host releases its slices if another host is receiving probes.
+//! - They do not arrive at all. The switch or the senders may be at fault, so the host releases its
+//!   slices only with the further evidence described above.
+//!
+//! A host that has lost its default route, or its last address of an IP version on the service
+//! interface, cannot reply to clients. It is treated as if it were dropping the probes of that IP
+//! version.
 
 use serde::Serialize;
 

@@ -61,12 +61,6 @@ impl Node {
         self.details_of(peer).protocol >= PROTOCOL_VERSION
     }
 
-    /// Returns whether any other member is known to have an older protocol version.
-    pub(super) fn has_older_member(&self, members: &BTreeMap<String, Member>) -> bool {
-        let mut peers = members.keys().filter(|host| **host != self.me);
-        peers.any(|peer| self.is_heard(peer) && !self.has_current_protocol(peer))
-    }
-
     pub(super) fn set_details(&mut self, peer: String, details: Details) {
         let before = self.details_of(&peer);
         self.agreement.stale |= before.protocol != details.protocol

@@ -215,6 +215,12 @@ pub enum Input {
         /// Whether any such hooks remain. A leave does not complete until they have ended.
         is_pending: bool,
     },
+    /// An agent that does not resume has begun or ceased to wait for its first role hooks. Begin
+    /// before the first [`Input::Committed`].
+    FirstHooks {
+        /// Whether it waits. It then sends no reports, and its listening period does not begin.
+        is_pending: bool,
+    },
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

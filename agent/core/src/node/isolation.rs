@@ -1,6 +1,17 @@
 //! Takes this host out of the view while its network is at fault, and lets it rejoin afterwards.
 //!
 //! An isolated host holds no slices and says so in its reports, so that no peer waits for it.
+//!
+//! A host that receives nothing leaves the view without comparing grades in two cases:
+//!
+//! - In a cluster of three or more, no frame arrives for half a lease although two peers were
+//!   alive.
+//! - With `partition: serve`, a peer is silent, and no frame arrives for the isolation timeout.
+//!   While the probes fail, only frames from a client, the router or, in relay mode, a neighbour
+//!   count.
+//!
+//! STP, LACP, LLDP and CDP frames do not end an isolation, because a switch sends them on a blocked
+//! port too. They do count for a host that is already serving.
 
 use serde::Serialize;
 

@@ -1,4 +1,7 @@
 //! Decides when a joining host may start serving.
+//!
+//! A machine outside the cluster keeps a joining host waiting if it answers for a VIP with the
+//! cluster MAC, or in relay mode with its own MAC address.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -25,6 +28,9 @@ pub(super) struct Joining {
     pub follows_crash: bool,
     /// The MAC address of a machine that replies to probes for a VIP while this host is joining.
     pub vip_responder: Option<[u8; 6]>,
+    /// The value of the last [`Input::FirstHooks`](super::Input::FirstHooks).
+    #[serde(skip)]
+    pub awaits_first_hooks: bool,
 }
 
 impl Node {
@@ -32,6 +38,16 @@ impl Node {
     pub(super) fn start_listening(&mut self, now: Time) {
         self.phase = Phase::Joining { since: now };
         self.joining.candidate_since = None;
+    }
+
+    /// No peer has heard this host during the wait, so none of it counts as listening.
+    pub(super) fn handle_first_hooks(&mut self, now: Time, is_pending: bool) {
+        self.joining.awaits_first_hooks = is_pending;
+
+        if let Phase::Joining { .. } = self.phase {
+            self.start_listening(now);
+            self.outbox.queue_broadcast();
+        }
     }
 
     pub(super) fn try_to_serve(&mut self, now: Time, since: Time) {

@@ -27,7 +27,7 @@ const REQUEST_LEAD: Duration = Duration::from_secs(10);
 
 /// How long a list is used. Most of its connections may have closed by then, and they take up room
 /// that the lists for a later failure need.
-pub(super) const LIST_LIFETIME: Duration = Duration::from_secs(600);
+pub(super) const LIST_LIFETIME: Duration = Duration::from_mins(10);
 
 /// Whether a service needs lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

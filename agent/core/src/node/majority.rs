@@ -6,6 +6,10 @@
 //! that cannot reach a majority announces this for a notice period before it takes over any slices
 //! ([`Node::may_decide`]). That gives hosts that still have a majority time to let their leases
 //! expire ([`super::lease`]).
+//!
+//! With `partition: majority`, a host with an outdated config does not count towards the quorum for
+//! a failover. If one of three hosts has such a config and another fails, the failed host's clients
+//! wait until the first host gets the current file.
 
 use alloc::string::String;
 use core::time::Duration;

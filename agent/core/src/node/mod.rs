@@ -123,7 +123,7 @@ pub const LARGE_CLUSTER: usize = 16;
 const EARLY_HEARTBEAT_DIVISOR: u32 = 4;
 
 /// Default timeout for connections that remain after their slices have moved.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
+const DRAIN_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The phases of an incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -408,6 +408,7 @@ impl Node {
             Input::DropObsoleteHolds => self.drop_obsolete_holds(),
             Input::Barred(services) => self.set_barred(services),
             Input::StepDown { is_pending } => self.handle_step_down(is_pending),
+            Input::FirstHooks { is_pending } => self.handle_first_hooks(now, is_pending),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed {
                 host,
@@ -605,6 +606,10 @@ impl Node {
                 return;
             }
             Phase::Left => return,
+            Phase::Joining { .. } if self.joining.awaits_first_hooks => {
+                self.start_listening(now);
+                return;
+            }
             Phase::Joining { .. } if self.promise.is_made() => self.start_listening(now),
             Phase::Joining { since } => self.try_to_serve(now, since),
             // A leaving host that has handed over its slices is only waiting for its connections to

@@ -11,6 +11,17 @@
 //! silently drops only the listed connections.
 //!
 //! The caller stores the lists. This module only tracks which slices they cover.
+//!
+//! In a slice with connections on a third host, the failed host's clients get no reset until those
+//! connections have ended, in these cases:
+//!
+//! - The new owner started after the failure or no longer marks the slice as orphaned, and the
+//!   service's connections always have a time limit.
+//! - The lists would have more than 3,000 connections for one slice on one host, or more than
+//!   65,536 in total.
+//! - The third host cannot read its conntrack table.
+//! - A client used the same source port for a connection to the third host, because the lists do
+//!   not include the destination port.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -86,7 +86,10 @@ impl Outbox {
 impl Node {
     /// Sends the queued reports.
     pub(super) fn flush_outbox(&mut self) {
-        if self.is_catching_up || matches!(self.phase, Phase::Starting | Phase::Left) {
+        let is_silent = self.is_catching_up
+            || self.joining.awaits_first_hooks
+            || matches!(self.phase, Phase::Starting | Phase::Left);
+        if is_silent {
             self.outbox.clear();
             return;
         }

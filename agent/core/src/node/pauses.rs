@@ -3,6 +3,12 @@
 //! A host that has been paused must not hurt its peers with outdated acknowledgements. Its peers
 //! take its slices over after one expiry, but do not reset its connections until it has had time to
 //! come back.
+//!
+//! The lease runs from the last acknowledged heartbeat, which may be two heartbeats old, so a pause
+//! of 0.6 s can end a default lease. The host then rejoins as soon as its peers acknowledge it.
+//! They leave its slices and roles to it for `REJOIN_HEARTBEATS` after it wakes up, but never
+//! beyond the expiry. If any host is absent, the paused host has to listen for two expiries, so its
+//! peers take over at once.
 
 use core::time::Duration;
 

@@ -13,6 +13,10 @@
 //! A host that is stopped or down may be running again unheard, and its slices have already been
 //! taken over. While there is one, the promise is limited to [`Promised::RecentPeers`], which
 //! `test-env/protocol/model/absent_host.pml` checks.
+//!
+//! A restarted agent makes the limited promise only once it has heard all live peers. A host that
+//! cannot promise leaves the view as soon as its probes fail and its acknowledgements are late,
+//! which an interruption of 0.2 s can cause with default timing.
 
 use core::time::Duration;
 

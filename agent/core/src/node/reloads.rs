@@ -7,6 +7,22 @@
 //! A new service is *unchecked* until this host's checks have a result. The view counts the host as
 //! healthy meanwhile, so the order in which the hosts get their results moves nothing. But the host
 //! acquires no slice, and the hosts that have inherited its slices keep serving them.
+//!
+//! Reclaiming ends when the host has its slices again, stops serving or loses its lease, when its
+//! view names another host, or when a peer claims a slice. The host checks this before every
+//! report. A peer acquires slices only under a view for which this host has voted, so the role has
+//! ended by then, whichever release the peer runs.
+//!
+//! An untracked service that gains ports accepts nothing until the hosts agree, so a peer may reset
+//! its local clients meanwhile.
+//!
+//! A service that is new, or changes to `mode: single`, inherits slices that no agreement has
+//! assigned. A host that has them takes no role until it has released them, or until the agreed
+//! table names it, it has all slices, and no peer claims any. An agent that resumes an incarnation
+//! waits in the same way, unless its predecessor was active, or it has all the slices and the view
+//! in its checkpoint names it. The hosts may not have agreed on that view yet, so a crash within a
+//! heartbeat of the reload can make a host active that may serve the service, but is not the
+//! preferred one.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

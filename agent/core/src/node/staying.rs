@@ -8,6 +8,8 @@
 //!   promoted as the last resort, so the host that it replaced may be out of date.
 //!
 //! It stops when another host has taken over, or when the operator takes it out of service again.
+//!
+//! If two hosts are active after a partition, their drains count as usual.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -8,6 +8,11 @@
 //! The peers' current claims are no such proof, because a peer may have served and stopped again.
 //! Each host therefore reports [since when](onemac_core::report::Details::unclaimed_since) it has
 //! not claimed the service, and that must be what it reported while this host was serving.
+//!
+//! The active host records these stamps while the hosts agree, and compares them when it acquires
+//! the slices again. That takes an agreement, so the reports are recent, and every peer must be
+//! alive. The stamps are not stored. An agent therefore destroys the sockets that it keeps when it
+//! exits or restarts, and those of a crashed predecessor before it accepts again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -253,7 +258,6 @@ impl Sockets {
     }
 
     /// Returns whether every peer is heard, and had said since when it has not claimed the service.
-    /// The previous release does not say that.
     fn hears_every_peer(&self, local: LocalState) -> bool {
         local.peers().all(|peer| {
             let report = local.node.live_report(peer);
@@ -296,7 +300,7 @@ impl Agent {
     }
 
     /// Gives up the sockets that this host keeps for a return, because another agent is about to
-    /// replace this one. An agent of the previous release would trust them.
+    /// replace this one. It will not know what the peers have reported.
     pub fn give_up_unused_sockets(&mut self) -> Option<Cut> {
         self.cutting
             .cut_where(|_, sockets| sockets.state != State::InUse)

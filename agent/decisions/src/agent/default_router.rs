@@ -11,11 +11,6 @@ use crate::core_config::services;
 use crate::reachability::default_router::DefaultRoutes;
 
 impl Agent {
-    /// Notes that the previous agent has reported a fault, which then needs no new confirmation.
-    pub fn inherit_default_router_fault(&mut self, version: IpVersion) {
-        self.reachability.inherit_default_router_fault(version);
-    }
-
     /// Updates what this host reports about its default router.
     pub(super) fn check_default_router(
         &mut self,

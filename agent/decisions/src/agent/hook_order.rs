@@ -3,10 +3,15 @@
 //!
 //! A host lists a service in its [details](onemac_core::report::Details::pending_hooks) from the
 //! time that it serves it, so the report that releases the service already tells the next host to
-//! wait. A fault of its own takes the service off the list, because a failover must not wait.
+//! wait. A fault of its own takes the service off the list, because a failover must not wait. An
+//! active host lists it with 0 once its hooks have ended, which `onemac switchover` waits for.
 //!
 //! Only `active` hooks are ever held back, and only while their host is active. The hooks that
 //! another host waits for therefore never wait for that host.
+//!
+//! Once the old host has stepped down, a check that fails changes nothing, because the hooks may
+//! have stopped the server. A stopping host stays in the state *leaving* until its hooks have
+//! ended, because it sends no report once it has left.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -25,7 +30,7 @@ use crate::roles::{Roles, Transition, holds};
 pub const HOOK_WAIT_MARGIN: Duration = Duration::from_secs(15);
 
 /// The most that a peer's timeouts count for, whatever it reports.
-const MAX_TIMEOUTS: Duration = Duration::from_secs(3600);
+const MAX_TIMEOUTS: Duration = Duration::from_hours(1);
 
 /// What the decisions follow from.
 #[derive(Clone, Copy)]
@@ -198,6 +203,10 @@ impl HookOrder {
         self.held.iter().any(|it| it.transition.service == service)
     }
 
+    pub fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
     pub fn has_held(&self) -> bool {
         !self.held.is_empty()
     }
@@ -215,7 +224,7 @@ impl HookOrder {
         for service in &local.config().services {
             let name = &service.name;
             if !service.role_hooks.is_empty() && local.is_active(name) && !local.has_failed(name) {
-                pending.insert(name.clone(), 0);
+                pending.insert(name.clone(), whole_seconds(self.remaining_limit(name)));
             }
         }
 
@@ -227,11 +236,28 @@ impl HookOrder {
         }
 
         for (service, limit) in self.step_downs() {
-            let limit_s = limit.min(MAX_TIMEOUTS).as_millis().div_ceil(1000);
-            pending.insert(service.clone(), limit_s as u32);
+            pending.insert(service.clone(), whole_seconds(limit));
         }
         pending
     }
+
+    /// Returns how long a service's hooks that have not ended may take, together with those that
+    /// may run first. A wait for another host is not included.
+    fn remaining_limit(&self, service: &str) -> Duration {
+        let held = self.held.iter().map(|held| &held.transition);
+        let mut own_held = held.clone().filter(|it| it.service == service);
+        if own_held.all(|it| it.hooks.is_empty()) && !self.has_queued_commands(service) {
+            return Duration::ZERO;
+        }
+
+        let held_timeouts = held.flat_map(|it| &it.hooks).map(|hook| hook.timeout);
+        let queued_timeouts = self.queued.iter().map(|it| it.timeouts);
+        queued_timeouts.chain(held_timeouts).sum()
+    }
+}
+
+fn whole_seconds(limit: Duration) -> u32 {
+    limit.min(MAX_TIMEOUTS).as_millis().div_ceil(1000) as u32
 }
 
 impl Queued {

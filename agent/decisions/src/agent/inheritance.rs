@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_config::Role;
+use onemac_core::delivery::PerVersion;
 use onemac_core::node::Checkpoint;
 use onemac_core::report::HostState;
 use onemac_core::time::Time;
+use serde::{Deserialize, Serialize};
 
 use super::Agent;
+use crate::health::CheckResults;
 use crate::operator::{OperatorOverrides, PersistentDrain};
-use crate::roles::{Roles, holds, is_sole_owner};
+use crate::roles::{Roles, is_sole_owner};
 use crate::shares::OwnShares;
 
 /// What earlier agents have left in the kernel and on disk, apart from the core's checkpoint.
@@ -27,25 +30,45 @@ pub struct Inheritance {
     pub bars: BTreeSet<String>,
     /// For each service, the role whose hooks have succeeded.
     pub roles: BTreeMap<String, Role>,
+    /// The last agent's [`Agent::findings`].
+    pub findings: Findings,
+}
+
+/// What an agent has observed on its host, and the next one may be unable to observe again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// The IP versions in which the host has lost a route or an address. The driver follows the
+    /// routes, so it gives this to its [`Baseline`](crate::delivery::return_path::Baseline).
+    pub lost_return_path: PerVersion<bool>,
+    /// The IP versions in which the default router is missing or does not answer.
+    pub router_faults: PerVersion<bool>,
+    /// The result of each check's last run.
+    pub checks: CheckResults,
 }
 
 impl Agent {
     /// Takes over from the previous agent. Call this before polling.
     ///
-    /// If the incarnation is resumed, this restores the lease, the roles and the known service
-    /// health. Otherwise it restores the operator's overrides. The shares, the persistent drain and
-    /// the bars apply in both cases.
+    /// If the incarnation is resumed, this restores the lease, the roles, the known service health
+    /// and the checks' results, which could otherwise be of any age. If not, it restores the
+    /// operator's overrides. Everything else applies in both cases.
     pub fn restore(&mut self, now: Time, inherited: Inheritance) {
         self.publish_generation(now);
         self.inherit_sockets(&inherited.roles);
 
         if self.state() == HostState::Joining {
+            self.await_first_hooks(now);
             self.sync_health(now, None, None);
             self.handle_all(now, inherited.overrides.into_inputs(&self.configs));
         } else {
             let unhealthy = self.as_member().unhealthy;
             self.sync_health(now, Some(&unhealthy), Some(&unhealthy));
+            self.healths.inherit_results(&inherited.findings.checks);
             self.lease_until = inherited.lease_until;
+
+            let config = self.configs.active();
+            let inputs = self.healths.end_inherited_recoveries(config, unhealthy);
+            self.handle_all(now, inputs);
 
             let (roles, local) = self.role_parts();
             let is_owner = |service: &str| is_sole_owner(local, service);
@@ -55,15 +78,11 @@ impl Agent {
         self.shares.continue_after_restart(now, inherited.shares);
         self.restore_persistent_drain(now, inherited.persistent_drain);
         self.restore_bars(now, inherited.bars);
+        self.reachability
+            .inherit_router_faults(inherited.findings.router_faults);
     }
 
-    /// A host can only be active despite a stored bar if the previous release has run in between.
-    fn restore_bars(&mut self, now: Time, mut bars: BTreeSet<String>) {
-        if self.state() != HostState::Joining {
-            let claims = self.own_claims();
-            bars.retain(|service| !holds(&claims, service));
-        }
-
+    fn restore_bars(&mut self, now: Time, bars: BTreeSet<String>) {
         let inputs = self.healths.inherit_bars(bars);
         self.report_bars(now);
         self.handle_all(now, inputs);
@@ -77,6 +96,15 @@ impl Agent {
 
         let (cutting, local) = self.cutting_parts();
         cutting.inherit(local, |service| has_found_rules || had_role(service));
+    }
+
+    /// Returns what a later agent of this boot must know, given the losses that the driver counts.
+    pub fn findings(&self, lost_return_path: PerVersion<bool>) -> Findings {
+        Findings {
+            lost_return_path,
+            router_faults: self.reachability.router_faults(),
+            checks: self.healths.results(),
+        }
     }
 
     /// Returns the operator's overrides, to be saved for a later agent during this boot.

@@ -4,6 +4,7 @@
 mod cutting;
 mod default_router;
 mod delivery;
+mod first_hooks;
 mod hook_order;
 mod inheritance;
 mod load;
@@ -29,9 +30,10 @@ use onemac_core::unhealthy::Unhealthy;
 
 pub use self::cutting::Cut;
 use self::cutting::Cutting;
+use self::first_hooks::FirstHooks;
 pub use self::hook_order::HOOK_WAIT_MARGIN;
 use self::hook_order::HookOrder;
-pub use self::inheritance::Inheritance;
+pub use self::inheritance::{Findings, Inheritance};
 pub use self::requests::Requester;
 use self::requests::Requests;
 use self::step::Progress;
@@ -42,7 +44,7 @@ use crate::defect::Defect;
 use crate::delivery::{DeliveryMonitor, ProbeConfig, Round};
 use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
-use crate::health::{HealthTracker, primary_services};
+use crate::health::{HealthTracker, SessionMoves, primary_services};
 use crate::message::Message;
 use crate::overload::Overloads;
 use crate::reachability::{Probe, Reachability};
@@ -53,7 +55,7 @@ use crate::roles::{Roles, SplitBrains, Transition, holds, single_services};
 use crate::shares::ShareRules;
 
 /// Minimum interval between two [`Output::Ignored`] outputs.
-const IGNORED_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const IGNORED_REPORT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// While no slices are moving, heartbeats that arrive within this fraction of a heartbeat interval
 /// are read as one batch.
@@ -124,7 +126,7 @@ pub enum Output {
 /// 1. **Poll** with [`Self::poll`] until it returns `None`, and execute each [`Output`] in order.
 /// 2. **Sleep** until an event arrives, or until [`Self::next_deadline`].
 /// 3. **Feed** the event: messages to [`Self::receive`], commands to [`Self::submit_command`],
-///    check results to [`Self::record_check`], the core's inputs to [`Self::handle`], and the
+///    check results to [`Self::record_check`] or [`Self::record_refused_check`], the core's inputs to [`Self::handle`], and the
 ///    deadline to [`Self::handle_timeout`].
 ///
 /// Exit once the state is [`HostState::Left`] and [`Relay::is_lingering`] is false, after
@@ -151,6 +153,7 @@ pub struct Agent {
     probe_state: ProbeState,
     roles: Roles,
     hook_order: HookOrder,
+    first_hooks: FirstHooks,
     cutting: Cutting,
     /// The state of the packet path, as of the last [`Input::Link`].
     is_link_up: bool,
@@ -208,6 +211,7 @@ impl Agent {
             probe_state: ProbeState::default(),
             roles: Roles::default(),
             hook_order: HookOrder::default(),
+            first_hooks: FirstHooks::default(),
             cutting: Cutting::default(),
             is_link_up: true,
             uninstalled_configs: 0,
@@ -344,6 +348,12 @@ impl Agent {
                     .abandons_connections(now, &self.node, self.configs.active(), name)
             })
             .collect()
+    }
+
+    /// Returns the moved slices whose UDP sessions follow them, because a check has failed.
+    pub fn session_moves(&self, now: Time) -> SessionMoves {
+        self.healths
+            .session_moves(now, &self.node, self.configs.active())
     }
 
     /// Processes a batch of messages from other hosts. A single report acknowledges them all.
@@ -537,6 +547,7 @@ impl Agent {
         self.report_other_secret_hosts(now);
         self.reconcile_configs(now);
         self.update_health(now);
+        self.update_first_hooks(now);
         self.update_shares(now);
         self.send_commands(now);
     }
@@ -594,11 +605,23 @@ impl Agent {
 
         self.report_first_results(now);
 
+        let config = self.configs.active();
+        let me = &self.configs.me.name;
+        let inputs = self.healths.update_waivers(now, &self.node, config, me);
+        self.handle_all(now, inputs);
+
         let inputs = self.healths.end_damping(now, &self.node, &self.overloads);
         self.handle_all(now, inputs);
 
         let config = self.configs.active();
         let inputs = self.healths.update_preempt_delays(now, &self.node, config);
+        self.handle_all(now, inputs);
+
+        let config = self.configs.active();
+        let is_running = self.has_running_hooks();
+        let host = (config, self.configs.me.name.as_str());
+        let healths = &mut self.healths;
+        let inputs = healths.update_recoveries(now, &self.node, host, &self.roles, is_running);
         self.handle_all(now, inputs);
 
         let config = self.configs.active();

@@ -18,6 +18,69 @@ impl Agent {
         result: Result<(), String>,
         attempt: Attempt,
     ) {
+        self.healths.record_run(check, result.is_ok());
+        self.count_attempt(now, at, check, result, attempt);
+    }
+
+    /// Records that a check was due, but that its command was refused. It counts as passed if it was
+    /// [passing](crate::health::HealthTracker::is_check_passing), and otherwise has this result,
+    /// unless it has never run and no other host could serve.
+    pub fn record_refused_check(
+        &mut self,
+        now: Time,
+        at: Time,
+        check: (&str, usize),
+        result: Result<(), String>,
+        attempt: Attempt,
+    ) {
+        let (service, index) = check;
+        if self.healths.is_check_passing(service, index) {
+            self.count_attempt(now, at, check, Ok(()), Attempt::default());
+            return;
+        }
+
+        let service = self.configs.active().service(service);
+        let is_waivable = service.is_some_and(|service| self.healths.is_waivable(service, index));
+        match result {
+            Err(error) if is_waivable => {
+                if let Some(input) = self.healths.record_refusal(at, check, error) {
+                    self.handle(now, input);
+                }
+            }
+            result => self.count_attempt(now, at, check, result, attempt),
+        }
+    }
+
+    /// Records that a check has failed because its command's files could not be examined in time.
+    /// That is not a run, so a later refusal finds the check's last result unchanged.
+    pub fn record_unexamined_check(
+        &mut self,
+        now: Time,
+        at: Time,
+        check: (&str, usize),
+        result: Result<(), String>,
+        attempt: Attempt,
+    ) {
+        self.count_attempt(now, at, check, result, attempt);
+        self.healths.forget_refusal_if_failing(check);
+    }
+
+    /// Like [`Self::set_forwarding_failure`], if the only cause is that the real servers' checks
+    /// are refused and have never run. This host then serves if no other one could.
+    pub fn record_refused_servers(&mut self, now: Time, service: String, why: String) {
+        if let Some(input) = self.healths.record_refused_servers(service, why.into()) {
+            self.handle(now, input);
+        }
+    }
+
+    fn count_attempt(
+        &mut self,
+        now: Time,
+        at: Time,
+        check: (&str, usize),
+        result: Result<(), String>,
+        attempt: Attempt,
+    ) {
         let (service, _) = check;
         if let Some(relieved) = self.overloads.relieved_check(at, check, attempt) {
             let inputs = self.healths.readmit(at, service, &[relieved]);

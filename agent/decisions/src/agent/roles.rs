@@ -54,7 +54,7 @@ impl Agent {
     }
 
     /// Returns what this host reports as its `pending_hooks`.
-    pub(super) fn pending_hooks(&self) -> BTreeMap<String, u32> {
+    pub fn pending_hooks(&self) -> BTreeMap<String, u32> {
         self.hook_order.pending_hooks(self.hook_state())
     }
 

@@ -3,6 +3,9 @@
 //! A finding outlasts the counts, which begin again after every restart and reload. Hosts adopt
 //! each other's findings, because not all of them see the attempts, and one that restarts has lost
 //! its own. Each host ends a finding by itself, because all of them have the served counts.
+//!
+//! The finding of a host that owns all slices does not expire, but ends as soon as that host serves
+//! a few of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,9 +17,9 @@ use super::ports::Port;
 use super::tally::{Evidence, Finding, SharedFinding};
 
 /// A finding ends when the host does well, or else after this long without a suspicion.
-pub const HOLD_TIME: Duration = Duration::from_secs(5 * 60);
+pub const HOLD_TIME: Duration = Duration::from_mins(5);
 /// How long a finding is kept for a host that has no slices, as during a restart or a reboot.
-pub const ABSENCE_TIME: Duration = Duration::from_secs(120);
+pub const ABSENCE_TIME: Duration = Duration::from_mins(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Findings(BTreeMap<(String, Port), Entry>);

@@ -1,10 +1,34 @@
 //! Compares what the hosts do for their clients, to notice a host that fails them for whatever
-//! cause. docs/internals/comparison.md explains the design.
+//! cause. There are too many possible causes to give each a detector.
 //!
 //! Every host counts the slices in which it has served a client (`ledger`), and sends the counts to
 //! its peers ([`tally`]). If one host falls behind, the hosts also watch in which slices clients
 //! try, and `rule` decides whether they fail. The result is only ever a warning, because outsiders
-//! can produce the evidence.
+//! can produce the evidence. A false alarm is considered worse than a missed fault.
+//!
+//! Counting slices instead of packets or addresses keeps a busy scanner from distorting the result,
+//! and bounds the memory. `rules/src/desired/comparison.rs` records the slices in the kernel.
+//!
+//! A host's counts begin again when the view changes, when it installs its rules, and when it has
+//! not read the kernel's sets for too long. It counts nothing during a handover. Only hosts that
+//! have the same view are compared. A host is left out while its set of served slices may have
+//! overflowed, and if its rounds take more than about 100 ms of CPU time, because they are then too
+//! far apart.
+//!
+//! The comparison has these limits:
+//!
+//! - It needs a healthy host to compare with, so it misses any fault of an active/standby service.
+//! - It misses a fault if the host still serves more than a quarter of its clients.
+//! - It needs about a hundred client addresses. With `affinity: client-port`, a few are enough,
+//!   because each new connection counts as a different client.
+//! - A completed TCP handshake or any UDP reply counts as served, even if that reply is lost after
+//!   it has left the host.
+//! - With XDP, it cannot see requests that are lost before they reach their host.
+//! - During a SYN flood, it finds a fault only on a busy site. A false warning is then possible if
+//!   hundreds of clients reconnect to one host within seconds, as after a restart of its server. A
+//!   host with a low weight is the most likely to be blamed.
+//!
+//! The test `quiet_sites_take_longer` has the times from a fault to the warning.
 
 mod chance;
 mod cluster_state;
@@ -38,7 +62,7 @@ pub const INTERVAL: Duration = Duration::from_secs(2);
 /// An older tally is not used. The rest of [`MARGIN`] allows for delays in the network.
 const MAX_TALLY_AGE: Duration = MARGIN.saturating_sub(Duration::from_secs(1));
 /// How long a port stays watched after the last suspicion, so that the rules change rarely.
-const WATCH_TIME: Duration = Duration::from_secs(60);
+const WATCH_TIME: Duration = Duration::from_mins(1);
 /// Every incoming packet passes the rules of all watched ports.
 const MAX_WATCHED_PORTS: usize = 16;
 

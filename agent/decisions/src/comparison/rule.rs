@@ -1,4 +1,18 @@
 //! Decides from the counts of one port whether a host fails its clients.
+//!
+//! Owners are assigned by a keyed hash, so on a healthy cluster every slice is equally likely to be
+//! served. The rule asks how likely it is that a host has fallen behind its peers by accident:
+//!
+//! 1. The windows are examined from the shortest up to the first in which the host does well.
+//! 2. If the host falls behind with a chance under `SUSPICIOUS`, it is suspected, and the hosts
+//!    begin to record attempts.
+//! 3. It is reported if the chance is under `CERTAIN`, and a window with recorded attempts confirms
+//!    the fault. At least half of the missing successes must show up there as extra failures.
+//!
+//! Other failures must not stand in for the missing clients. To exclude scanners, the hosts are
+//! also compared by their unserved slices alone. During a flood, attempts say nothing, so the peers
+//! must serve nearly all of their slices instead. A drop in the host's own rate is no evidence,
+//! because a rolling restart of the servers causes one too.
 
 use super::chance::{self, Part};
 use super::ledger::RETENTION;

@@ -3,6 +3,11 @@
 //! A config becomes active only when every live host has staged it, so at most one of two
 //! concurrent commands can finish. Each may have locked some hosts. The digests of their files
 //! decide which one rolls back, and which one waits for that.
+//!
+//! A command stages its file on each other host in turn, and then on its own. It also rolls back if
+//! a third config becomes active, or if a host that confirmed the file does not report it within
+//! two leases and 3 s. A file that changes only comments, `metrics` or `on_event` is never staged,
+//! so two such changes can still leave different files on the hosts.
 
 use std::cmp::Ordering;
 use std::time::Duration;

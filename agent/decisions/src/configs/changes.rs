@@ -3,7 +3,7 @@
 use onemac_config::ClusterConfig;
 use onemac_core::node::{ConnectionTracking, Sources};
 
-use super::keys;
+use super::changed_keys;
 use crate::core_config::{DEFAULT_SERVICE, affinity, connection_tracking, services, sources};
 
 /// Returns one line for each kind of change: hosts, VIPs, services and other keys. What moves
@@ -26,7 +26,8 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     if !added_vips.is_empty() || !removed_vips.is_empty() {
         described_keys.push("vips");
     }
-    let other_keys = difference(&changed_keys(before, after), &described_keys);
+    let mut other_keys = changed_top_level_keys(before, after);
+    other_keys.retain(|key| !described_keys.contains(&key.as_str()));
 
     let changes = [
         ("added hosts", difference(&new_hosts, &old_hosts)),
@@ -63,10 +64,13 @@ fn difference<T: PartialEq + ToString>(items: &[T], excluded: &[T]) -> Vec<Strin
         .collect()
 }
 
-fn changed_keys(before: &ClusterConfig, after: &ClusterConfig) -> Vec<&'static str> {
-    let old_digests = keys::digests(&before.to_yaml(), &[0; 32]);
-    let new_digests = keys::digests(&after.to_yaml(), &[0; 32]);
-    keys::differing_keys(&old_digests, &new_digests)
+fn changed_top_level_keys(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
+    let mut keys = changed_keys(before, after);
+    for key in &mut keys {
+        key.truncate(key.find('.').unwrap_or(key.len()));
+    }
+    keys.dedup();
+    keys
 }
 
 fn describe_weights(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {

@@ -1,5 +1,5 @@
-//! Finds the keys in which two configs differ. Hosts exchange a short digest of each top-level key,
-//! so that an operator can see where a mismatched config differs.
+//! Finds the keys in which a peer's config differs. Hosts exchange a short digest of each top-level
+//! key, so that an operator can see where a mismatched config differs.
 
 /// The keys, in the order of their digests. This order is part of the protocol, so new keys must be
 /// appended.

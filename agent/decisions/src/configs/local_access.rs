@@ -241,6 +241,7 @@ impl<'a> LocalAccess<'a> {
             kind,
             port: _,
             interval: _,
+            healthy_interval: _,
             timeout: _,
             fall: _,
             rise: _,

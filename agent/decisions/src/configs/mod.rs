@@ -4,6 +4,7 @@
 mod admission;
 mod applied;
 mod apply_lock;
+mod changed_keys;
 mod changes;
 pub mod forecast;
 mod history;
@@ -25,6 +26,7 @@ pub use self::admission::{RestartKey, needs_restart};
 pub use self::applied::Applied;
 use self::apply_lock::ApplyLock;
 pub use self::apply_lock::{Contention, LOCK_TIMEOUT};
+pub use self::changed_keys::changed_keys;
 pub use self::changes::describe;
 pub use self::history::History;
 pub use self::id_scheme::HashedConfig;
@@ -303,6 +305,27 @@ impl Configs {
              connections; run `onemac reload` on every host first",
             self.file
         )))
+    }
+
+    /// Rejects a config file that only a fresh start can put into effect. With any other file, the
+    /// next agent can resume with the active config, and then reload.
+    pub fn ensure_no_fresh_start_is_needed(
+        &self,
+        node: &Node,
+        file: &ClusterConfig,
+    ) -> Result<(), String> {
+        let me = &self.me.name;
+        if let Some(key) = needs_restart(self.active(), file, me).first() {
+            return Err(format!("{key} has changed, and cannot be reloaded"));
+        }
+
+        // A reload would end the agent, although the file may list this host under another name.
+        if file.host(me).is_none() {
+            return Err(format!("{} no longer lists {me}", self.file));
+        }
+
+        self.ensure_reloadable(node, file)
+            .map_err(|why| format!("a reload would be refused ({why})"))
     }
 
     /// Loads a config that has been validated.

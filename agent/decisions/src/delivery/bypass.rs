@@ -1,6 +1,12 @@
 //! Recognises that VIP traffic bypasses this host's ingress rules, as it does if tc passes it
 //! through an ifb device. With flooding, the host drops such frames. In relay mode, it accepts them
 //! all, and relays none.
+//!
+//! A frame that returns from an ifb device skips the netdev ingress hook. With flooding, it then
+//! reaches the macvlan interface, where the tc filters drop it. With a multicast cluster MAC, only
+//! probes count, because the host's other macvlan interfaces send to it directly.
+//!
+//! In relay mode, a bypass suspends the relay test, but moves no clients.
 
 use std::time::Duration;
 

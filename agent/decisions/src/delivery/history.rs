@@ -305,6 +305,9 @@ impl ProbeHistory {
     ///
     /// With a single peer, the probes cannot show at which end they are lost. `loses_router_probes`
     /// decides it then.
+    ///
+    /// A host that misses probes from all of several peers blames its own link, and otherwise that
+    /// of the senders. In a pair that has no router to probe, each host names the other.
     pub fn loss(&self, loses_router_probes: bool) -> Option<Loss> {
         let lossy = self.known.iter().filter(|(_, known)| known.is_lossy);
         let lossy: Vec<String> = lossy.map(|(host, _)| host.clone()).collect();

@@ -1,4 +1,7 @@
 //! Detects a path whose MTU is too small: it loses the full-size probes, and no others.
+//!
+//! The padding is inside the datagram, because a bridge that filters IP trims each frame to its
+//! packet.
 
 /// Every Nth probe is padded to the interface's MTU, since the packets of clients can be that large.
 /// Receivers recognise these probes by their sequence numbers, so all releases must agree on this.

@@ -3,6 +3,33 @@
 //!
 //! [`DeliveryMonitor`] schedules this host's probes, records those of its peers, and tells the core
 //! whose probes are missing and how far they get.
+//!
+//! A host can exchange heartbeats normally while client packets fail to reach it, because of its
+//! switch port, a firewall or a reverse-path filter. With flooding, a probe is therefore a UDP
+//! datagram to the cluster MAC and to a VIP. It arrives on an ordinary socket, after passing the
+//! same switch ports, kernel checks and firewall chains as a client's packet. It skips the slices
+//! and the lease, so that a host which is not serving can test its path too. In relay mode, a copy
+//! goes to the MAC address of each peer.
+//!
+//! The probes are one of several monitors of a client's path. These are the faults, and the times
+//! in which they are detected:
+//!
+//! - The switch or the VLAN loses frames (this module): 1 s for total loss. Partial loss takes
+//!   20 s, or minutes in a large cluster.
+//! - Another machine uses a VIP (`resolution`): 2 s.
+//! - A host's ARP or neighbour discovery replies are lost (`resolution`): 4 s, or 13 s for IPv6 in
+//!   a dual-stack cluster. Another host then replies on its behalf.
+//! - The router sends VIP traffic to one host's own MAC address
+//!   (`agent/src/kernel/netfilter/misdirected.rs`): 1 s. Relay mode has neither this check nor the
+//!   previous one.
+//! - The router does not reply to a host (`reachability`): 2 s for total loss, and up to a minute
+//!   for partial loss.
+//! - A host has no default gateway, although a peer has one (`reachability::default_router`): 10 s,
+//!   but not in the agent's first minute.
+//! - The host's firewall blocks requests or replies, or NAT publishes a port that has
+//!   `track: never`: 6 s after a change.
+//! - A host lacks a return route or an IPv6 link-local address (`return_path`), or its conntrack
+//!   table is full: 1 s. A host without IPv6 still serves IPv4.
 
 mod bypass;
 mod evidence;

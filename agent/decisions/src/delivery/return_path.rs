@@ -1,5 +1,9 @@
 //! Decides whether this host's routing prevents it from serving clients. Delivery probes cannot
 //! detect this, because they come from neighbours and need no reply.
+//!
+//! A route or address that a host has lost moves its clients. The next agent learns of the loss
+//! from the open `return-path-lost` event. The loss may have been intended, so that agent counts it
+//! only while a peer's default router answers, or did when that peer stopped.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,7 +15,7 @@ use onemac_core::time::Time;
 use super::Surroundings;
 
 /// Period after agent startup during which new routes and addresses are added to the baseline.
-pub(crate) const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+pub(crate) const STARTUP_PERIOD: Duration = Duration::from_mins(1);
 /// Time for a peer that has just started to get a reply from its router.
 const PEER_ROUTER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,7 +47,7 @@ pub enum Missing {
 
 /// The routes and addresses that this host had at startup. Only their loss is a fault, because a
 /// cluster may have no router, and a VPN may add a default route temporarily.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Baseline {
     started: Time,
     had: PerVersion<Connectivity>,
@@ -61,14 +65,34 @@ pub enum Loss {
     Earlier(Missing),
 }
 
+impl Loss {
+    /// Returns what is missing, if that is a fault.
+    pub fn fault(self, counts_earlier_loss: bool) -> Option<Missing> {
+        match self {
+            Loss::Certain(missing) => Some(missing),
+            Loss::Earlier(missing) => counts_earlier_loss.then_some(missing),
+        }
+    }
+}
+
 impl Baseline {
     /// Creates an empty baseline when the agent starts.
-    pub fn new(now: Time, has_earlier_loss: PerVersion<bool>) -> Self {
+    pub fn new(now: Time) -> Self {
         Baseline {
             started: now,
             had: PerVersion::default(),
-            has_earlier_loss,
+            has_earlier_loss: PerVersion::default(),
         }
+    }
+
+    /// Continues the [losses](crate::agent::Findings::lost_return_path) of the previous agent.
+    pub fn inherit_losses(&mut self, losses: PerVersion<bool>) {
+        self.has_earlier_loss = losses;
+    }
+
+    /// Returns the inherited losses that have not been repaired.
+    pub fn earlier_losses(&self) -> PerVersion<bool> {
+        self.has_earlier_loss
     }
 
     /// Compares the current state of one IP version with the baseline, and returns what is missing.
@@ -185,7 +209,8 @@ mod tests {
     ) -> [Option<Loss>; N] {
         let router: IpAddr = router.parse().unwrap();
         let mut now = Time::default();
-        let mut baseline = Baseline::new(now, has_earlier_loss);
+        let mut baseline = Baseline::new(now);
+        baseline.inherit_losses(has_earlier_loss);
 
         states.map(|state| {
             let loss = baseline.check(now, crate::delivery::version_of(&router), state, &[router]);

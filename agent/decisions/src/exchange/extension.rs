@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_may_be_longer_or_lack_the_appended_fields() {
+    fn extension_may_be_longer_but_not_shorter() {
         let mut list = append(Vec::new(), EMPTY);
         let length = list[1][0];
 
@@ -85,11 +85,7 @@ mod tests {
         list[1][0] = length + 1;
         assert_eq!(decode(&list), Some(EMPTY));
 
-        // The previous release lacks the last four fields.
-        list[1][0] = length - 4;
-        assert_eq!(decode(&list), Some(EMPTY));
-
-        list[1][0] = length - 5;
+        list[1][0] = length - 1;
         assert_eq!(decode(&list), None);
     }
 

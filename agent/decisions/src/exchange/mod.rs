@@ -9,6 +9,11 @@
 //! A heartbeat also lists the hosts whose messages are not arriving properly. From this, each host
 //! learns whether it has to send to a peer directly, resend its body, or relay a third host's
 //! messages.
+//!
+//! Unless gossip has a network of its own, datagrams are used only for reports to a single host,
+//! for the final report of a leaving host, and for hosts that frames may not reach, for example
+//! because of broadcast storm control. An agent that receives a peer's heartbeat shortly before its
+//! own is due sends its own early, so that it wakes up only twice per interval.
 
 mod body;
 mod extension;
@@ -63,7 +68,7 @@ const TRIES: u8 = 5;
 /// Size in bytes of a message that fits through ports with a small MTU.
 const SMALL: usize = 450;
 /// How long a host gets only small messages before large ones are tried again.
-const SMALL_MTU_PERIOD: Duration = Duration::from_secs(60);
+const SMALL_MTU_PERIOD: Duration = Duration::from_mins(1);
 
 /// The transport by which a message arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,10 +214,6 @@ impl Exchange {
     fn limit_to_own_protocol(&self, mut details: Details) -> Details {
         if self.protocol < PROTOCOL_VERSION {
             details.protocol = details.protocol.min(self.protocol);
-            details.unclaimed_since.clear();
-            details.staying.clear();
-            details.barred.clear();
-            details.pending_hooks.clear();
         }
         details
     }

@@ -1,14 +1,17 @@
 //! Keeps clients away from a second primary.
 //!
 //! If a check with `role: true` passes on this host while another one is active, one of the two
-//! servers has outdated data. After [`BAR_DELAY`], this host is *barred*: it reports the service as
+//! servers has outdated data. After [`bar_delay`], this host is *barred*: it reports the service as
 //! unhealthy, and so never takes it over. The bar ends when the check fails while another host is
 //! active, which shows that the server has been stopped or made a replica, or with a switchover.
+//!
+//! A failure of the check while no host is active proves nothing, because the same outdated server
+//! may start again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use onemac_config::{CheckRole, ClusterConfig, Service};
+use onemac_config::{Check, CheckRole, ClusterConfig, Service};
 use onemac_core::node::{Input, Node, Sources};
 use onemac_core::time::Time;
 
@@ -17,7 +20,7 @@ use super::{HealthTracker, healthy_input};
 use crate::roles::holds;
 
 /// How long two hosts may both be the primary, as they can be during a planned switch of roles.
-pub const BAR_DELAY: Duration = Duration::from_secs(30);
+const OVERLAP: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct Bars {
@@ -42,6 +45,20 @@ pub(crate) fn primary_services(config: &ClusterConfig) -> BTreeSet<String> {
         .filter(|service| service.has_primary_check())
         .map(|service| service.leader_name().to_owned())
         .collect()
+}
+
+/// Returns how long the role checks of a service must pass on two hosts before one is barred. After
+/// a promotion, the old primary looks healthy until its check has failed often enough.
+pub fn bar_delay(service: &Service) -> Duration {
+    let checks = service.check.iter();
+    let role_checks = checks.filter(|check| check.role == Some(CheckRole::Primary));
+    OVERLAP + role_checks.map(time_to_fail).max().unwrap_or_default()
+}
+
+fn time_to_fail(check: &Check) -> Duration {
+    // Jitter may lengthen that interval by a tenth, which can be more than the overlap.
+    let until_first_attempt = check.healthy_interval.unwrap_or_default() * 11 / 10;
+    until_first_attempt + check.interval.max(check.timeout) * u32::from(check.fall)
 }
 
 impl HealthTracker {
@@ -101,9 +118,9 @@ impl HealthTracker {
                 if !has_stepped_down {
                     self.bars.barred.insert(name.clone());
                 }
-            } else if finding == Finding::Primary && is_peer_active && all_know_bars(node, config) {
+            } else if finding == Finding::Primary && is_peer_active && all_heard(node, config) {
                 let since = before.second_since.get(name).copied().unwrap_or(now);
-                if now.since(since) >= BAR_DELAY {
+                if now.since(since) >= bar_delay(service) {
                     self.bars.barred.insert(name.clone());
                 } else {
                     self.bars.second_since.insert(name.clone(), since);
@@ -117,7 +134,7 @@ impl HealthTracker {
     }
 
     /// Ends the bar in a service, and returns the resulting input for the core. If both hosts remain
-    /// primaries, the one that is not active is barred after [`BAR_DELAY`].
+    /// primaries, the one that is not active is barred after [`bar_delay`].
     pub(crate) fn lift_bar(&mut self, service: &str) -> Input {
         self.bars.barred.remove(service);
         self.bars.second_since.remove(service);
@@ -130,7 +147,12 @@ impl HealthTracker {
             .filter(|state| state.check.role == Some(CheckRole::Primary))
             .collect();
 
-        if checks.iter().any(|state| state.health.is_failing()) {
+        // A refused command fails too, but shows nothing about the server.
+        let has_failed = |state: &&CheckState| {
+            state.health.is_failing() && state.failed_runs >= state.check.fall
+        };
+
+        if checks.iter().any(has_failed) {
             Finding::NotPrimary
         } else if checks.iter().all(|state| state.passes()) {
             Finding::Primary
@@ -156,10 +178,59 @@ fn is_peer_active(node: &Node, config: &ClusterConfig, service: &str) -> bool {
     }) && !holds(&node.own_claims(), service)
 }
 
-/// The previous release can neither show a bar nor lift it.
-fn all_know_bars(node: &Node, config: &ClusterConfig) -> bool {
+/// Returns whether every live peer has sent a report. Just after a restart, some are known only from
+/// the checkpoint.
+fn all_heard(node: &Node, config: &ClusterConfig) -> bool {
     let hosts = config.hosts.iter();
     hosts
         .filter(|host| node.is_peer_alive(&host.name))
-        .all(|host| node.has_current_protocol(&host.name))
+        .all(|host| node.is_heard(&host.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::role_tests::{at, tracker};
+
+    #[test]
+    fn delay_covers_the_slowest_role_check() {
+        for (checks, seconds) in [
+            ("role: true, interval: 10s, timeout: 1s, fall: 5", 80),
+            ("role: true, interval: 1s, timeout: 10s, fall: 2", 50),
+            (
+                "role: true, interval: 2s, healthy_interval: 10m, timeout: 1s, fall: 2",
+                694,
+            ),
+            (
+                "role: true, interval: 1s, timeout: 1s, fall: 1 }, { type: tcp, interval: 1m",
+                31,
+            ),
+        ] {
+            let text = format!(
+                "{{ cluster: c, secret_file: s, vips: [192.0.2.53], hosts: [{{ name: a, gossip: \
+                 '192.0.2.1:7946', interface: eth0 }}], services: [{{ name: db, ports: [1], mode: \
+                 single, check: [{{ type: tcp, {checks} }}] }}] }}"
+            );
+            let config = onemac_config::parse("", &text).unwrap();
+            let delay = bar_delay(config.service("db").unwrap());
+            assert_eq!(delay.as_secs(), seconds, "{checks}");
+        }
+    }
+
+    /// Otherwise refusals would end the bar, alone or after a single timeout.
+    #[test]
+    fn only_runs_of_the_check_show_that_the_server_is_no_primary() {
+        let mut healths = tracker(
+            "{ name: db, ports: [1], mode: single, check: { type: tcp, role: true, fall: 2 } }",
+        );
+
+        for expected in [Finding::Unknown, Finding::NotPrimary] {
+            healths.record_run(("db", 0), false);
+            healths.record_check_result(at(1), ("db", 0), Err("timed out".into()));
+            for _ in 0..2 {
+                healths.record_check_result(at(1), ("db", 0), Err("not run as root".into()));
+            }
+            assert!(healths.finding("db") == expected);
+        }
+    }
 }

@@ -13,10 +13,18 @@
 //! never came up, each retry would cost the clients a whole `start_period`, so that hold-down only
 //! ends when no other host can serve.
 
+use std::time::Duration;
+
 use onemac_config::Check;
 use onemac_core::health::{Change, Health, Rules};
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
+
+use super::last_runs::digest;
+
+/// Number of check intervals for which a host keeps its sessions after its check has failed. If the
+/// fault is common to all hosts, the others fail within this time too, and no session is moved.
+const GRACE_INTERVALS: u32 = 2;
 
 /// A change that the core must be informed of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,9 +50,17 @@ pub(super) struct CheckState {
     phase: Phase,
     /// Whether the check has passed since this host last became active.
     has_passed: bool,
-    /// Whether the service was healthy when this state was created, and this host has not been a
-    /// standby since.
-    inherits_pass: bool,
+    /// Whether the check passed when it last ran, which may have been under the previous agent.
+    pub(super) last_run: Option<bool>,
+    /// How many runs in a row have failed under this agent. A refusal is not a run.
+    pub(super) failed_runs: u8,
+    /// Whether the check has been refused while it could be [waived](super::waivers).
+    pub(super) has_been_refused: bool,
+    /// With `active_only`, whether the server has been stopped since this state was created. An
+    /// earlier run then says nothing about its next start.
+    has_been_standby: bool,
+    /// The [digest] of `check`.
+    pub(super) digest: u64,
     /// Last error of the check.
     error: Unhealthy,
     /// Whether the reason last reported to the core is the hold-down rather than the last error.
@@ -81,7 +97,11 @@ impl CheckState {
             },
             preempts: false,
             has_passed: false,
-            inherits_pass: was_healthy == Some(true),
+            last_run: None,
+            failed_runs: 0,
+            has_been_refused: false,
+            has_been_standby: false,
+            digest: digest(check),
             error: Unhealthy::Pending,
             held_down: false,
             outdated: !health.is_healthy(),
@@ -95,7 +115,6 @@ impl CheckState {
     pub(super) fn awaited(check: &Check, now: Time) -> Self {
         CheckState {
             is_awaited: !check.active_only,
-            inherits_pass: false,
             ..CheckState::new(check, Some(true), now)
         }
     }
@@ -112,13 +131,8 @@ impl CheckState {
 
     /// Whether the check counts as passing only because its service is new, or its server is still
     /// to start.
-    fn is_assumed_to_pass(&self) -> bool {
+    pub(super) fn is_assumed_to_pass(&self) -> bool {
         self.is_awaited || (self.check.active_only && !self.has_passed)
-    }
-
-    /// Whether the last result is a pass, which may be one of the previous agent.
-    pub(super) fn has_passing_result(&self) -> bool {
-        self.health.is_healthy() && (self.inherits_pass || !self.is_assumed_to_pass())
     }
 
     pub(super) fn is_awaited(&self) -> bool {
@@ -130,6 +144,7 @@ impl CheckState {
         let health = self.health.resume_with(rules(check), now);
         CheckState {
             check: check.clone(),
+            digest: digest(check),
             outdated: !health.is_healthy(),
             health,
             ..self
@@ -148,6 +163,19 @@ impl CheckState {
         } else {
             Some(self.error.clone())
         }
+    }
+
+    /// Whether the check found the server at fault when it last ran, as opposed to having no result
+    /// or being held down.
+    pub(super) fn has_failed_server(&self) -> bool {
+        !self.health.is_healthy() && (self.health.is_failing() || self.check.active_only)
+    }
+
+    /// Returns the time within which the other hosts notice a failure that affects them too.
+    pub(super) fn grace(&self) -> Duration {
+        // A peer may have passed its check just before the failure.
+        let pause = self.check.healthy_interval.unwrap_or_default();
+        self.check.interval * GRACE_INTERVALS + pause + pause / 10
     }
 
     /// Whether the server failed to start, and a retry would take the service from another host.
@@ -201,6 +229,24 @@ impl CheckState {
         }
     }
 
+    /// Records the refusal of a check that has no result. If it counts as passing, as after a
+    /// restart, it is [waived](super::waivers) from now on. Otherwise it fails without `fall`,
+    /// because the peers are waiting for its first result.
+    pub(super) fn record_refusal(&mut self, at: Time, error: String) -> Option<Update> {
+        let error = Unhealthy::Failed(error);
+        let is_new_reason = self.error != error || self.outdated;
+        self.error = error;
+        self.has_been_refused = true;
+
+        if self.health.is_healthy() && !self.is_awaited {
+            return self.assume_healthy(at);
+        }
+
+        self.outdated = false;
+        let update = self.assume_unhealthy(at);
+        update.or(is_new_reason.then_some(Update::Reason))
+    }
+
     /// Updates the reason, or the other hosts would keep showing the old error or claim that the
     /// service responds.
     fn refresh_reason(&mut self, at: Time) -> Option<Update> {
@@ -250,13 +296,16 @@ impl CheckState {
 
     /// Records whether this host is active for the service.
     pub(super) fn set_active(&mut self, now: Time, is_active: bool) -> Option<Update> {
-        self.inherits_pass &= is_active;
+        self.has_been_standby |= !is_active;
         if !self.check.active_only || is_active == self.is_scheduled() {
             return None;
         }
 
         if is_active {
             self.has_passed = false;
+            if self.has_been_standby {
+                self.last_run = None;
+            }
             self.phase = Phase::Starting {
                 until: now + self.check.start_period,
             };
@@ -296,6 +345,12 @@ impl CheckState {
         self.record_change(change)
     }
 
+    pub(super) fn assume_unhealthy(&mut self, now: Time) -> Option<Update> {
+        let change = self.health.is_healthy().then_some(Change::BecameUnhealthy);
+        self.health = Health::with_state(rules(&self.check), false, now);
+        self.record_change(change)
+    }
+
     fn record_change(&mut self, change: Option<Change>) -> Option<Update> {
         let change = change?;
         self.is_awaited = false;
@@ -308,6 +363,7 @@ impl CheckState {
 fn rules(check: &Check) -> Rules {
     Rules {
         interval: check.interval,
+        healthy_interval: check.healthy_interval,
         timeout: check.timeout,
         fall: check.fall,
         rise: check.rise,

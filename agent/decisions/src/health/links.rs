@@ -13,15 +13,9 @@ use onemac_core::node::{Input, Node};
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
-use super::check::CheckState;
 use super::preempt_delay::PreemptDelays;
 use super::{HealthTracker, could_serve, healthy_input, unhealthy_input};
 use crate::core_config::DEFAULT_SERVICE;
-
-/// Number of check intervals for which a gateway keeps its sessions after its check has failed. If
-/// the target of the check is at fault, the other hosts fail within this time too, and no session
-/// is moved.
-const UPLINK_GRACE_INTERVALS: u32 = 2;
 
 /// The state of the interfaces that services track.
 #[derive(Default)]
@@ -109,8 +103,7 @@ impl HealthTracker {
         config: &ClusterConfig,
         name: &str,
     ) -> bool {
-        let leader = config.leader_name_of(name);
-        let is_gateway = config.router && leader == config.leader_name_of(DEFAULT_SERVICE);
+        let is_gateway = is_gateway(config, name);
 
         config.group_of(name).any(|service| {
             let has_lost_link = self.links.lost.contains_key(&service.name);
@@ -122,11 +115,15 @@ impl HealthTracker {
 
     pub(super) fn has_lost_uplink(&self, now: Time, service: &Service) -> bool {
         let mut checks = self.checked.get(&service.name).into_iter().flatten();
-        checks.any(|CheckState { check, health, .. }| {
-            health.is_failing()
-                && now.since(health.since()) >= check.interval * UPLINK_GRACE_INTERVALS
+        checks.any(|state| {
+            state.health.is_failing() && now.since(state.health.since()) >= state.grace()
         })
     }
+}
+
+/// Returns whether a service is, or is linked with, the one whose traffic the hosts route.
+pub(super) fn is_gateway(config: &ClusterConfig, service: &str) -> bool {
+    config.router && config.leader_name_of(service) == config.leader_name_of(DEFAULT_SERVICE)
 }
 
 /// Starts `preempt_delay` afresh if the host can serve again. Returns whether the service has to

@@ -5,33 +5,44 @@
 //! host never serves an untested service. A service that gains a check in a reload is already being
 //! served, so it is considered healthy until that check fails. `new_services` covers the services
 //! that a reload adds. A director must also be able to forward traffic in order to be healthy, and
-//! every host needs the links that a service tracks. `bars` keeps a second primary unhealthy.
+//! every host needs the links that a service tracks. `bars` keeps a second primary unhealthy, and
+//! `waivers` keeps one host healthy if a check cannot be run on any.
 
 mod bars;
 mod check;
+mod last_runs;
 mod links;
 mod new_services;
 mod preempt_delay;
+mod recoveries;
 #[cfg(test)]
 mod role_tests;
+mod sessions;
 #[cfg(test)]
 mod several_checks_tests;
 mod trial;
+mod waivers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use onemac_config::{Check, CheckKind, CheckRole, ClusterConfig, Service};
+use onemac_config::{Check, CheckKind, ClusterConfig, Service};
 use onemac_core::health::Change;
 use onemac_core::node::{Input, Node};
+use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
-pub use self::bars::BAR_DELAY;
 use self::bars::Bars;
+pub use self::bars::bar_delay;
 pub(crate) use self::bars::primary_services;
 use self::check::{CheckState, Update};
+pub use self::last_runs::CheckResults;
 use self::links::TrackedLinks;
 use self::preempt_delay::PreemptDelays;
+use self::recoveries::Recoveries;
+pub(crate) use self::recoveries::has_lasting_standby_hook;
+pub use self::sessions::{SessionMove, SessionMoves};
+use self::waivers::PendingWaivers;
 use crate::overload::Overloads;
 
 /// Returns whether the service's own health check applies to this host. If the service has real
@@ -59,10 +70,15 @@ pub struct HealthTracker {
     /// Those of them that a reload has added and whose real servers have no result yet, each with
     /// the end of the wait.
     awaited_servers: BTreeMap<String, Time>,
+    /// Services that could be forwarded if their real servers' checks were not refused, each with
+    /// the reason that applies unless those are [waived](waivers).
+    refused_servers: BTreeMap<String, Unhealthy>,
     /// Services that are subject to a delay before this host takes them back.
     preempt_delays: PreemptDelays,
+    recoveries: Recoveries,
     links: TrackedLinks,
     bars: Bars,
+    pending_waivers: PendingWaivers,
 }
 
 impl HealthTracker {
@@ -93,6 +109,8 @@ impl HealthTracker {
         }
 
         // The remaining services are no longer forwarded.
+        self.refused_servers
+            .retain(|name, _| !before.contains_key(name));
         self.awaited_servers
             .retain(|name, _| !before.contains_key(name));
         inputs.extend(before.into_keys().map(healthy_input));
@@ -110,6 +128,7 @@ impl HealthTracker {
             return None;
         }
         self.awaited_servers.remove(&service);
+        self.refused_servers.remove(&service);
 
         // The result may refer to a previous configuration.
         let before = std::mem::replace(self.forwarded.get_mut(&service)?, error.clone());
@@ -230,10 +249,7 @@ impl HealthTracker {
         result: Result<(), String>,
     ) -> Option<Input> {
         let checks = self.checked.get_mut(service)?;
-        let result = match checks.len() {
-            1 => result,
-            _ => result.map_err(|error| format!("check {}: {error}", index + 1)),
-        };
+        let result = result.map_err(|error| numbered_error(checks, index, error));
 
         let update = checks.get_mut(index)?.record(at, result)?;
         let input = input_for_update(service, checks, update, &mut self.preempt_delays, at);
@@ -247,20 +263,6 @@ impl HealthTracker {
             .get(service)
             .and_then(|checks| checks.get(index))
             .is_some_and(CheckState::is_scheduled)
-    }
-
-    /// Whether a service's check with this index has a passing result, which may be one of the
-    /// previous agent.
-    pub fn is_check_passing(&self, service: &str, index: usize) -> bool {
-        let checks = self.checked.get(service);
-        let Some(state) = checks.and_then(|checks| checks.get(index)) else {
-            return false;
-        };
-
-        // The next agent finds a barred service unhealthy, although its role check had passed.
-        let has_caused_bar =
-            self.bars.barred.contains(service) && state.check.role == Some(CheckRole::Primary);
-        state.has_passing_result() || (has_caused_bar && !state.health.is_failing())
     }
 
     /// Returns the time at which [`Self::tick`] is due.
@@ -330,7 +332,9 @@ impl HealthTracker {
             return Vec::new();
         }
 
-        if !node.state().is_serving() || node.has_delivery_failure() {
+        // A leaving host stays healthy. Otherwise its stop would look like a failover, in which the
+        // next host does not wait for its hooks.
+        if node.state() == HostState::Joining || node.has_delivery_failure() {
             let started = self.preempt_delays.restart_all(now);
             return self
                 .passing(started)
@@ -376,7 +380,11 @@ impl HealthTracker {
             None if self.preempt_delays.delayed_until(service).is_some() => {
                 Some(Unhealthy::PreemptDelay)
             }
-            None => self.forwarded.get(service)?.clone(),
+            None => match self.forwarded.get(service) {
+                Some(Some(reason)) => Some(reason.clone()),
+                _ if self.recoveries.contains_key(service) => Some(Unhealthy::PreemptDelay),
+                _ => None,
+            },
         }
     }
 
@@ -494,6 +502,14 @@ fn failure(checks: &[CheckState]) -> Option<Unhealthy> {
         .iter()
         .filter_map(CheckState::failure)
         .min_by_key(|reason| !reason.is_fault())
+}
+
+/// Says which check an error belongs to, if the service has several.
+fn numbered_error(checks: &[CheckState], index: usize, error: String) -> String {
+    match checks.len() {
+        1 => error,
+        _ => format!("check {}: {error}", index + 1),
+    }
 }
 
 fn unhealthy_input(service: &str, why: impl Into<Unhealthy>) -> Input {

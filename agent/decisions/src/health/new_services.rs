@@ -3,6 +3,15 @@
 //! Each of their checks inherits the state of an identical one. Any other check is *awaited*: it
 //! counts as passing, but the core acquires no slice and the host does not become active until its
 //! first result, which decides without `fall`. New real servers are awaited in the same way.
+//!
+//! If the first result is a failure, the first success makes the service healthy. `rise` applies
+//! only after `fall` failures. If the check fails on every host, `all_failed` and role checks apply
+//! as they do after a start.
+//!
+//! The hosts that served the ports keep their clients until the new owners have their results, or
+//! until 5 s after the check's timeout. If the ports come from several services, new clients have
+//! to wait instead. A preferred host does not lose the service because its check is slower than
+//! that of another host. A new follower can delay a failover of its leader until its first result.
 
 use std::time::Duration;
 
@@ -16,7 +25,7 @@ use super::{HealthTracker, check_applies_to_host, healthy_input};
 use crate::core_config::DEFAULT_SERVICE;
 
 /// The time that a host may need to install a config and start its checks.
-const START_ALLOWANCE: Duration = Duration::from_secs(5);
+pub(super) const START_ALLOWANCE: Duration = Duration::from_secs(5);
 
 impl HealthTracker {
     /// Returns the services that must wait for a first result after a reload from `before` to
@@ -71,6 +80,7 @@ impl HealthTracker {
 
             if let Some(limit) = real_servers_limit(before, service) {
                 self.forwarded.insert(service.name.clone(), None);
+                self.refused_servers.remove(&service.name);
                 self.awaited_servers
                     .insert(service.name.clone(), now + limit);
             }
@@ -173,7 +183,7 @@ fn real_servers_limit(before: &ClusterConfig, service: &Service) -> Option<Durat
     real_server_checks_limit(service)
 }
 
-fn real_server_checks_limit(service: &Service) -> Option<Duration> {
+pub(super) fn real_server_checks_limit(service: &Service) -> Option<Duration> {
     let backends = service.backends.as_ref()?;
 
     let default = Check::new(CheckKind::Tcp);

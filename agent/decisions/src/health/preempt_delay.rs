@@ -1,5 +1,9 @@
 //! Implements `preempt_delay`: a preferred host only takes a service back after it has been able to
 //! serve it for that long.
+//!
+//! A reload that adds `preempt` moves the service to the preferred host at once, even with a
+//! `preempt_delay`. A reload that removes `preempt` can move it too, if the preferred host was
+//! waiting out its delay or the same edit reorders `hosts`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -114,7 +118,7 @@ mod tests {
     #[test]
     fn delay_applies_at_startup_and_after_each_recovery() {
         let at = |seconds: u64| Time::from_millis(seconds * 1000);
-        let minute = || [("web".to_owned(), Duration::from_secs(60))].into_iter();
+        let minute = || [("web".to_owned(), Duration::from_mins(1))].into_iter();
         let mut returning = PreemptDelays::default();
         assert_eq!(
             returning.sync_services(minute(), |_| true, at(0)),

@@ -98,50 +98,14 @@ fn uplink_counts_as_lost_only_after_the_other_hosts_could_have_failed_too() {
     assert!(!is_lost(&healths, 9));
 }
 
-/// A refused check keeps its result, so an assumption would let it pass for good.
 #[test]
-fn check_that_has_never_run_is_not_passing() {
-    let old = "{ name: web, ports: [1], mode: single, check: { type: tcp, active_only: true } }";
-    let new = "{ name: db, ports: [2], mode: single, check: { type: tcp, role: true } }";
-    let mut healths = tracker(old);
-    healths.add_new_services(at(1), &config(old), &config(&format!("{old}, {new}")));
+fn uplink_grace_covers_the_healthy_interval_of_the_other_hosts() {
+    let services =
+        "{ name: default, check: { type: tcp, port: 1, fall: 1, healthy_interval: 10s } }";
+    let (mut healths, config) = (tracker(services), config(services));
+    healths.record_check_result(at(5), ("default", 0), Ok(()));
+    healths.record_check_result(at(15), ("default", 0), Err("timeout".into()));
 
-    assert!(!healths.is_check_passing("web", 0));
-    assert!(!healths.is_check_passing("db", 0));
-
-    healths.record_check_result(at(2), ("db", 0), Ok(()));
-    assert!(healths.is_check_passing("db", 0));
-}
-
-#[test]
-fn active_only_check_inherits_its_result_only_on_the_active_host() {
-    let service = "{ name: db, ports: [1], mode: single, check: { type: tcp, active_only: true } }";
-
-    for was_active in [true, false] {
-        let mut healths = HealthTracker::default();
-        healths.sync_checks(at(0), &config(service), Some(&BTreeSet::new()));
-        healths.follow_roles(at(0), |_| was_active);
-        healths.follow_roles(at(1), |_| true);
-
-        assert_eq!(healths.is_check_passing("db", 0), was_active);
-    }
-}
-
-/// Otherwise a refusal would count as a failure, and end the bar.
-#[test]
-fn inherited_bar_counts_as_a_passed_role_check_until_that_fails() {
-    let service = "{ name: db, ports: [1], mode: single, check: { type: tcp, role: true, rise: 2, fall: 1 } }";
-    let mut healths = HealthTracker::default();
-    healths.sync_checks(at(0), &config(service), Some(&["db".to_owned()].into()));
-    assert!(!healths.is_check_passing("db", 0));
-
-    healths.inherit_bars(["db".to_owned()].into());
-    assert!(healths.is_check_passing("db", 0));
-
-    // One repeated result is fewer than `rise`.
-    healths.record_check_result(at(1), ("db", 0), Ok(()));
-    assert!(healths.is_check_passing("db", 0));
-
-    healths.record_check_result(at(2), ("db", 0), Err("refused".into()));
-    assert!(!healths.is_check_passing("db", 0));
+    let is_lost = |now| healths.has_lost_uplink(at(now), &config.services[0]);
+    assert_eq!([is_lost(27), is_lost(28)], [false, true]);
 }

@@ -3,6 +3,18 @@
 //! An ordinary excuse needs replies to clients, so a host that has lost its clients never gets
 //! one. If all servers are slow, the first host to be excused would keep all clients for good. So
 //! the hosts publish how long their retries take, and one that is quicker returns.
+//!
+//! After `fall` timeouts in a row over TCP, a host always keeps one retry running. Whenever a retry
+//! passes, the host compares its duration with the longest retry time of the serving peers:
+//!
+//! - An unhealthy host that is quicker returns at once, without waiting for `rise` or a hold-down.
+//!   It therefore stays out if the others serve all clients without a queue.
+//! - A healthy host that is not slower has its timeout excused while a peer is in trouble. That
+//!   bridges the time until its new clients get their first replies.
+//!
+//! In both cases, its earlier refusals and wrong answers no longer prevent excuses, so that a
+//! restarted server does not leave again after `fall` checks. A host is not compared if it is held
+//! down after repeated refusals or wrong answers, or if it would get no clients anyway.
 
 use std::time::Duration;
 

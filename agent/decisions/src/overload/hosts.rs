@@ -16,7 +16,7 @@ pub const AFTERMATH: Duration = Duration::from_secs(30);
 
 /// An overload is critical once it has affected all serving hosts for this long, or has cost one
 /// of them more than a tenth of its requests.
-pub const CRITICAL_AFTER: Duration = Duration::from_secs(60);
+pub const CRITICAL_AFTER: Duration = Duration::from_mins(1);
 const CRITICAL_LOSS_PERCENT: u8 = 10;
 
 /// Number of bad readings that show a peer to be in trouble. One may be due to a burst.

@@ -3,6 +3,29 @@
 //! Taking a busy host out of service may overload the others, so its timeouts are excused unless a
 //! trial shows that they can carry its clients. That changes the health that a host reports, not
 //! how owners follow from the reports.
+//!
+//! - `timeouts` excuses a timeout if the server is busy and still replies to clients.
+//! - `comparison` brings back a host without clients if its server is quicker than those that
+//!   serve.
+//! - `trial` lets a host that alone is slow leave, to find out whether the others can cope.
+//! - A hold-down is waived during a surge, if only timeouts or the HTTP statuses 503 and 429 have
+//!   caused it. A surge means that a peer has recently been overloaded for several seconds, or that
+//!   most of the serving hosts have become unhealthy. The two statuses still fail the check and the
+//!   retry, and are no part of the built-in load signal.
+//!
+//! The rules have these known limits:
+//!
+//! - A peer's short pause ends a trial. A short spike can make the peers' retries slower than those
+//!   of a very slow host, which then stays for at least 30 s, until its next trial.
+//! - No trial begins for 30 s after a peer was overloaded or became unhealthy, so two slow hosts
+//!   keep each other in service. A further slow host that is out then stays out.
+//! - Only retries over TCP are compared, and `all_failed: serve` ranks timeouts and wrong answers
+//!   equally.
+//! - Slow servers keep losing their excuses if they have few clients, or if their clients give up.
+//!   A hold-down does not make those moves rarer, because no other host is healthy or the others
+//!   are slower.
+//! - A host that answers slowly with errors stays in service while its peer is slow too, because
+//!   its queue hides the errors.
 
 mod comparison;
 mod debounced;

@@ -118,6 +118,10 @@ impl LocalServer {
     }
 
     /// Returns whether the server's ports are closed, or `None` if that is not known yet.
+    ///
+    /// They are if all checks on the service's own ports are refused. Without such a check, they
+    /// are closed if nothing listens on them. They never count as closed if a check has `role` or
+    /// `active_only`.
     pub(crate) fn is_port_closed(&self) -> Option<bool> {
         if self.has_standby_check() {
             return Some(false);

@@ -1,4 +1,7 @@
 //! The measurements from which a host's load signal is derived.
+//!
+//! The signal overstates a host's loss if most of a UDP socket's traffic goes to the host's own
+//! address. A server that listens on each address separately avoids that.
 
 use std::fmt;
 

@@ -3,6 +3,17 @@
 //! The server must have replied to clients while the check was waiting, which a hung one does not.
 //! That is not enough, because a resolver without its upstream still replies from its cache. So it
 //! must also have a backlog at its socket, or have several clients and pass a patient retry.
+//!
+//! A server that is short of CPU time, such as Knot or nginx, has the backlog. The retry is for
+//! dnsdist with a rate cap, and for a web server that queues requests itself. It starts after the
+//! first timeout, and the host drops out if it has not passed after `fall` timeouts.
+//!
+//! After a wrong answer or a refused connection, no timeout is excused until the check has passed
+//! again, or until the comparison of retries has brought the host back.
+//!
+//! If a queue without a limit grows until clients get no replies or the retry takes too long, the
+//! excuses end. The hosts then drop out within seconds of each other, and the last one gets all
+//! clients until it fails too.
 
 use std::time::Duration;
 

@@ -3,6 +3,12 @@
 //! A server that is broken or very slow looks just like one that has too many clients, and the
 //! peers do not know how much room they have. So a host that alone is in trouble leaves on trial.
 //! If that overloads a peer, it returns, and waits longer before each further trial.
+//!
+//! A host leaves by becoming unhealthy, with a reason that starts with `overloaded:`. It must have
+//! been overloaded for several seconds, its last `fall` checks must have timed out, and its peers
+//! must be calm in all services that `follows` links. If the peers cope, the host returns when its
+//! check passes and its hold-down ends. With fixed shares, `fall` timeouts then take it out again.
+//! A later surge also ends the trial, provided that the server still passes the check or the retry.
 
 use std::time::Duration;
 
@@ -11,18 +17,18 @@ use onemac_core::time::Time;
 use super::hosts::Peers;
 
 /// The wait after the first trial that has failed. It doubles with each further one.
-pub const FIRST_TRIAL_WAIT: Duration = Duration::from_secs(60);
-const MAX_WAIT: Duration = Duration::from_secs(3600);
+pub const FIRST_TRIAL_WAIT: Duration = Duration::from_mins(1);
+const MAX_WAIT: Duration = Duration::from_hours(1);
 
 /// The wait is longer by this factor for a host with a heavy client, which would most likely
 /// overload its next host again.
 const HEAVY_CLIENT_WAIT_FACTOR: u32 = 5;
 
 /// For this long after the host has left, any trouble of a peer is put down to that.
-const OBSERVATION: Duration = Duration::from_secs(60);
+const OBSERVATION: Duration = Duration::from_mins(1);
 
 /// Earlier trials are forgotten once the server has kept up for this long.
-const RECOVERY: Duration = Duration::from_secs(300);
+const RECOVERY: Duration = Duration::from_mins(5);
 
 /// The trials of one service on this host.
 #[derive(Debug, Default)]
@@ -95,7 +101,7 @@ mod tests {
             trials.begin(now);
             assert!(trials.end_if_failed(now, Peers::Troubled));
 
-            let wait = Duration::from_secs(60 * minutes);
+            let wait = Duration::from_mins(minutes);
             assert!(!trials.is_due(now + (wait - Duration::from_secs(1)), false));
             now = now + wait;
             assert!(trials.is_due(now, false));

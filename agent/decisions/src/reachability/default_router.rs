@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_core::delivery::IpVersion;
+use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::probe_results::DefaultRouter;
 use onemac_core::time::Time;
 
@@ -80,9 +80,24 @@ impl DefaultRouterMonitor {
 }
 
 impl Reachability {
-    /// Notes that the previous agent has reported a fault, which then needs no new confirmation.
-    pub(crate) fn inherit_default_router_fault(&mut self, version: IpVersion) {
-        self.default_routers.get_mut(version).is_inherited = true;
+    /// Continues the previous agent's [`Self::router_faults`], which need no new confirmation.
+    pub(crate) fn inherit_router_faults(&mut self, faults: PerVersion<bool>) {
+        for version in IpVersion::BOTH {
+            self.default_routers.get_mut(version).is_inherited = *faults.get(version);
+        }
+    }
+
+    /// Returns the IP versions in which a router is missing or silent. One that has stopped
+    /// answering counts too, because it will never have answered the next agent.
+    pub(crate) fn router_faults(&self) -> PerVersion<bool> {
+        let [v4, v6] = IpVersion::BOTH.map(|version| {
+            let monitor = self.default_routers.get(version);
+            let mut routers = self.probers.get(version).router_states();
+            let has_silent_router = routers.any(|(_, replies)| !replies);
+
+            monitor.reported.is_fault() || monitor.is_inherited || has_silent_router
+        });
+        PerVersion { v4, v6 }
     }
 
     /// Returns what the probes say about a host's default routes, whether or not it needs them.

@@ -5,6 +5,19 @@
 //! machine must reply to those. The result becomes part of the host's
 //! [`Grade`](onemac_core::grade::Grade), and the core decides what follows from it. Each IP version
 //! has its own `prober`.
+//!
+//! Ping is not used, because routers may ignore or rate-limit it. A host sends one probe per second
+//! for each IP version of the VIPs, and up to four when something looks wrong. It probes only in
+//! subnets where it has an address. It never probes cluster hosts or real servers, because they may
+//! be behind the same broken link.
+//!
+//! `target` decides when the probes count as failing, and as answered again. The result is unknown
+//! in these cases:
+//!
+//! - There is nothing to probe, or the agent has been paused since the last reply.
+//! - Probes are lost, but all hosts hear each other well, and the target is a client, which may
+//!   have left, or a router that has never replied.
+//! - The other IP version is failing, and this one has lost two of its last four probes.
 
 pub mod default_router;
 pub mod neighbours;

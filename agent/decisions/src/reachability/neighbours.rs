@@ -3,6 +3,26 @@
 //! Clients send to the receiver's MAC address, so none of their frames reach the survivor if the
 //! receiver fails together with the router. The frames of any machine outside the cluster count
 //! instead, and the host asks the neighbours that it knows for one.
+//!
+//! These frames do not count:
+//!
+//! - Those of cluster hosts and real servers. They are recognised by their configured addresses,
+//!   and a peer also by the MAC address that it reports.
+//! - Those of this host's own interfaces, macvlans and bridged guests, even if the switch reflects
+//!   them.
+//! - Frames with a VLAN ID, broadcasts from another subnet, and frames from an IPv6 link-local
+//!   address unless they answer this host's request. A port in the wrong VLAN receives these too.
+//!
+//! A host watches for neighbours only while it loses probes. It knows them from their own requests
+//! and from the kernel's neighbour table. If a neighbour's replies are confirmed before the probes
+//! fail, the grade is unknown for as long as the peer is unresponsive, and the host takes over
+//! after one expiry, as in any failover. Otherwise the host leaves the view first, and has to
+//! listen again. It also leaves the view if a peer's report or a frame from the router has arrived
+//! since it began to watch, because its link may be lossy.
+//!
+//! Only clients count with `role_hooks`, a `gateway`, or `addresses` on another interface, where a
+//! wrong takeover would do more harm. The same applies on Open vSwitch, where the kernel cannot
+//! tell a guest from a neighbour.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;

@@ -226,7 +226,11 @@ fn no_second_has_more_than_four_probes() {
         );
     }
     assert!(host.sent.len() >= 60, "{} probes", host.sent.len());
-    assert!(host.sent.windows(5).all(|it| it[4].0 - it[0].0 > 1000));
+    assert!(
+        host.sent
+            .array_windows::<5>()
+            .all(|[first, .., last]| last.0 - first.0 > 1000)
+    );
 }
 
 #[test]

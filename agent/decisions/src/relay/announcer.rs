@@ -14,6 +14,9 @@ use crate::configs::Configs;
 /// and because some routers ignore a second change within a second.
 const ANNOUNCE_AFTER_MS: [u64; 6] = [0, 100, 1100, 2200, 4000, 8000];
 /// The interval of the announcements that follow those with [`Refresh::Needed`].
+///
+/// With more than 30 IPv4 VIPs, a round takes longer than this, because refreshes may send only
+/// three ARP frames a second.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Whether announcements continue after those of a change.

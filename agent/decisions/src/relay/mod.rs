@@ -171,6 +171,10 @@ impl Members {
     /// The active host of a `mode: single` service on the VIP is preferred, and then hosts that own
     /// slices of its other services. Ties are broken in the order of the host names, starting at a
     /// different host for each VIP.
+    ///
+    /// If several `mode: single` services use a VIP, the host that is active for most of them
+    /// receives it. `default` does not count if other services have all of the VIP's TCP and UDP
+    /// ports.
     pub fn receivers(&self, config: &ClusterConfig) -> BTreeMap<IpAddr, String> {
         let mut vips = config.vips.clone();
         vips.sort();

@@ -1,5 +1,13 @@
 //! Decides when a host updates its routes, answers and announces VIPs, and keeps relaying after it
 //! has left.
+//!
+//! The kernel's routes follow the cluster with a delay, which has these effects. A host that
+//! becomes the receiver as it joins can drop packets for a few milliseconds. While the receiver's
+//! routes are out of date, a datagram of a service with `track: sessions` can reach its owner
+//! twice. If the receiver's kernel takes more than 100 ms to follow a handover, new flows of the
+//! moving slices are dropped until it has caught up.
+//!
+//! A stopping host is shown as `left` while it keeps relaying.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -2,6 +2,8 @@
 //!
 //! `slow_start` and `balance` each provide one factor of the [`Share`]. A host decides only about
 //! its own share. The view and the handover do the rest, so no choice made here affects safety.
+//!
+//! A host takes a step only when the hosts agree and the previous handover has finished.
 
 mod balance;
 mod slow_start;

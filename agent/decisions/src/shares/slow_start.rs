@@ -2,6 +2,9 @@
 //!
 //! A host publishes the first percentage while it is still out of service, so there is no view in
 //! which it has its full share too early.
+//!
+//! A reload or a restart of the agent starts no ramp, and continues one that is under way. Stopping
+//! the agent and starting it again does start one, and so does a crash that outlasts the lease.
 
 use std::time::Duration;
 

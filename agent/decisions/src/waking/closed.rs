@@ -1,6 +1,10 @@
 //! Remembers the connections that this host has closed while it was cut off from their clients.
 //!
 //! The kernel sends each reset only once, and no peer wakes these clients if the host returns.
+//!
+//! A host counts as cut off while it is joining, has a delivery failure, gets no reply from its
+//! router, or misses all probes of an IP version without seeing clients. A planned stop does not
+//! count. The wave begins when the host serves and is no longer cut off.
 
 use std::sync::Arc;
 

@@ -34,6 +34,8 @@ pub struct Other<'a> {
 }
 
 /// What has become of a peer.
+///
+/// A host that fails while it is stopping has already left, so its clients are not woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
     /// It is a member of the cluster.

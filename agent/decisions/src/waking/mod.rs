@@ -8,6 +8,9 @@
 //!
 //! None of this needs agreement or an exact copy. A connection that still exists survives a tickle,
 //! and a client without one ignores it.
+//!
+//! The exception is a partition between the hosts. Both sides then serve every slice, so a client's
+//! answer also reaches a host that resets it.
 
 pub mod closed;
 pub mod hosts;

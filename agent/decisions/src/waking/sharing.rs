@@ -4,6 +4,9 @@
 //! The *keepers* are therefore simply the next two hosts in the config, so that the list survives
 //! if one of them fails together with this host. Every round has the whole list, which repairs a
 //! lost page as well as a keeper's restart.
+//!
+//! The keepers hold the list only in memory. It is lost if both of them, or the only peer in a
+//! pair, fail or restart their agents after the last round has arrived.
 
 use std::collections::BTreeMap;
 

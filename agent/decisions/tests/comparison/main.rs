@@ -119,7 +119,7 @@ fn clients_that_reconnect_during_a_syn_flood_raise_no_warning() {
     }
 }
 
-/// Enough clients to fill nearly all of a host's slices do raise one, as the docs say.
+/// Enough clients to fill nearly all of a host's slices do raise one, which is a known limit.
 #[test]
 fn rolling_restart_of_servers_during_a_syn_flood_raises_no_warning() {
     for seed in seeds(2) {
@@ -207,29 +207,21 @@ fn fault_on_a_quiet_site_is_found_once_a_syn_flood_ends() {
     assert!(world.run_until_all_warn(FAULTY, MINUTE).is_some());
 }
 
-/// Returns the median and the longest time to a warning that the manual gives, in seconds.
-fn documented_times(addresses: usize, rate: f64) -> [u64; 2] {
-    let page = include_str!("../../../../docs/internals/comparison.md").replace(',', "");
-    let row_start = format!("| {addresses} | {rate} | ");
-    let row = page.lines().find_map(|line| line.strip_prefix(&row_start));
+/// How long a pair takes to warn after one host has stopped serving. Each row has the number of
+/// client addresses, the requests per second, and the median and the longest time in seconds.
+const TIMES_TO_A_WARNING: [(usize, f64, u64, u64); 5] = [
+    (4000, 8.0, 31, 34),
+    (4000, 4.0, 36, 45),
+    (4000, 1.0, 85, 116),
+    (100, 1.0, 127, 184),
+    (4000, 0.2, 374, 604),
+];
 
-    let mut cells = row.unwrap().split('|');
-    [(); 2].map(|()| {
-        let seconds = cells.next().unwrap().trim().trim_end_matches(" s");
-        seconds.parse().unwrap()
-    })
-}
-
-/// With `--nocapture`, this prints the table in docs/internals/comparison.md.
+/// With `--nocapture`, this prints the times for `TIMES_TO_A_WARNING`. The event follows 5 s after
+/// the warning.
 #[test]
 fn quiet_sites_take_longer() {
-    for (addresses, rate) in [
-        (4000, 8.0),
-        (4000, 4.0),
-        (4000, 1.0),
-        (100, 1.0),
-        (4000, 0.2),
-    ] {
+    for (addresses, rate, max_median, max_longest) in TIMES_TO_A_WARNING {
         let mut times = Vec::new();
         for seed in 0..20 {
             let mut world = site(seed, CLUSTERS[0], rate);
@@ -244,8 +236,7 @@ fn quiet_sites_take_longer() {
         let longest = times[times.len() - 1];
         println!("{addresses} addresses, {rate}/s: median {median} s, at most {longest} s");
 
-        let [documented_median, documented_longest] = documented_times(addresses, rate);
-        assert!(median <= documented_median && longest <= documented_longest);
+        assert!(median <= max_median && longest <= max_longest);
     }
 }
 

@@ -1,6 +1,12 @@
 //! Runtime changes that operators make to real servers. Hosts replicate the changes to each other,
 //! and the latest change to a server wins regardless of arrival order, so all hosts converge on the
 //! same set.
+//!
+//! A director sends its changes to all hosts after a command, and to a peer that appears or changes
+//! its state. To repair losses, it also sends their hash to one host every second, and that host
+//! requests the changes if its own hash differs. A full list forgets the oldest removed servers
+//! that have no connections, so two hashes can differ for as long as only one director sees such a
+//! connection.
 
 mod drains;
 
@@ -257,6 +263,10 @@ impl Changes {
     }
 
     /// Evicts the oldest entries that have no effect, until at most `limit` entries are left.
+    ///
+    /// One example is the entry of a server that was added and removed again. A host that has been
+    /// cut off since before the removal, without rebooting, can bring such a server back after the
+    /// eviction. The operator must then remove it again.
     fn evict_down_to(&mut self, limit: usize) {
         let excess = self.entries.len().saturating_sub(limit);
         let mut candidates: Vec<(u64, Key)> = self

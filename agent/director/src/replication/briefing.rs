@@ -3,6 +3,13 @@
 //!
 //! This is separate from the [`Replica`](super::Replica), because the event loop must decide it
 //! without waiting for another thread.
+//!
+//! The wait begins once the director has joined, has checked every server once, and has a quorum of
+//! healthy ones. Its status meanwhile says that it is waiting for a health check. It does not wait
+//! with `nat`, or if no other director serves, so a failover never waits.
+//!
+//! After the longest wait, the director takes its clients even if it has not found all servers yet.
+//! With `direct`, it then resets the connections to those that it considers down.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

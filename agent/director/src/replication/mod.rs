@@ -1,7 +1,45 @@
 //! Lets every director forward a connection or a persistent client to the same real server.
 //!
 //! The hash does that for most. For the exceptions, all directors hold the same records, and the
-//! most recent use of a key decides its server. See docs/internals/replication.md.
+//! most recent use of a key decides its server.
+//!
+//! An *exception* is a connection or client that stays on a server which the hash no longer
+//! selects. A `Replica` takes the time, messages and readings of the kernel, and returns messages
+//! and edits, which `agent/src/director/replication` carries out. It follows five rules:
+//!
+//! 1. **Report exceptions.** A director makes a record of each kernel entry whose server differs
+//!    from the hash, now or once all servers are healthy. It reports when the connection closes,
+//!    and renews the record after further use. Every packet restarts its entry's timeout, so the
+//!    remaining lifetime tells when the entry was last used.
+//! 2. **The latest use wins.** An entry that contradicts a record and was used later replaces it,
+//!    even if the entry is no exception. If the record is later, the director drops its entry. This
+//!    corrects reused ports and reassigned clients.
+//! 3. **Silence removes nothing.** A record ends only by expiring, by being replaced, or for lack
+//!    of room. A failed reading, or a peer that has just rebooted, therefore does no harm.
+//! 4. **Every peer gets every record.** Batches are repeated until they are acknowledged. A peer
+//!    that appears or restarts is sent all records, including those of directors that are gone.
+//! 5. **A returning director waits.** It reports its health as pending until it has installed each
+//!    serving peer's records, has the same slots, and considers the same servers down. `briefing`
+//!    limits that wait. Beside IPVS, which sends no digest, the director waits the whole time.
+//!
+//! No rule asks who owns a slice. IPv6 keys would not reveal that, and the owner changes while
+//! messages are in transit.
+//!
+//! A connection to a `local` server also becomes an exception when its slice has moved, so that the
+//! new owner leaves it alone. `exceptions` has the further cases.
+//!
+//! The last use is unknown for a connection that has sent only one packet, and for the inherited
+//! connections that a restarted agent finds in the kernel. Such a record fills a gap, but never
+//! replaces another server.
+//!
+//! The rules make two assumptions:
+//!
+//! - Clocks keep running. After a virtual machine was paused with its clocks, its entries seem
+//!   newer by the length of the pause. That matters only for a key that got another server during
+//!   the pause, and has been idle since.
+//! - Conntrack does not reveal the last use, so a `nat` connection counts as used for as long as it
+//!   is open there. If a director has missed its end and the port is reused elsewhere, two
+//!   directors report it. Each keeps forwarding by its own entry.
 
 pub mod briefing;
 mod exceptions;
@@ -27,13 +65,13 @@ pub use self::record::{TOLERANCE, renewal_delay};
 use self::table::Table;
 
 /// How long an open connection is remembered after its last packet.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+pub const IDLE_TIMEOUT: Duration = Duration::from_mins(15);
 /// The same for a connection that is closing, or has sent only one packet.
-pub const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
+pub const SHORT_TIMEOUT: Duration = Duration::from_mins(1);
 /// What a [`Replica`]'s clock must show at least, so that it can express uses before the last boot.
-pub const CLOCK_OFFSET: Duration = Duration::from_secs(365 * 24 * 3600);
+pub const CLOCK_OFFSET: Duration = Duration::from_hours(365 * 24);
 /// Time after an overflow at which the dropped records are requested again.
-const OVERFLOW_RETRY: Duration = Duration::from_secs(60);
+const OVERFLOW_RETRY: Duration = Duration::from_mins(1);
 /// Time after which a failed installation is repeated.
 const INSTALL_RETRY: Duration = Duration::from_millis(500);
 

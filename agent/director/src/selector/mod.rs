@@ -1,5 +1,6 @@
 //! Decides which real servers get clients, based on their known state and the current time.
 
+mod refusals;
 mod removed;
 mod timeouts;
 
@@ -13,6 +14,7 @@ use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
 use super::changes::{self, Changes};
+use super::client_probe::{self, ClientProbe};
 use super::flows::Fates;
 use super::hosts::Hosts;
 use super::meters::Meters;
@@ -20,9 +22,9 @@ use super::open_connections::OpenConnections;
 use super::overflow::Overflow;
 use super::pool::{self, Key, Server, Target, health_check_for};
 use super::remaining::RemainingClients;
-use super::server_health::{ServerHealth, round_to_tens, slow_start_progress};
+use super::server_health::{CheckHistory, ServerHealth, round_to_tens, slow_start_progress};
 use super::status::{Backend, ChangedServer, ClusterShare, HealthChange, Servers};
-use super::{client_probe, names, ramp};
+use super::{names, ramp};
 
 /// This host's view of the real servers of all services.
 #[derive(Default)]
@@ -38,6 +40,8 @@ pub struct Selector {
     known: BTreeMap<Key, ServerHealth>,
     /// Servers that were unhealthy when the previous agent exited.
     previously_unhealthy: BTreeSet<Key>,
+    /// Those of them whose check had never run.
+    previously_unchecked: BTreeSet<Key>,
     /// Whether all other servers were healthy at that time.
     continued: bool,
     /// Services for which every server has had its first check result.
@@ -69,6 +73,8 @@ pub struct PreviousRun {
     pub changes: Changes,
     /// Servers that were unhealthy.
     pub unhealthy: BTreeSet<Key>,
+    /// Those of them whose check had never run.
+    pub unchecked: BTreeSet<Key>,
     /// Servers that a reload had removed while they still had connections.
     pub former: BTreeSet<Key>,
     /// Whether this agent resumes that agent's incarnation, so that all other servers are assumed
@@ -93,8 +99,13 @@ pub struct Selection {
     /// For each service, the reason why this host cannot forward it to any server, or `None` if it
     /// can.
     pub unhealthy: BTreeMap<String, Option<String>>,
+    /// Services that are unhealthy only because their servers' checks are refused and have never
+    /// run.
+    pub refused: BTreeSet<String>,
     /// Servers that get no clients because they are unhealthy.
     pub unhealthy_servers: BTreeSet<Key>,
+    /// Those of them whose check has never run.
+    pub unchecked_servers: BTreeSet<Key>,
     /// Servers that are down, so that their connections are lost.
     pub down: BTreeSet<Key>,
     /// Health changes to report to operators.
@@ -109,6 +120,7 @@ impl Selector {
         Selector {
             changes: previous.changes,
             previously_unhealthy: previous.unhealthy,
+            previously_unchecked: previous.unchecked,
             continued: previous.continued,
             former: previous.former,
             configured_at: now,
@@ -126,6 +138,15 @@ impl Selector {
             };
             for server in pool::configured(backends) {
                 self.former.insert(server.key(&old));
+            }
+
+            // The forwarding path may have changed.
+            if !self.services.contains(&old) {
+                for server in self.servers(&old) {
+                    if let Some(probe) = self.client_probe(&server.key(&old)) {
+                        probe.reschedule(now);
+                    }
+                }
             }
         }
     }
@@ -156,7 +177,11 @@ impl Selector {
                 let check = health_check_for(service, (server.address, server.port));
                 let was_unhealthy = self.previously_unhealthy.remove(&key);
                 let was_known = self.continued || previously_known.contains_key(&key);
-                let was_healthy = (was_known || was_unhealthy).then_some(!was_unhealthy);
+                let was_healthy = if self.previously_unchecked.remove(&key) {
+                    None
+                } else {
+                    (was_known || was_unhealthy).then_some(!was_unhealthy)
+                };
 
                 let mut known = previously_known
                     .remove(&key)
@@ -166,13 +191,18 @@ impl Selector {
                         ..ServerHealth::default()
                     });
 
+                if was_healthy == Some(false) {
+                    known.history = CheckHistory::HasRun;
+                }
                 known.health =
                     check.map(|check| resume_health(known.health, check, was_healthy, now));
 
                 let is_probed = server.address != ServerAddress::Local
                     && client_probe::is_probed(service, backends);
-                known.client_probe = is_probed
-                    .then(|| resume_client_probe(known.client_probe, check, was_unhealthy, now));
+                known.client_probe = is_probed.then(|| match known.client_probe {
+                    Some(probe) => probe.resume_with(check, now),
+                    None => ClientProbe::new(check, was_healthy, now),
+                });
 
                 self.known.insert(key, known);
                 if let Some(check) = check {
@@ -219,6 +249,11 @@ impl Selector {
             return;
         };
 
+        known.history = CheckHistory::HasRun;
+        if let Some(probe) = &mut known.client_probe {
+            probe.follow_health_check(at, result.is_ok());
+        }
+
         // The first result is the initial state and does not count as a recovery.
         let is_first = health.state() == State::Unknown;
         if health.record_check(at, result.is_ok()) == Some(Change::BecameHealthy) {
@@ -244,22 +279,32 @@ impl Selector {
         true
     }
 
-    /// Returns whether a server is probed through the client forwarding path.
-    pub fn has_client_probe(&self, server: &Key) -> bool {
-        self.known
-            .get(server)
-            .is_some_and(|known| known.client_probe.is_some())
+    /// Returns whether it is time to probe a server through the client forwarding path.
+    pub fn is_probe_due(&self, server: &Key, now: Time) -> bool {
+        let known = self.known.get(server);
+        let probe = known.and_then(|known| known.client_probe.as_ref());
+        probe.is_some_and(|probe| probe.is_due(now))
     }
 
     /// Records the results of client probes.
     pub fn record_probe_results(&mut self, answers: &[(Key, bool)], now: Time) {
         for (key, answered) in answers {
-            if let Some(known) = self.known.get_mut(key)
-                && let Some(health) = &mut known.client_probe
-            {
-                health.record_check(now, *answered);
+            if let Some(probe) = self.client_probe(key) {
+                probe.record(now, *answered);
             }
         }
+    }
+
+    /// Records that a probe could not be sent. The server is treated as responding, and its probe
+    /// stays due.
+    pub fn record_unsent_probe(&mut self, server: &Key, now: Time) {
+        if let Some(probe) = self.client_probe(server) {
+            probe.health.record_check(now, true);
+        }
+    }
+
+    fn client_probe(&mut self, server: &Key) -> Option<&mut ClientProbe> {
+        self.known.get_mut(server)?.client_probe.as_mut()
     }
 
     /// Returns the addresses of all servers, excluding this host's own address.
@@ -388,6 +433,10 @@ impl Evaluation<'_> {
             self.selector.fully_checked.insert(name.clone());
         }
 
+        if self.lacks_only_refused_checks() {
+            self.selection.refused.insert(name.clone());
+        }
+
         let status = self.status(listed);
         let fault = self.update_quorum(&status);
         let targets = ramp::targets(self.backends, &self.servers);
@@ -439,6 +488,7 @@ impl Evaluation<'_> {
             let why = reason.map(Unhealthy::encode);
 
             server.healthy = why.is_none();
+            let is_unchecked = known.history != CheckHistory::HasRun;
 
             // A health check that passes again always begins slow start, when it is recorded. This
             // also covers added and resumed servers.
@@ -462,6 +512,9 @@ impl Evaluation<'_> {
 
             listed.push(self.selector.listing(self.service, server, why));
             if !server.healthy {
+                if is_unchecked {
+                    self.selection.unchecked_servers.insert(key.clone());
+                }
                 self.selection.unhealthy_servers.insert(key);
             }
         }
@@ -534,7 +587,9 @@ impl Evaluation<'_> {
         }
 
         let last_resort = pool::last_resort(self.backends, &self.servers)?;
-        if self.service.all_failed == AllFailed::Silent && self.backends.sorry.is_none() {
+        let is_silent = self.service.all_failed == AllFailed::Silent
+            && !self.selection.refused.contains(&self.service.name);
+        if is_silent && self.backends.sorry.is_none() {
             return Some("no server (`all_failed: silent`)".into());
         }
         Some(last_resort)
@@ -585,6 +640,7 @@ fn resume_health(
 ) -> Health {
     let rules = Rules {
         interval: check.interval,
+        healthy_interval: check.healthy_interval,
         timeout: check.timeout,
         fall: check.fall,
         rise: check.rise,
@@ -594,21 +650,6 @@ fn resume_health(
         (Some(health), _) => health.resume_with(rules, now),
         (None, Some(is_healthy)) => Health::with_state(rules, is_healthy, now),
         (None, None) => Health::new(rules, now),
-    }
-}
-
-fn resume_client_probe(
-    previous: Option<Health>,
-    check: Option<&Check>,
-    was_unhealthy: bool,
-    now: Time,
-) -> Health {
-    let rules = client_probe::rules(check);
-    match previous {
-        Some(health) => health.resume_with(rules, now),
-        // Most servers are configured correctly, so assume that this one is healthy until a probe
-        // fails, unless it was unhealthy before.
-        None => Health::with_state(rules, !was_unhealthy, now),
     }
 }
 
@@ -675,7 +716,7 @@ mod tests {
         selector.checks(now);
         let mut is_sorry = |is_healthy: [bool; 3]| {
             // Advance the clock far enough that no server counts as flapping.
-            now = now + Duration::from_secs(3600);
+            now = now + Duration::from_hours(1);
             for (last, is_healthy) in (1..).zip(is_healthy) {
                 let key = ("web".to_owned(), format!("10.0.0.{last}"));
                 let result = if is_healthy { Ok(()) } else { Err("no".into()) };

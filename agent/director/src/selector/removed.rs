@@ -11,7 +11,7 @@ use crate::pool::{Key, Server};
 
 /// Minimum time to keep a server that a reload has removed, so that its connections have been
 /// counted before it is forgotten.
-const FORMER_SERVER_GRACE: Duration = Duration::from_secs(60);
+const FORMER_SERVER_GRACE: Duration = Duration::from_mins(1);
 /// How long a server that a command has removed must be without connections. This can be shorter,
 /// because the server returns to the rules if a peer reports a connection later.
 const UNUSED_GRACE: Duration = Duration::from_secs(15);

@@ -45,12 +45,18 @@ impl Selector {
     }
 
     /// Returns whether another server of the same service has recently started to time out.
-    fn has_other_timeouts(&self, (service, server): &Key, now: Time) -> bool {
+    fn has_other_timeouts(&self, key: &Key, now: Time) -> bool {
+        let (service, server) = key;
+
+        // The checks of two servers can notice the same overload that far apart.
+        let pause = self.health_check(key).and_then(|it| it.healthy_interval);
+        let memory = MEMORY + pause.unwrap_or_default();
+
         self.known
             .iter()
             .filter(|((other_service, other), _)| other_service == service && other != server)
             .filter_map(|(_, known)| known.timeouts_began_at)
-            .any(|began_at| now.since(began_at) < MEMORY)
+            .any(|began_at| now.since(began_at) < memory)
     }
 }
 

@@ -1,5 +1,10 @@
 //! The invariant: an open connection or a persistent client reaches the same real server through
-//! whichever director owns its slice. Every exemption is a limit in docs/reference/director.md.
+//! whichever director owns its slice. Each exemption has its reason beside it.
+//!
+//! A promise lasts only as long as the directors remember its subject. With `direct`, that is 15
+//! minutes after the last packet, and one minute if the client has closed its end or the director
+//! has seen only one packet. One minute also applies to a connection that reuses the port of a
+//! closed one while its slice moves away and back, all within a minute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,6 +39,8 @@ struct Promise {
 }
 
 impl Promise {
+    /// A failed director's persistent clients can be forgotten early, because their renewals are
+    /// reported with a delay: a tenth of `persistence`, and at most 90 s.
     fn ends_at(&self, (_, port): Subject) -> Time {
         let end = self.used_at + self.lifetime;
         match (port, self.carrier) {
@@ -117,12 +124,20 @@ impl Promises {
     }
 
     /// A change cannot spare what no director knows.
+    ///
+    /// Directors share only what differs from the hash. After a director has failed or rebooted,
+    /// its other connections and persistent clients are therefore unknown until they send again.
+    /// Those that are still idle when the servers change follow the new hash.
     pub fn record_slot_change(&mut self, now: Time) {
         self.slots_changed_at = now;
         self.exempt(|_, promise| promise.is_unknown);
     }
 
     /// Nor can anything correct the outdated entries that a director brings back.
+    ///
+    /// A director that was cut off while the real servers changed has outdated entries. If it
+    /// reconnects just as another director fails, it can misdirect the connections that have sent
+    /// at most one packet since.
     pub fn record_reconnection(&mut self) {
         self.exempt(|_, promise| promise.is_unknown || promise.is_undated);
     }
@@ -135,6 +150,11 @@ impl Promises {
     }
 
     /// Exempts what there was no time to report, when it is used through this director.
+    ///
+    /// Sharing takes up to five seconds, twice as long with packet loss, and longer on a director
+    /// with more than about 50,000 connections. The time counts from a change of the slots, which
+    /// includes each step of a slow start. It starts again for a persistent client that has just
+    /// got another server, and for a new connection from the port of one that was shared.
     pub fn excuse_unreported(&mut self, now: Time, client: Client, director: usize) {
         let changed_at = self.changed_at(client);
         self.exempt(|(other, _), promise| {
@@ -143,6 +163,8 @@ impl Promises {
         });
     }
 
+    /// The packets of a failed director's last seconds may not have been reported, so they do not
+    /// restart the idle timeouts. Its newest promises may not have been shared at all.
     pub fn record_failure(&mut self, now: Time, director: usize, slots: Slots) {
         let mut promises = std::mem::take(&mut self.promises);
         for ((client, _), promise) in &mut promises {

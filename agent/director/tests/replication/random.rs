@@ -11,7 +11,7 @@ use crate::kernel::{CAPACITY, Client, SERVERS, Socket};
 use crate::promises::REPORT_TIME;
 use crate::world::World;
 
-const RUN: Duration = Duration::from_secs(2 * 3600);
+const RUN: Duration = Duration::from_hours(2);
 const CLIENTS: u8 = 24;
 /// So few that every port is soon reused.
 const PORTS: u16 = 2;

@@ -11,7 +11,7 @@ use crate::kernel::{CAPACITY, Client, Socket};
 use crate::promises::REPORT_TIME;
 use crate::world::{CATCHING_UP, STEP, World};
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 /// A client whose server differs after a change of the weights.
 const PROXY: Client = Client(2);
 

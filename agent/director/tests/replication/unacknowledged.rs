@@ -13,10 +13,10 @@ use onemac_director::replication::{
 use crate::kernel::{Kernel, client_map, inherited_map};
 
 /// How long it reports IPv6 connections after a change of the slots.
-const CHANGE_MEMORY: Duration = Duration::from_secs(3600);
+const CHANGE_MEMORY: Duration = Duration::from_hours(1);
 /// An exception is reported at this many readings in a row, and then at the interval.
 const IMMEDIATE_REPORTS: u8 = 2;
-const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+const REPEAT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A connection or a persistent client that the hash would send to another server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

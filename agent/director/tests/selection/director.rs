@@ -39,6 +39,7 @@ impl Director {
         PreviousRun {
             changes: self.selector.changes.clone(),
             unhealthy: self.selection.unhealthy_servers.clone(),
+            unchecked: self.selection.unchecked_servers.clone(),
             former: self.selector.former.clone(),
             continued: true,
         }

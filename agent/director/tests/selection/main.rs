@@ -4,6 +4,7 @@
 mod deploys;
 mod director;
 mod invariants;
+mod rate_limit;
 
 use std::time::Duration;
 

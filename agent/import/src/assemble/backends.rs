@@ -14,7 +14,7 @@ use crate::lvs::{RealServer, Target, VirtualService, WeightQuorum};
 use crate::notes::Note;
 
 /// The longest persistence timeout that a config allows.
-const PERSISTENCE_MAX: Duration = Duration::from_secs(24 * 3600);
+const PERSISTENCE_MAX: Duration = Duration::from_hours(24);
 
 /// The addresses needed to convert real servers.
 pub(super) struct KnownAddresses<'a> {

@@ -1,5 +1,8 @@
 //! Reports check scripts that end up in several services. keepalived runs a `vrrp_script` once,
 //! however many instances track it, whereas each service runs its own checks.
+//!
+//! The note suggests a lock. The wait for it counts towards the check's `timeout`, and with many
+//! services a longer `interval` reduces the load. `killall -0`, `pidof` and `pgrep` need no lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 

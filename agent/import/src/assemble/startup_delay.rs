@@ -13,7 +13,7 @@ use crate::notes::Note;
 
 /// The range of `preempt_delay`.
 const SHORTEST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_secs(3600);
+const LONGEST: Duration = Duration::from_hours(1);
 
 /// A `vrrp_startup_delay` or `vrrp_delay_after_boot`.
 pub(crate) struct StartupDelay {

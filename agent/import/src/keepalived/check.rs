@@ -2,20 +2,22 @@
 //!
 //! keepalived runs a check every `delay_loop`. After a failure, it retries `retry` times before
 //! marking the server unhealthy, and a single success marks it healthy again. `fall` is therefore
-//! `retry` plus one, and `rise` is 1. A check inherits missing settings from its real server, and
-//! then from the virtual server.
+//! `retry` plus one, and `rise` is 1. `delay_loop` becomes `healthy_interval`, and the delay between
+//! retries becomes `interval`. A check inherits missing settings from its real server, and then from
+//! the virtual server.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use onemac_config::{
     BytePattern, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType,
     TlsOptions,
 };
 
-use super::command::Purpose;
-use super::command::for_any_server;
+use super::command::{Purpose, for_any_server};
 use super::syntax::Statement;
 use super::tracking::{COUNT_MAX, Timing};
+use super::user::RunAs;
 use super::{Reader, number, round_to_millis};
 use crate::lvs::RealServer;
 
@@ -82,18 +84,20 @@ impl Reader<'_> {
             let Some(kind) = self.kind(check, &blocks, server) else {
                 continue;
             };
+            let delay_loop = self.seconds_or(inherited(&blocks, "delay_loop"), DELAY_LOOP);
             let Timing {
                 interval,
                 timeout,
                 fall,
                 rise,
-            } = self.timing(check, &blocks, retries);
+            } = self.timing(check, &blocks, retries, delay_loop);
             let port = self.port(check, server);
             let is_command = matches!(kind, CheckKind::Exec { .. });
 
             let converted = Check {
                 port: if is_command { None } else { port },
                 interval,
+                healthy_interval: Some(to_duration(delay_loop)),
                 timeout,
                 fall,
                 rise,
@@ -160,8 +164,13 @@ impl Reader<'_> {
             .or(server_port)
     }
 
-    fn timing(&mut self, check: &Statement, blocks: &[&Statement], defaults: Retries) -> Timing {
-        let delay_loop = self.seconds_or(inherited(blocks, "delay_loop"), DELAY_LOOP);
+    fn timing(
+        &mut self,
+        check: &Statement,
+        blocks: &[&Statement],
+        defaults: Retries,
+        delay_loop: f64,
+    ) -> Timing {
         let timeout = self.timeout_seconds(check, blocks, delay_loop);
         let delay = self.seconds_or(
             inherited(blocks, "delay_before_retry"),
@@ -169,22 +178,16 @@ impl Reader<'_> {
         );
         let retries = self.retry_count(check, blocks).unwrap_or(defaults.count);
 
-        // A onemac check has a single interval. It is at least the retry delay, so that short
-        // faults are ridden out, and at most keepalived's average over a failure, so that a dead
-        // server is detected as quickly.
-        let shortest = if retries == 0 {
+        let interval = if retries == 0 {
             delay_loop
         } else {
             delay.min(delay_loop)
         };
-        let average = (delay_loop + f64::from(retries) * shortest) / (f64::from(retries) + 1.0);
-        let timeout = timeout.clamp(0.1, INTERVAL_MAX);
-        let interval = timeout.min(average).max(shortest).clamp(0.1, INTERVAL_MAX);
 
         let attempts = u8::try_from(retries.saturating_add(1)).unwrap_or(COUNT_MAX);
         Timing {
-            interval: round_to_millis(interval),
-            timeout: round_to_millis(timeout),
+            interval: to_duration(interval),
+            timeout: to_duration(timeout),
             fall: attempts.min(COUNT_MAX),
             rise: 1,
         }
@@ -308,7 +311,7 @@ impl Reader<'_> {
                 .collect();
         }
 
-        let user = self.user(check.value_of("user"));
+        let user = self.user(check.get("user").and_then(|it| RunAs::read(it, 1)));
         Some(CheckKind::Exec {
             command,
             user: Some(user),
@@ -451,6 +454,11 @@ impl Reader<'_> {
         }
         Some(text)
     }
+}
+
+/// Converts a time to the nearest one that a check accepts.
+fn to_duration(seconds: f64) -> Duration {
+    round_to_millis(seconds.clamp(0.1, INTERVAL_MAX))
 }
 
 /// Parses a status code or range, such as `200` or `200-299`.

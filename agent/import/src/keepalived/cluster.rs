@@ -406,8 +406,8 @@ fn has_related_interfaces(instances: &[Instance], is_router: bool) -> bool {
     let mut interfaces = HashSet::new();
     for Instance { vips, group, .. } in instances {
         let has_several = vips
-            .windows(2)
-            .any(|pair| pair[0].interface != pair[1].interface);
+            .array_windows()
+            .any(|[one, next]| one.interface != next.interface);
         if is_router || group.is_some() || has_several {
             interfaces.extend(vips.iter().filter_map(|vip| vip.interface.as_ref()));
         }

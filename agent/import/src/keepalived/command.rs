@@ -16,9 +16,6 @@ pub(super) const ENV_BINARY: &str = "/usr/bin/env";
 /// The shell for commands that use shell syntax. `[[` and `/dev/tcp` require bash.
 const SHELL: &str = "/bin/bash";
 
-/// The user as which keepalived runs scripts by default, if it exists.
-pub(super) const SCRIPT_USER: &str = "keepalived_script";
-
 /// The advice for a command that differs between the nodes.
 pub(super) const PER_HOST_ADVICE: &str = "For each command that must differ, give each host a \
                                           script at the same path that runs its own command, and \
@@ -56,7 +53,7 @@ pub(super) struct NodeFiles<'a> {
 }
 
 impl NodeFiles<'_> {
-    fn get(self, path: &str) -> Option<File> {
+    pub(super) fn get(self, path: &str) -> Option<File> {
         if let Some(copy) = self.copy
             && let Some(name) = path.strip_prefix("/etc/keepalived/")
             && let Some(file) = (self.find)(&format!("{copy}/{name}"))
@@ -73,39 +70,6 @@ impl Reader<'_> {
             command,
             self.files.map(|files| move |path: &str| files.get(path)),
         )
-    }
-
-    /// Returns the user to run a command as: its own, or else keepalived's default.
-    pub(super) fn user(&mut self, own: Option<&str>) -> String {
-        let passwd = self.files.and_then(|files| files.get("/etc/passwd")?.text);
-        let has_script_user = passwd
-            .as_ref()
-            .is_some_and(|passwd| lists_user(passwd, SCRIPT_USER));
-        let default = if has_script_user { SCRIPT_USER } else { "root" };
-        let user = own
-            .or(self.script_user.as_deref())
-            .unwrap_or(default)
-            .to_owned();
-
-        if passwd.is_some_and(|passwd| !lists_user(&passwd, &user)) {
-            self.source.unknown.push(Note::general(format_args!(
-                "scripts run as the user {user}, who is not in this machine's /etc/passwd. If the \
-                 nodes lack that user too, keepalived ignores those scripts, but under onemac \
-                 they fail. Change their `user`, or remove them"
-            )));
-        }
-
-        if let Some(line) = self.supplementary_groups_line
-            && user != "root"
-        {
-            let what = format!(
-                "`set_supplementary_groups`: scripts get only the primary group of {user}. If one \
-                 needs another group, as for Docker's socket, run it as a user whose primary \
-                 group that is"
-            );
-            self.source.lost.push(Note::new(line, what));
-        }
-        user
     }
 
     /// Converts the command in a statement, and reports what would keep it from working. `owner`
@@ -266,12 +230,6 @@ impl Reader<'_> {
             self.report_unsupported(statement, what);
         }
     }
-}
-
-fn lists_user(passwd: &str, user: &str) -> bool {
-    passwd
-        .lines()
-        .any(|line| line.split(':').next() == Some(user))
 }
 
 fn is_vrrp_state(word: &str) -> bool {

@@ -25,6 +25,7 @@ mod real_servers;
 mod routes;
 mod syntax;
 mod tracking;
+mod user;
 mod virtual_server;
 mod vrrp;
 
@@ -264,7 +265,7 @@ struct Reader<'a> {
     /// The default interface for instances.
     interface: Option<String>,
     /// The default user for scripts.
-    script_user: Option<String>,
+    script_user: Option<user::RunAs>,
     /// The line that gives scripts the supplementary groups of their users.
     supplementary_groups_line: Option<usize>,
     /// The certificate that SSL_GET presents.
@@ -434,12 +435,6 @@ impl<'a> Reader<'a> {
 
         let what = match keyword {
             "weight" if matches!(extra, [word] if word.ends_with("reverse")) => return,
-            // The extra word is a group, which keepalived does use. A group with the name of the
-            // user is assumed to be the primary one.
-            "user" | "script_user" if extra[0].trim_start_matches(':') != statement.words[1] => {
-                "onemac runs a command with the primary group of its user. Make sure that this is \
-                 sufficient"
-            }
             _ if is_command => {
                 "keepalived ignores unquoted arguments. Put the whole command in quotes"
             }
@@ -471,11 +466,11 @@ impl<'a> Reader<'a> {
                     self.down_timer_adverts = statement.value().map(str::to_owned);
                 }
                 "default_interface" => self.interface = statement.value().map(str::to_owned),
-                "script_user" => self.script_user = statement.value().map(str::to_owned),
+                "script_user" => self.script_user = user::RunAs::read(statement, 1),
                 "set_supplementary_groups" => self.supplementary_groups_line = Some(statement.line),
                 // With this keyword, keepalived does not run commands as root by default.
                 "enable_script_security" if self.script_user.is_none() => {
-                    self.script_user = Some(command::SCRIPT_USER.into());
+                    self.script_user = Some(user::RunAs::user(user::SCRIPT_USER));
                 }
                 "lvs_sync_daemon" if self.has_virtual_servers => {
                     if let Err(what) = self.read_sync_daemon(statement, file) {

@@ -10,6 +10,7 @@ use super::command::{Command, PER_HOST_ADVICE, Purpose, shell_join};
 use super::election::Candidate;
 use super::syntax::Statement;
 use super::tracking::Tracker;
+use super::user::RunAs;
 use super::vrrp::Instance;
 use crate::assemble::Source;
 use crate::notes::Note;
@@ -24,13 +25,18 @@ const STATES: [(Role, &str, &str); 4] = [
     (Role::Stopped, "notify_stop", "STOP"),
 ];
 
-/// keepalived neither waits for a script nor kills it. This is long enough for most scripts to run
-/// in order, and one that hangs delays a promotion only briefly.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// keepalived starts its scripts in order, and neither waits for them nor kills them. Scripts rely on
+/// that, and often sleep until the other node has acted. This is the shortest `timeout`.
+const TIMEOUT: Duration = Duration::from_millis(100);
 
-const HOOKS: &str = "`role_hooks`: hooks run one at a time, and in a planned move the new host's \
-                     wait for the old host's, for up to their `timeout` (10 s). Raise it for a \
-                     script that must finish first, such as one that stops a database";
+/// keepalived also runs for another second after it has started its stop scripts. In a container,
+/// they end with the daemon.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+const HOOKS: &str = "`role_hooks`: as under keepalived, a host does not wait for its own scripts \
+                     or for the other host's, so a database can lose writes in a switchover. If a \
+                     hook stops a database, raise its `timeout` to the time that this takes, and \
+                     the new host will wait for it. Do not raise the `timeout` of any other hook";
 const PRIORITY: &str = "`role_hooks`: every host passes the preferred node's configured priority \
                         to the `notify` script. Check what the script does with that fourth \
                         argument";
@@ -95,15 +101,7 @@ impl Reader<'_> {
         let Command { words, analysis } =
             self.command(statement, text, keyword, Purpose::Notification)?;
 
-        let user = self.user(statement.word(2));
-        if let Some(group) = statement.word(3).filter(|group| *group != user) {
-            let what = "onemac runs a command with the primary group of its user. Make sure that \
-                        this is sufficient";
-            self.report_unsupported(
-                statement,
-                format_args!("the group `{group}` is ignored: {what}"),
-            );
-        }
+        let user = self.user(RunAs::read(statement, 2));
 
         Some(Script {
             line: statement.line,
@@ -219,12 +217,16 @@ fn role_hook(script: &Script, fault_is_backup: bool) -> Option<RoleHook> {
     };
     // A backup whose weighted tracker fails or recovers stays a backup, and runs no script.
     let repeat = when.len() == 1;
+    let timeout = match script.role {
+        Role::Stopped => STOP_TIMEOUT,
+        Role::Active | Role::Standby | Role::Fault => TIMEOUT,
+    };
 
     Some(RoleHook {
         when,
         command: script.command.clone(),
         user: Some(script.user.clone()),
-        timeout: TIMEOUT,
+        timeout,
         kill: false,
         repeat,
     })

@@ -2,6 +2,9 @@
 //!
 //! Under keepalived each node has its own command. All hosts run the same check, so they would all
 //! test that node, and fail together with it.
+//!
+//! Script files are searched too, but there is no note if each node's copy names that node. The
+//! name of a node's file counts as its host name only after `://`, `@` or `/dev/tcp/`.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,10 @@
 //! Converts `track_script`, `track_process` and `track_interface` into the health checks and the
 //! tracked interfaces of a service.
+//!
+//! In a sync group, a `weight` counts for a tracker that the group itself lists. For a member's
+//! script or interface, it counts only with `sync_group_tracking_weight`, and only if every member
+//! has that tracker. A weighted interface becomes a check, so that a short loss of the link moves
+//! nothing, as under keepalived.
 
 use std::collections::HashSet;
 use std::rc::Rc;
@@ -9,6 +14,7 @@ use onemac_config::{Check, CheckKind};
 
 use super::command::{Purpose, negate};
 use super::syntax::Statement;
+use super::user::RunAs;
 use super::vrrp::{device, members, vip_entries};
 use super::{Reader, round_to_millis, word_after};
 use crate::assemble::is_valid_interface;
@@ -337,7 +343,7 @@ impl<'a> Reader<'a> {
 
         let kind = Kind::Script {
             timing: self.script_timing(script),
-            user: self.user(script.value_of("user")),
+            user: self.user(script.get("user").and_then(|it| RunAs::read(it, 1))),
         };
         let tracker = Tracker {
             analysis: command.analysis,

@@ -18,7 +18,7 @@ use crate::lvs::{
 use crate::notes::Note;
 
 /// The default persistence timeout (`IPVS_SVC_PERSISTENT_TIMEOUT`).
-const PERSISTENCE: Duration = Duration::from_secs(360);
+const PERSISTENCE: Duration = Duration::from_mins(6);
 
 /// The settings of a virtual server that apply to its real servers and their checks.
 const INHERITED: [&str; 9] = [

@@ -2,7 +2,7 @@
 
 use super::{base_name, simple_commands};
 
-const SHELLS: [&str; 4] = ["sh", "bash", "dash", "zsh"];
+pub(super) const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", "ksh", "ash"];
 const OTHER_INTERPRETERS: [&str; 3] = ["python", "python3", "perl"];
 /// Programs that run the rest of their command line, after their options and numeric operands.
 const WRAPPERS: [&str; 6] = ["env", "timeout", "nice", "nohup", "sudo", "flock"];
@@ -108,6 +108,7 @@ pub(super) fn changes_user(words: &[&str]) -> bool {
     let user = match base_name(program) {
         "sudo" => user_option(arguments),
         "su" | "runuser" => user_option(arguments).or_else(|| user_operand(arguments)),
+        "gosu" | "su-exec" | "setuidgid" => arguments.first().copied(),
         "setpriv" => arguments
             .iter()
             .find_map(|word| word.strip_prefix("--reuid=")),

@@ -2,15 +2,18 @@
 //! `onemac doctor` share this.
 //!
 //! Scripts are not parsed, but searched line by line for well-known commands. A finding is likely
-//! but not certain, and a script without findings may still fail.
+//! but not certain, and a script without findings may still fail. Only `certain` follows the shell's
+//! syntax, because a command can be refused for what it finds.
 
 mod addresses;
+mod certain;
 mod harmless;
 mod launched;
 mod named_hosts;
 mod servers;
+mod shell;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 pub use named_hosts::NamedHosts;
@@ -103,9 +106,13 @@ pub struct Analysis {
     pub(crate) servers: Servers,
     /// The program, and any programs and the script that it wraps.
     pub own_files: Vec<String>,
-    /// The interpreter in the script's `#!` line, and the scripts that it sources or calls without a
-    /// change of user.
+    /// The interpreter in the script's `#!` line, and the scripts that it certainly sources or calls,
+    /// on this host and without a change of user.
     pub called_files: Vec<String>,
+    /// The other scripts that it names, such as those behind `su` or `ssh`.
+    pub named_files: Vec<String>,
+    /// Every program and file that it certainly runs, whether or not that was looked up.
+    run_files: BTreeSet<String>,
     /// The command line and the scripts, without comments.
     pub(crate) code: String,
 }
@@ -140,14 +147,7 @@ impl Analysis {
     /// Whether the command or its scripts certainly run or source this file, and do not just name it.
     #[must_use]
     pub fn runs(&self, file: &str) -> bool {
-        let is_sourced = |pair: &[&str]| matches!(pair, ["." | "source", path] if *path == file);
-        let mut commands = self.code.lines().flat_map(simple_commands);
-
-        self.own_files.iter().any(|own| own == file)
-            || commands.any(|words| {
-                words.windows(2).any(is_sourced)
-                    || launched::files(&words).iter().any(|it| it == file)
-            })
+        self.run_files.contains(file)
     }
 
     /// Searches the analysed `command` and its scripts for hosts.
@@ -171,10 +171,10 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
     };
 
     let mut text = format!("{}\n{script}", command.join(" "));
-    let mut called_files = Vec::from_iter(interpreter(&script).map(String::from));
+    let mut further_files = Vec::from_iter(interpreter(&script).map(String::from));
     if let Some(find) = find {
         for (path, further) in further_scripts(&text, find) {
-            called_files.push(path);
+            further_files.push(path);
             text.extend(["\n", &further]);
         }
     }
@@ -189,13 +189,13 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
         .filter(|words| !is_message(words));
     let keepalived_names = names_of_keepalived(commands.clone().flatten());
 
-    called_files.retain(|file| {
-        let mut callers = commands
-            .clone()
-            .filter_map(|words| is_run_by_same_user(&words, file));
-        // An interpreter has no caller, because its line is a comment.
-        callers.clone().next().is_none() || callers.any(|is_same_user| is_same_user)
-    });
+    let words = Vec::from_iter(command.iter().map(String::as_str));
+    let own_files = launched::files(&words);
+    let mut run_files = certain::files(&words, &script);
+    run_files.extend(own_files.iter().cloned());
+    let (called_files, named_files) = further_files
+        .into_iter()
+        .partition(|file| run_files.contains(file));
 
     // What the sandbox of the systemd unit prevents has to be allowed in a drop-in file.
     let needs_drop_in = commands
@@ -219,8 +219,10 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
         searches_addresses: !is_adapted && addresses::searches(&code),
         calls_provider: addresses::calls_provider(&code),
         servers: Servers::find(commands),
-        own_files: launched::files(&Vec::from_iter(command.iter().map(String::as_str))),
+        own_files,
         called_files,
+        named_files,
+        run_files,
         needs_drop_in,
         code,
     }
@@ -263,12 +265,6 @@ pub(crate) fn own_file(command: &[String]) -> Option<&str> {
         program
     };
     (path.starts_with('/') && !is_under(path, &SYSTEM)).then_some(path)
-}
-
-/// Returns `None` if a simple command does not name the file.
-fn is_run_by_same_user(words: &[&str], file: &str) -> Option<bool> {
-    let position = words.iter().position(|word| *word == file)?;
-    Some(!(0..position).any(|start| launched::changes_user(&words[start..])))
 }
 
 /// Whether a command does nothing but look for a process, and cannot find another run of itself.
@@ -520,8 +516,18 @@ fn restricted_file(line: &str) -> Option<String> {
         }
     }
 
-    let mut targets = line.split('>').skip(1).chain(line.split("tee ").skip(1));
+    let redirections = line
+        .match_indices('>')
+        .filter(|(index, _)| !ends_in_placeholder(&line[..*index]))
+        .map(|(index, _)| &line[index + 1..]);
+    let mut targets = redirections.chain(line.split("tee ").skip(1));
     targets.any(is_read_only).then(|| "writes to a file".into())
+}
+
+/// Whether a `>` after this text closes a placeholder, as in the usage `<version>/<cluster>`.
+fn ends_in_placeholder(text: &str) -> bool {
+    text.trim_end_matches(|c: char| c.is_alphanumeric() || "-_".contains(c))
+        .ends_with('<')
 }
 
 /// Whether the target of a redirection or of `tee` may be read-only in the sandbox.
@@ -579,6 +585,8 @@ mod tests {
             ("date | tee -a /var/log/state", Some("writes to a file")),
             ("cat >>/run/onemac.log", Some("writes to a file")),
             ("cat >>/run/onemac/events", None),
+            ("die 'give <version>/<cluster>'", None),
+            ("sort </etc/hosts >/var/hosts", Some("writes to a file")),
             ("echo active >/etc/onemac/role", None),
             ("test -f /tmp/up", Some("uses /tmp")),
             ("ss -ltn | grep -q :80 >/dev/null 2>&1", None),

@@ -411,6 +411,27 @@ fn misc_check_keeps_user_and_quoting() {
         user("global_defs {\nenable_script_security\n}\n", ""),
         "keepalived_script"
     );
+
+    let with_group = "global_defs {\nscript_user lb staff\n}\n";
+    assert_eq!(user(with_group, ""), "lb:staff");
+    assert_eq!(user(with_group, "user other"), "other");
+    assert_eq!(user(with_group, "user other adm"), "other:adm");
+}
+
+#[test]
+fn delay_loop_becomes_healthy_interval() {
+    for (setting, healthy_ms, interval_ms) in [
+        ("", 60_000, 1000),
+        ("delay_loop 15", 15_000, 1000),
+        ("delay_loop 2\ndelay_before_retry 5", 2000, 2000),
+        ("delay_loop 0.01", 100, 100),
+        ("delay_loop 9999", 3_600_000, 1000),
+    ] {
+        let (check, _) = check(setting, "TCP_CHECK {\n}");
+        let healthy_interval = check.healthy_interval.unwrap();
+        assert_eq!(healthy_interval.as_millis(), healthy_ms, "{setting}");
+        assert_eq!(check.interval.as_millis(), interval_ms, "{setting}");
+    }
 }
 
 #[test]
@@ -421,7 +442,9 @@ fn supplementary_groups_are_reported_unless_scripts_run_as_root() {
         read(keepalived, &(head + &server)).1
     };
     assert!(notes("lb").contains("only the primary group of lb"));
+    assert!(notes("lb staff").contains("only the group staff"));
     assert_eq!(notes("root"), "");
+    assert_eq!(notes("root staff"), "");
 }
 
 #[test]
@@ -687,7 +710,7 @@ fn reports_missing_include_file() {
 #[test]
 fn failure_detection_time_matches_keepalived() {
     for (checked, interval, timeout, fall) in [
-        ("TCP_CHECK {\nconnect_timeout 2\n}", 2000, 2000, 2),
+        ("TCP_CHECK {\nconnect_timeout 2\n}", 1000, 2000, 2),
         (
             "TCP_CHECK {\nconnect_timeout 2\nretry 3\ndelay_before_retry 3.5\n}",
             3500,
@@ -697,7 +720,7 @@ fn failure_detection_time_matches_keepalived() {
         ("TCP_CHECK {\nretry 0\n}", 30_000, 5000, 1),
         (
             "HTTP_GET {\nurl {\npath /\n}\nnb_get_retry 5\n}",
-            5000,
+            3000,
             5000,
             6,
         ),
@@ -710,7 +733,7 @@ fn failure_detection_time_matches_keepalived() {
         ),
         (
             "TCP_CHECK {\nconnect_timeout 20\nretry 3\ndelay_before_retry 2\n}",
-            9000,
+            2000,
             20_000,
             4,
         ),

@@ -25,14 +25,14 @@ fn hooks(text: &str) -> (Vec<String>, String) {
 
 #[test]
 fn each_script_gets_its_role_and_user() {
-    let scripts = "notify_master \"/bin/up 1\" bob\nnotify_backup /bin/down\nnotify_fault /bin/page\nnotify_stop /bin/end";
+    let scripts = "notify_master \"/bin/up 1\" bob\nnotify_backup /bin/down\nnotify_fault /bin/page eve staff\nnotify_stop /bin/end";
     let (hooks, notes) = hooks(&instance("one", scripts, "192.0.2.1"));
     assert_eq!(
         hooks,
         [
             "active as bob: /bin/up 1",
             "standby as root: /bin/down",
-            "fault as root: /bin/page",
+            "fault as eve:staff: /bin/page",
             "stopped as root: /bin/end"
         ]
     );
@@ -46,11 +46,17 @@ fn scripts_are_never_killed_and_only_briefly_waited_for() {
     let (config, _) = read(keepalived, &instance("one", scripts, "192.0.2.1"));
 
     let yaml = config.to_yaml();
-    assert_eq!(
-        yaml.matches("timeout: 10s, kill: false").count(),
-        5,
-        "{yaml}"
-    );
+    let hooks: Vec<&str> = yaml.lines().filter(|it| it.contains("when:")).collect();
+    assert_eq!(hooks.len(), 5, "{yaml}");
+
+    for hook in hooks {
+        let expected = if hook.contains("when: [stopped]") {
+            "timeout: 1s, kill: false"
+        } else {
+            "timeout: 100ms, kill: false"
+        };
+        assert!(hook.contains(expected), "{hook}");
+    }
 }
 
 #[test]
@@ -106,10 +112,6 @@ fn reports_scripts_that_behave_differently() {
     let one = |more| instance("one", more, "192.0.2.1");
     for (text, note) in [
         (one("notify_master /root/up.sh"), "uses /root"),
-        (
-            one("notify_master /bin/up bob staff"),
-            "the group `staff` is ignored",
-        ),
         (
             one("notify_master /bin/up --now"),
             "the role hooks of the service default had to be dropped",

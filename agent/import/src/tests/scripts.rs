@@ -29,7 +29,7 @@ fn reports_scripts_that_would_not_work() {
         ("/bare", "a valid `#!` line"),
         ("\"/bin/sh /bare\"", ""),
         ("/windows", "a Windows line end"),
-        ("/fine\nuser bob", "bob, who is not in"),
+        ("/fine\nuser bob", "bob, which is not in"),
         ("/needs", "tests whether keepalived is running"),
         ("/gone", "/gone does not exist on this machine"),
         (

@@ -486,22 +486,26 @@ fn reports_words_that_keepalived_ignores() {
     ] {
         assert!(review_notes(&text).contains(part), "{text}");
     }
-    for (text, part) in [
-        (instance("one", "track_script s", "192.0.2.1"), "in braces"),
-        (
-            tracking(&format!("{script}\nuser bob staff"), "s"),
-            "`staff`",
-        ),
-    ] {
-        let (_, notes) = read(keepalived, &text);
-        assert!(
-            notes.lines().count() == 1 && notes.contains(part),
-            "{text}{notes}"
-        );
-    }
+    let (_, notes) = read(keepalived, &instance("one", "track_script s", "192.0.2.1"));
+    assert!(
+        notes.lines().count() == 1 && notes.contains("in braces"),
+        "{notes}"
+    );
     let text =
         tracking(&format!("{script}\nuser bob bob"), "s").replace("2.1", "2.1/24 brd 192.0.2.255");
     assert_eq!(read(keepalived, &text).1, "");
+}
+
+#[test]
+fn script_keeps_its_group() {
+    let (config, notes) = read(
+        keepalived,
+        &tracking("script /bin/probe\nuser bob staff", "s"),
+    );
+    assert_eq!(notes, "");
+
+    let yaml = config.to_yaml();
+    assert!(yaml.contains("user: \"bob:staff\""), "{yaml}");
 }
 
 #[test]

@@ -29,7 +29,7 @@ services:
       servers:
         - { address: 198.51.100.21, weight: 1 }
         - { address: 198.51.100.22, weight: 1 }
-      check: { type: dns, query: "www.example.org", interval: 2s, timeout: 1s, fall: 4, rise: 1 }
+      check: { type: dns, query: "www.example.org", interval: 2s, healthy_interval: 2s, timeout: 1s, fall: 4, rise: 1 }
   - name: smtp
     ports: [25]
     protocols: [udp]
@@ -43,4 +43,4 @@ services:
       servers:
         - { address: 198.51.100.31, weight: 1, u_threshold: 500 }
         - { address: 198.51.100.32, weight: 1 }
-      check: { type: exec, command: [/usr/local/bin/check-relay, "--quick", all], user: root, interval: 10s, timeout: 4s, fall: 1, rise: 1 }
+      check: { type: exec, command: [/usr/local/bin/check-relay, "--quick", all], user: root, interval: 10s, healthy_interval: 10s, timeout: 4s, fall: 1, rise: 1 }

@@ -37,7 +37,7 @@ services:
       servers:
         - { address: 10.0.0.11, weight: 1 }
         - { address: 10.0.0.12, port: 8443, weight: 2 }
-      check: { type: https, path: "/health", status: 200-299, digest: "ff20ad2481f97b1754ef3e12ecd3a9cc", verify: false, interval: 3s, timeout: 3s, fall: 4, rise: 1 }
+      check: { type: https, path: "/health", status: 200-299, digest: "ff20ad2481f97b1754ef3e12ecd3a9cc", verify: false, interval: 3s, healthy_interval: 6s, timeout: 3s, fall: 4, rise: 1 }
   - name: dns
     ports: [53]
     protocols: [udp]

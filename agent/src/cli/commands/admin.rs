@@ -10,15 +10,12 @@ use onemac_config::ClusterConfig;
 
 use super::inspect;
 use super::progress::Progress;
-use super::running_agent::RunningAgent;
 use crate::config::setup;
 use crate::control::client;
 use crate::control::messages::{
     AdminCommand, CommandRequest, CommandResponse, GivenUpCount, Host, MovingSlice, Status,
 };
-use crate::doctor;
 use crate::kernel::frames::added_vips;
-use crate::observe::conditions::Text;
 use crate::util::error::{Failure, Result};
 use crate::util::names::{NAMED_CONNECTIONS, format_age, format_clients, pluralize};
 use crate::util::runtime::runtime;
@@ -137,10 +134,6 @@ pub(super) fn wait_until_config_active(run_dir: &Path) -> Result<()> {
 /// Implements `onemac restart`.
 pub fn restart(run_dir: &Path) -> Result<()> {
     let before = inspect::status(run_dir)?;
-    if doctor::bypasses_firewall(&before) {
-        ensure_upgrade_closes_no_port(run_dir)?;
-    }
-
     post(run_dir, "/restart", &())?;
     let after = wait_for_restart(run_dir, &before)?;
 
@@ -154,39 +147,6 @@ pub fn restart(run_dir: &Path) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// The packages act on some phrases in a refusal, so this one must not mention systemd's restart.
-fn ensure_upgrade_closes_no_port(run_dir: &Path) -> Result<()> {
-    let rules = rules_needed_for_upgrade(run_dir).unwrap_or_else(|error| {
-        println!("note: the firewall was not checked: {error}");
-        Vec::new()
-    });
-    if rules.is_empty() {
-        return Ok(());
-    }
-
-    let lines: Vec<String> = rules
-        .iter()
-        .map(|rule| format!("- {}; {}", rule.what, rule.advice))
-        .collect();
-    Err(failed!(
-        "this upgrade would cut off clients, because the firewall now also applies to directors \
-         and to UDP:\n{}\nOpen these ports, or remove them from their services, and run `onemac \
-         restart` again. The current agent keeps running.",
-        lines.join("\n")
-    ))
-}
-
-fn rules_needed_for_upgrade(run_dir: &Path) -> Result<Vec<Text>> {
-    let RunningAgent { status, config, .. } = RunningAgent::query(run_dir)?;
-    let site = doctor::Site {
-        file: &status.process.config,
-        config: &config,
-        host: setup::pick_host(&config, Some(&status.host))?,
-        agent: Some(&status),
-    };
-    doctor::rules_needed_for_upgrade(&site, &status.interface)
 }
 
 /// Waits until a new agent process responds, and returns its status.

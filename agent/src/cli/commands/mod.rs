@@ -35,6 +35,7 @@ use std::time::Duration;
 use onemac_config::ClusterConfig;
 use tokio::signal::unix::{SignalKind, signal};
 
+pub use self::run::wait_before_retry;
 use self::scope::Scope;
 use crate::cli::plan;
 use crate::cli::{Command, complete};
@@ -48,6 +49,7 @@ use crate::director::initial_state;
 use crate::kernel;
 use crate::observe::metrics;
 use crate::observe::warnings::Warnings;
+use crate::storage::catalog::{self, Lifetime};
 use crate::util::addresses;
 use crate::util::error::{Failure, Result};
 use crate::util::names::pluralize;
@@ -299,6 +301,9 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
 
 /// Removes the rules and interfaces that the last host of a cluster left in the kernel when it was
 /// stopped, unless a new agent has started in the meantime. Changes made by the operator are kept.
+///
+/// The last host's idle connections are closed only now, unless keepalived has started. With
+/// `addresses`, `routes` or IPVS, the agent has closed them as it stopped.
 fn clean_leftovers(run_dir: &Path) -> Result<()> {
     let has_grace_passed = runtime()?.block_on(wait_for_restart_grace())?;
 
@@ -317,7 +322,7 @@ fn clean_leftovers(run_dir: &Path) -> Result<()> {
     }
     runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
     crate::director::ipvs::clean(run_dir)?;
-    daemon::process::run_files::remove(run_dir, false);
+    catalog::remove_files(run_dir, Lifetime::Teardown);
     Ok(())
 }
 
@@ -347,8 +352,7 @@ fn clean(run_dir: &Path) -> Result<()> {
 
     let virtual_services = crate::director::ipvs::clean(run_dir)?;
     crate::control::remove_sockets(run_dir);
-    daemon::process::run_files::remove(run_dir, true);
-    crate::director::saved::remove(run_dir);
+    catalog::remove_files(run_dir, Lifetime::Clean);
 
     print_cleanup_notes(&cleaned, run_dir);
 

@@ -260,6 +260,8 @@ fn describe(input: &Input) -> String {
         Input::DropObsoleteHolds => "a held service has changed its mode".into(),
         Input::StepDown { is_pending: true } => "another host may wait for role hooks".into(),
         Input::StepDown { is_pending: false } => "the awaited role hooks have ended".into(),
+        Input::FirstHooks { is_pending: true } => "this host waits for its role hooks".into(),
+        Input::FirstHooks { is_pending: false } => "the wait for the role hooks has ended".into(),
         Input::Scanned(scan) => {
             format!(
                 "{} connections remain on slices that were handed over",

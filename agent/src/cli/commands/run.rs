@@ -18,12 +18,15 @@ use crate::observe::events;
 use crate::observe::journal::{self, Journal, JournalLayer};
 use crate::observe::log::Log;
 use crate::storage::{active_config, crash_backoff, short_runs};
-use crate::util::error::Result;
+use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
 use crate::util::{clock, memory, panics, priority};
 
 /// Maximum time to wait for the log to be flushed on exit.
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time between the attempts of an agent that systemd cannot start.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs the agent until it exits.
 pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &Path) -> Result<()> {
@@ -54,6 +57,17 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
     wait_after_short_runs(config, run_dir);
     let _crash_guard = CrashGuard(run_dir);
     runtime()?.block_on(daemon::run(config, host, record, run_dir, log, locked))
+}
+
+/// Delays the exit of an agent that has failed, if systemd is going to start it again.
+///
+/// The unit's `RestartSec=` has to be short, so that a crashed agent is back within its lease. A
+/// delay in `ExecStopPost=` would make systemd build the sandbox twice during every restart.
+pub fn wait_before_retry(failure: &Failure) {
+    let is_under_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
+    if is_under_systemd && failure.code() == 1 {
+        std::thread::sleep(RETRY_DELAY);
+    }
 }
 
 fn wait_after_crashes(run_dir: &Path) {

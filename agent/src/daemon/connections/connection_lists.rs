@@ -44,9 +44,14 @@ impl Connections {
     }
 
     pub fn scan(&mut self, context: &Context, agent: &Agent) {
-        let abandoned = agent.abandoned_services(clock::now());
-        self.scanner
-            .start(context, agent, self.lists.has_pending_requests(), abandoned);
+        let now = clock::now();
+        self.scanner.start(
+            context,
+            agent,
+            self.lists.has_pending_requests(),
+            agent.abandoned_services(now),
+            agent.session_moves(now),
+        );
     }
 
     /// Responds to all pending requests from a scan, provided that its clients were grouped by the
@@ -61,6 +66,7 @@ impl Connections {
         match clients {
             Some((config, clients)) if config == node.config() => {
                 for (host, round, slices) in self.lists.take_requests(node, scan.at) {
+                    let slices = self.scanner.admit_to_lists(&slices, scan.at);
                     for message in messages(round, &slices, &clients) {
                         replies.push((host.clone(), message));
                     }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Driver;
 use crate::control::server::{ControlRequest, ReplySender};
+use crate::daemon::network::announcements::Announcements;
 use crate::daemon::process::restart::Initiator;
 use crate::director::initial_state;
 use crate::kernel::netfilter::Routes;
@@ -194,5 +195,7 @@ impl Driver {
         self.persist_state();
         self.housekeeping
             .reconfigure(clock::now(), &self.context, &previous);
+        self.roles.reconfigure(&self.context);
+        self.announcements = Announcements::default();
     }
 }

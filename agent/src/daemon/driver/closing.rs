@@ -22,7 +22,7 @@ impl Driver {
         }
 
         let services = closer.services_needing_routes(&self.context.config, &self.agent);
-        self.housekeeping.roles.retain_routes(services);
+        self.roles.retain_routes(services);
 
         if let Some(totals) = closer.take_changed_totals() {
             let peers = self.agent.configs().peers().into_keys();
@@ -38,7 +38,7 @@ impl Driver {
     pub(super) fn cut_before_restart(&mut self) {
         if self.agent.has_unused_sockets()
             && self.can_restart().is_ok()
-            && !self.housekeeping.roles.has_pending_transitions()
+            && !self.roles.has_pending_transitions()
             && let Some(cut) = self.agent.give_up_unused_sockets()
         {
             self.kernel.netfilter.cut(cut);

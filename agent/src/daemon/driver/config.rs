@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use onemac_config::ClusterConfig;
 use onemac_core::node::Input;
-use onemac_decisions::configs::needs_restart;
 
 use super::Driver;
 use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::daemon::process::restart::{self, CheckResult, Initiator};
-use crate::daemon::process::{run_files, secrets};
+use crate::daemon::process::secrets;
 use crate::kernel::PathState;
 use crate::kernel::interfaces::bridge_filter::Obstacle;
 use crate::observe::conditions::codes::network::BRIDGE_FILTERED;
@@ -87,17 +86,6 @@ impl Driver {
         self.checks.reconfigure(&self.context)
     }
 
-    /// Updates the gossip socket's peer list and persists the state that a later agent will need.
-    pub fn persist_state(&mut self) {
-        self.transports
-            .socket
-            .set_peers(self.agent.configs().peers().into_iter().collect());
-        run_files::save_state(&self.agent, &self.context);
-        self.files
-            .generation
-            .store(self.agent.configs().saved_state());
-    }
-
     /// Handles a change in the state of the packet path.
     pub(super) fn handle_path_change(&mut self, path: PathState) {
         self.path = path;
@@ -140,15 +128,18 @@ impl Driver {
 
     /// Returns an error if a new agent would be unable to resume this incarnation.
     pub(super) fn can_restart(&self) -> Result<()> {
-        if self.requests.restart.is_systemd_waiting() {
+        // systemd cannot be told to reload first, so the next agent does that after it has resumed.
+        let file_that_must_be_active = if self.requests.restart.is_systemd_waiting() {
             self.ensure_no_fresh_start_is_wanted()?;
-        }
-
+            None
+        } else {
+            setup::load_config(&self.context.file).ok()
+        };
         self.agent
-            .ensure_restartable(clock::now(), setup::load_config(&self.context.file).ok())?;
+            .ensure_restartable(clock::now(), file_that_must_be_active)?;
 
         // The Debian package's postinst waits and retries if the message says "try again when".
-        if self.housekeeping.roles.has_pending_commands() {
+        if self.roles.has_pending_commands() {
             return Err(Failure::failed(
                 "a role hook is running; try again when it has finished or timed out",
             ));
@@ -178,10 +169,10 @@ impl Driver {
     /// those into effect with `systemctl restart`.
     fn ensure_no_fresh_start_is_wanted(&self) -> Result<()> {
         let file = setup::load_config(&self.context.file)?;
-        let active = self.agent.configs().active();
-        if let Some(key) = needs_restart(active, &file, &self.context.host.name).first() {
-            return Err(failed!("{key} has changed, and cannot be reloaded"));
-        }
+        self.agent
+            .configs()
+            .ensure_no_fresh_start_is_needed(&self.agent, &file)
+            .map_err(Failure::Failed)?;
 
         if Secrets::load(&self.context.secret_path())? != self.context.secrets {
             return Err(Failure::failed("the secret file has changed"));
@@ -234,6 +225,7 @@ impl Driver {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
 
+        self.flush_findings().await;
         self.context.warnings.events().flush(FLUSH_TIMEOUT);
         crash_marker::clear(&self.context.run_dir);
         short_runs::clear(&self.context.run_dir);
@@ -253,7 +245,7 @@ impl Driver {
     fn flush_writers(&mut self) -> std::result::Result<(), &'static str> {
         // A role without hooks to run is only being saved, as after every restart. The Debian
         // package's postinst retries on these words.
-        if self.housekeeping.roles.has_pending_transitions() {
+        if self.roles.has_pending_transitions() {
             return Err("the roles are being saved; try again when that has finished");
         }
 

@@ -23,6 +23,8 @@ use crate::control::messages::Status;
 use crate::control::server::ReplySender;
 use crate::kernel::frames::added_vips;
 use crate::kernel::service_addresses::{conflicts, look_up_interfaces};
+use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::config::RELOAD_REFUSED;
 use crate::storage::applied::{self, Previous};
 use crate::util::error::{Failure, Result};
 use crate::util::{clock, durable};
@@ -48,6 +50,8 @@ enum Job {
         force: bool,
         reply: Option<ReplySender>,
     },
+    /// The reload of a file that differs from the configuration with which the agent has resumed.
+    ReloadAtStart,
     Edit(Requester, Edit),
 }
 
@@ -109,11 +113,17 @@ impl ConfigJobs {
 
 impl Driver {
     /// Reloads the configuration and the secret, and logs the result.
-    pub fn reload_and_log(&mut self) {
+    pub(super) fn reload_and_log(&mut self) {
         self.queue_job(Job::Reload {
             force: false,
             reply: None,
         });
+    }
+
+    /// Reloads a file that has changed before this agent started. A refusal raises a warning,
+    /// because the start itself has been reported as a success.
+    pub fn reload_at_start(&mut self) {
+        self.queue_job(Job::ReloadAtStart);
     }
 
     /// Reloads the configuration and the secret for `onemac reload`.
@@ -163,6 +173,9 @@ impl Driver {
                     self.requests.config.undo = None;
                 }
                 result
+            }
+            (DiskResult::Read(files), Some(Job::ReloadAtStart)) => {
+                files.and_then(|files| self.load_files(files, false))
             }
             (
                 DiskResult::Replaced(files, previous),
@@ -236,7 +249,7 @@ impl Driver {
         let file = self.context.file.clone();
         let secret = self.context.secret_path();
         match job {
-            Job::Reload { reply: None, .. } => {
+            Job::Reload { reply: None, .. } | Job::ReloadAtStart => {
                 let status = self.snapshot().status();
                 self.requests
                     .config
@@ -309,6 +322,7 @@ impl Driver {
     fn load_files(&mut self, files: Files, force: bool) -> Result<String> {
         self.check_new_interfaces(&files.config)?;
         let message = self.load(files.config, files.secrets, force)?;
+        self.context.warnings.clear(&RELOAD_REFUSED);
 
         for warning in &files.warnings {
             tracing::warn!("{warning}");
@@ -364,6 +378,13 @@ impl Driver {
             Job::Reload { reply: None, .. } => match result {
                 Ok(message) => tracing::info!("{message}"),
                 Err(why) => tracing::error!("{why}"),
+            },
+            Job::ReloadAtStart => match result {
+                Ok(message) => tracing::info!("{message}"),
+                Err(why) => {
+                    tracing::error!("{why}");
+                    self.context.warnings.raise(LocalFault::ReloadRefused);
+                }
             },
             Job::Edit(requester, edit) => self.finish_edit(requester, &edit, result),
         }

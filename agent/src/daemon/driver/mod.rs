@@ -1,5 +1,36 @@
 //! The event loop. It waits for events, feeds them to the agent, and executes the agent's
 //! decisions.
+//!
+//! Nothing may block the loop, because it renews the lease. Work that could stall it is bounded,
+//! and this is what happens beyond each limit:
+//!
+//! - Ruleset updates have at most 16,384 elements per transaction of a move. On Linux 6.1, the
+//!   lease can still be lost if the kernel's validation takes too long.
+//! - The log queues 2,048 lines. Further lines are counted, and the status shows a warning.
+//! - Notifications to systemd are non-blocking datagrams. They are repeated, so a lost one does no
+//!   harm.
+//! - A recording queues 4,096 entries. After an overflow, the rest of it is lost, with a warning.
+//! - The gossip sockets get a bounded amount of work per iteration. Datagrams beyond the 8 MiB
+//!   receive buffer are lost.
+//! - Health checks queue 1,024 results. Further results are counted.
+//! - The servers' sockets are read by one thread, and by up to 32 more during slow checks. Beyond
+//!   that, the load signal is late, or a timeout is not excused.
+//! - 500 events are queued for saving. Further events are missing after a restart.
+//! - Lost routes, faults of routers and the checks' results are saved at most every 100 ms, and
+//!   only after a change. A crash can lose the latest change.
+//! - A thread serves the readers of metrics, events and the web page. Events that it drops are
+//!   counted.
+//!
+//! Other work has threads of its own, and can only become late:
+//!
+//! - Listing and closing connections. A drain then ends late.
+//! - Listing lasting connections, and waking clients. Clients are then woken late or not at all.
+//! - Looking for connections from a VIP, which only raises a warning.
+//! - Comparing the hosts. A late host is left out of the comparison.
+//! - Finding out whether the host's firewall filters input or uses conntrack. A starting agent
+//!   assumes both.
+//! - Counting and replicating a director's connections, deleting the conntrack entries of guests'
+//!   UDP flows, saving zone serials and measuring traffic.
 
 mod activation;
 mod closing;
@@ -11,6 +42,7 @@ mod requests;
 mod roles;
 mod sensors;
 mod signals;
+mod storing;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -35,9 +67,11 @@ pub use self::inputs::{Inputs, NoticeSources};
 pub use self::requests::Requests;
 use super::connections::connection_lists::Connections;
 use super::connections::conntrack_scan::Clients;
+use super::connections::guest_flows::GuestFlows;
 use super::connections::waking::Waking;
 use super::context::Context;
 use super::detectors::comparison::Comparer;
+use super::network::announcements::Announcements;
 use super::network::probes::Probes;
 use super::network::relay::{Misdirected, RelayIo};
 use super::network::transports::Transports;
@@ -47,6 +81,7 @@ use super::reporting::housekeeping::Housekeeping;
 use super::services::checks::{Checks, Measurement};
 use super::services::link_watch::LinkWatch;
 use super::services::real_servers::RealServers;
+use super::services::roles::RoleRunner;
 use crate::director::updates::Update;
 use crate::gossip::socket::{Datagram, Incoming};
 use crate::kernel::monitors::frame_watch::Sender;
@@ -85,7 +120,10 @@ pub struct Driver {
     pub checks: Checks,
     pub links: LinkWatch,
     pub real_servers: RealServers,
+    pub roles: RoleRunner,
+    pub announcements: Announcements,
     pub connections: Connections,
+    pub guest_flows: GuestFlows,
     pub waking: Waking,
     pub comparer: Comparer,
     pub files: RunFiles,
@@ -130,6 +168,7 @@ impl Driver {
         }
         self.cut_before_exit().await;
         self.stop_roles().await;
+        self.flush_findings().await;
         self.files.recorder.finish(RECORDER_FLUSH_TIMEOUT);
         result?;
         ensure_threads_are_alive()?;
@@ -218,6 +257,7 @@ impl Driver {
         // The next host should not wait for a heartbeat, because a gateway's `active` hook may have
         // to restore its connections.
         let is_stepping_down = self.agent.step_down_limit().is_some();
+        let awaits_hooks = is_stepping_down || self.agent.awaits_first_hooks();
 
         let due = self.transports.due(clock::now(), &self.agent);
 
@@ -241,7 +281,7 @@ impl Driver {
             Some(Ok(result)) = self.requests.restart.checks.join_next() => {
                 Event::BinaryChecked(result)
             }
-            () = self.housekeeping.roles.hooks_ended(), if is_stepping_down => Event::HooksEnded,
+            () = self.roles.hooks_ended(), if awaits_hooks => Event::HooksEnded,
         }
     }
 
@@ -273,7 +313,12 @@ impl Driver {
     fn update_forwarding_failures(&mut self) {
         let now = self.now();
         for (service, failure) in self.real_servers.forwarding_failures() {
-            self.agent.set_forwarding_failure(now, service, failure);
+            match failure {
+                Some(why) if self.real_servers.are_checks_refused(&service) => {
+                    self.agent.record_refused_servers(now, service, why);
+                }
+                failure => self.agent.set_forwarding_failure(now, service, failure),
+            }
         }
     }
 

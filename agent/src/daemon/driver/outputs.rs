@@ -23,10 +23,6 @@ use crate::util::clock;
 impl Driver {
     /// Runs the work that follows every loop iteration.
     pub(super) async fn finish_iteration(&mut self) {
-        let faults = self.context.warnings.client_affecting();
-        self.agent
-            .set_faults(faults.iter().map(ClientFault::encode).collect());
-
         self.run_briefing();
         self.process_outputs();
 
@@ -35,8 +31,7 @@ impl Driver {
         self.close_expired_connections().await;
         self.run_waking();
         self.run_comparison();
-        self.store_persistent_drain();
-        self.store_bars();
+        self.store_changes();
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
 
@@ -110,9 +105,13 @@ impl Driver {
         self.relay.pass_on_packet_count(now, &mut self.agent);
 
         if !self.activation.is_installing() {
-            let roles = &mut self.housekeeping.roles;
-            roles.poll_hooks(&self.context, &mut self.agent);
+            self.roles.poll_hooks(&self.context, &mut self.agent);
         }
+
+        // The report that tells of a hook's end must also tell of its failure.
+        let faults = self.context.warnings.client_affecting();
+        self.agent
+            .set_faults(faults.iter().map(ClientFault::encode).collect());
 
         while let Some(output) = self.poll_agent() {
             self.execute(output);
@@ -128,9 +127,9 @@ impl Driver {
 
         self.files.record(&mut self.agent, &self.context);
 
-        let roles = &mut self.housekeeping.roles;
-        roles.set_address_refresh(self.agent.address_refresh());
-        roles.log_new_waits(&self.agent);
+        self.roles.set_address_refresh(self.agent.address_refresh());
+        self.roles.log_new_waits(&self.agent);
+        self.roles.save_roles();
     }
 
     fn execute(&mut self, output: Output) {
@@ -175,14 +174,10 @@ impl Driver {
             ),
             Output::RevokeLease => self.kernel.netfilter.set_lease(None),
             Output::Role(transition) => {
-                self.housekeeping
-                    .roles
-                    .report_transition(&self.context, &transition);
+                self.roles.report_transition(&self.context, &transition);
             }
             Output::Hooks(transition) => {
-                self.housekeeping
-                    .roles
-                    .queue_hooks(&self.context, transition);
+                self.roles.queue_hooks(&self.context, transition);
             }
             Output::Action(action) => self.act(action),
         }
@@ -306,6 +301,12 @@ impl Driver {
         self.transports
             .update_rejection_counts(now, &mut self.agent);
         self.files.checkpoint.retry_write();
+
+        self.announcements
+            .tick(now, &self.context, &self.kernel, &self.agent);
+        let changes = self.housekeeping.counts.counters.commits.done;
+        self.guest_flows
+            .tick(changes, &self.context, &self.kernel, &self.agent);
 
         let gossip = &self.transports.anti_entropy;
         self.housekeeping

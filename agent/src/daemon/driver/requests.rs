@@ -93,31 +93,14 @@ impl Driver {
         }
     }
 
-    /// Sends the result of a command to whoever issued it, once any change to the persistent drain
-    /// or the bars is on disk.
+    /// Sends the result of a command to whoever issued it, once its effects are on disk.
     pub(super) fn reply(&mut self, requester: Requester, result: CommandResult) {
-        let due = self.files.drain.hold(&self.agent, requester, result);
-        let due = due.and_then(|(to, result)| self.files.bars.hold(&self.agent, to, result));
-        if let Some((requester, result)) = due {
+        if let Some((requester, result)) = self.files.hold(&self.agent, (requester, result)) {
             self.send_reply(requester, result);
         }
     }
 
-    /// Stores any change to the bars, and sends the replies that have waited for that.
-    pub(super) fn store_bars(&mut self) {
-        for (requester, result) in self.files.bars.poll(&self.agent) {
-            self.send_reply(requester, result);
-        }
-    }
-
-    /// Stores any change to the persistent drain, and sends the replies that have waited for that.
-    pub(super) fn store_persistent_drain(&mut self) {
-        for (requester, result) in self.files.drain.poll(&mut self.agent) {
-            self.send_reply(requester, result);
-        }
-    }
-
-    fn send_reply(&mut self, requester: Requester, result: CommandResult) {
+    pub(super) fn send_reply(&mut self, requester: Requester, result: CommandResult) {
         match requester {
             Requester::Host(host, id) => {
                 let result = result.map_err(|why| why.to_string());

@@ -1,4 +1,9 @@
 //! Finishes the role hooks before the agent exits.
+//!
+//! The `stopped` hooks run once the agent has handed a service over, or has found that it cannot.
+//! In the second case the host stops accepting packets as the hooks start, so they cannot let the
+//! server finish a response. Only the last running host serves until its lease expires, unless a
+//! second signal ends its stop.
 
 use std::time::Duration;
 
@@ -11,7 +16,7 @@ const POLL: Duration = Duration::from_millis(10);
 impl Driver {
     /// Queues the `stopped` hooks, and waits until every hook has finished or timed out.
     pub(super) async fn stop_roles(&mut self) {
-        let roles = &mut self.housekeeping.roles;
+        let roles = &mut self.roles;
         for transition in self.agent.give_up_roles(&self.context.config) {
             roles.report_transition(&self.context, &transition);
 
@@ -21,22 +26,21 @@ impl Driver {
                 roles.queue_hooks(&self.context, transition);
             }
         }
+        roles.save_roles();
         roles.poll_hooks(&self.context, &mut self.agent);
 
         let waiting = hook_wait_text(roles.pending_timeout());
-        if self.housekeeping.roles.has_pending_transitions() {
+        if self.roles.has_pending_transitions() {
             tracing::info!("{waiting}");
         }
 
-        while self.housekeeping.roles.has_pending_transitions() {
+        while self.roles.has_pending_transitions() {
             // Keep systemd's watchdog from killing the agent, and the hook with it.
             self.housekeeping
                 .systemd
                 .notify(clock::now(), waiting.clone(), true);
             tokio::time::sleep(POLL).await;
-            self.housekeeping
-                .roles
-                .poll_hooks(&self.context, &mut self.agent);
+            self.roles.poll_hooks(&self.context, &mut self.agent);
         }
     }
 }

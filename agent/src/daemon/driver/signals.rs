@@ -1,4 +1,7 @@
 //! Reacts to the signals that stop or restart the agent.
+//!
+//! systemd cannot be refused a restart. If the agent has to hand its clients over, or is not ready
+//! to exit after 13 s and one lease, it stops instead.
 
 use std::ops::ControlFlow;
 

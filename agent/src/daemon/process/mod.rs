@@ -1,7 +1,7 @@
 //! The agent's process: its signals, its supervisor, its restart and its files.
 
-pub mod bar_files;
-pub mod drain_file;
+#[cfg(test)]
+mod released_tests;
 pub mod restart;
 pub mod run_files;
 pub mod secrets;

@@ -1,19 +1,33 @@
 //! Restarts during which the kernel keeps serving, from validating the new binary to executing it
 //! or exiting for systemd to start it.
+//!
+//! A restart has side effects at three moments. Just after a reload, it waits only up to 3 s for
+//! first results. A service that the reload has added, and whose check has no result yet, then
+//! counts as healthy until the check has failed `fall` times, as it also does after a crash. Within
+//! about a heartbeat of adding ports, a restart can also run the `standby` and `active` hooks.
+//!
+//! During a drain, new sessions of a service with `track: sessions` wait for about 2 s in slices
+//! that have sessions on another host.
+//!
+//! In the first half second of a peer's pause, the new agent resets that peer's connections at
+//! once. With two hosts, the restart also waits until the peer has been silent for half a lease.
+//! With a lease of 10 s or more, the command can then report that the agent is not responding,
+//! although the agent still restarts.
 
 use std::ffi::{OsStr, OsString};
+use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use onemac_config::ClusterConfig;
 use onemac_core::time::Time;
-use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
+use crate::config::setup;
 use crate::control;
 use crate::control::messages::{VERSION, is_compatible_version};
 use crate::control::server::ReplySender;
@@ -27,31 +41,6 @@ const SETTLE: Duration = Duration::from_secs(3);
 
 /// Time allowed for validating the binary while systemd waits.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The first cluster protocol whose agents take over the reset guard.
-const FIRST_PROTOCOL_WITH_GUARD: u32 = 16;
-
-/// The binary that was validated last, if it takes over the reset guard.
-static ADOPTING_BINARY: Mutex<Option<FileVersion>> = Mutex::new(None);
-
-/// Tells a file from another that a package manager has put in its place.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct FileVersion {
-    inode: u64,
-    changed_s: i64,
-    changed_ns: i64,
-}
-
-impl FileVersion {
-    fn of(path: &Path) -> Option<Self> {
-        let metadata = path.metadata().ok()?;
-        Some(FileVersion {
-            inode: metadata.ino(),
-            changed_s: metadata.ctime(),
-            changed_ns: metadata.ctime_nsec(),
-        })
-    }
-}
 
 /// Who has requested a restart.
 pub enum Initiator {
@@ -82,11 +71,13 @@ impl Restart {
     pub fn check(&mut self, context: &Context, initiator: Initiator) {
         let program = context.binary.clone();
         let file = context.file.clone();
+        let active = context.config.clone();
         let gossip = context.host.gossip.ip();
 
         self.checks.spawn_blocking(move || {
-            let result =
-                ensure_local_address(gossip).and_then(|()| validate_binary(&program, &file));
+            let result = ensure_local_address(gossip)
+                .and_then(|()| validate_binary(&program, &file))
+                .and_then(|()| ensure_accepts_active_config(&program, &file, &active));
             (result, initiator)
         });
     }
@@ -143,9 +134,7 @@ pub fn execute(program: &Path, host: &str) {
     let arguments = with_host_argument(std::env::args_os().skip(1).collect(), host);
     let mut command = Command::new(program);
     command.args(arguments);
-    if adopts_reset_guard(program)
-        && let Some(socket) = reset_guard::socket_for_next_agent()
-    {
+    if let Some(socket) = reset_guard::socket_for_next_agent() {
         command.stdin(socket);
     }
 
@@ -156,13 +145,6 @@ pub fn execute(program: &Path, host: &str) {
         "cannot execute {}: {error}; the current agent keeps running",
         program.display()
     );
-}
-
-/// Returns whether `program` takes over the reset guard's socket. Release 0.11.0 would keep it open
-/// without tagging any reset, so the guard would drop them for good.
-fn adopts_reset_guard(program: &Path) -> bool {
-    let adopting = *ADOPTING_BINARY.lock();
-    adopting.is_some() && adopting == FileVersion::of(program)
 }
 
 /// Exits without touching the kernel, for the agent that systemd starts next to resume.
@@ -199,7 +181,6 @@ pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
 fn validate_binary(program: &Path, file: &Path) -> Result<()> {
     let name = program.display();
 
-    let file_version = FileVersion::of(program);
     let output = run(program, &["--version".as_ref()])?;
     let version = String::from_utf8_lossy(&output.stdout);
     if version.trim().is_empty() {
@@ -217,8 +198,6 @@ fn validate_binary(program: &Path, file: &Path) -> Result<()> {
         ));
     }
 
-    *ADOPTING_BINARY.lock() = file_version.filter(|_| has_reset_guard(&version));
-
     let output = run(program, &["check".as_ref(), file.as_os_str()])?;
     if !output.status.success() {
         // Use the same exit code as `reload`.
@@ -231,11 +210,39 @@ fn validate_binary(program: &Path, file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a binary with this `--version` text has the reset guard.
-fn has_reset_guard(version: &str) -> bool {
-    let mut parts = version.split(", ");
-    let protocol = parts.find_map(|part| part.strip_prefix("cluster protocol ")?.parse().ok());
-    protocol.is_some_and(|protocol: u32| protocol >= FIRST_PROTOCOL_WITH_GUARD)
+/// If the file has changed, the next agent resumes with the active configuration. That may still
+/// have a key which the new binary rejects, and which was removed from the file for that reason.
+fn ensure_accepts_active_config(program: &Path, file: &Path, active: &ClusterConfig) -> Result<()> {
+    if setup::load_config(file).is_ok_and(|config| config == *active) {
+        return Ok(());
+    }
+
+    let output = without_realtime(|| check_text(program, &active.to_yaml()))
+        .map_err(cannot!("run {}", program.display()))?;
+    if output.status.success() {
+        return Ok(());
+    }
+
+    Err(usage!(
+        "the new binary {} rejects the active configuration, which differs from {}",
+        program.display(),
+        file.display()
+    ))
+}
+
+fn check_text(program: &Path, text: &str) -> std::io::Result<Output> {
+    let mut child = Command::new(program)
+        .args(["check", "/dev/stdin"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+
+    if let Some(mut input) = child.stdin.take() {
+        // A binary that exits without reading everything gives its verdict in the exit code.
+        let _ = input.write_all(text.as_bytes());
+    }
+    child.wait_with_output()
 }
 
 fn run(program: &Path, arguments: &[&OsStr]) -> Result<Output> {
@@ -246,14 +253,6 @@ fn run(program: &Path, arguments: &[&OsStr]) -> Result<Output> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn previous_release_gets_no_reset_guard() {
-        let previous = "onemac 0.11.0, cluster protocol 15, compatible with the older wire format \
-                        (protocol 7)";
-        assert!(!has_reset_guard(previous));
-        assert!(has_reset_guard(&control::messages::version_text()));
-    }
 
     #[test]
     fn restart_passes_host_argument() {

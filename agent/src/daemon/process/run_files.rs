@@ -1,52 +1,95 @@
-//! Files in the run directory that let a later agent resume within the same boot, and the recording
-//! file.
+//! Connects the agent to its [files](crate::storage::catalog): reads what it inherits, and stores
+//! what it passes on.
 
-use std::fs;
 use std::path::Path;
 
 use onemac_config::ClusterConfig;
-use onemac_decisions::agent::Agent;
+use onemac_core::time::Time;
+use onemac_decisions::agent::{Agent, Inheritance};
 use onemac_decisions::configs::{SavedState, needs_restart};
-use onemac_decisions::operator::OperatorOverrides;
+use onemac_decisions::operator::PersistentDrain;
 use onemac_decisions::shares::OwnShares;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::bar_files::{self, BarFiles};
-use super::drain_file::DrainFile;
 use crate::config::setup;
 use crate::daemon::context::Context;
+use crate::daemon::services::roles::completed_roles;
 use crate::observe::conditions::LocalFault;
 use crate::observe::problems::ProblemId;
 use crate::storage::active_config;
+use crate::storage::boot_file::BootFile;
+use crate::storage::catalog::{self, ACTIVE_CONFIG, APPLIED, LAST_RUN, LEAVING, OVERRIDES, SHARES};
 use crate::storage::checkpoint::{self, CheckpointFile};
-use crate::storage::generation_file::GenerationFile;
-use crate::storage::kernel_objects::Persisted;
+use crate::storage::durable_file::{DurableFile, Reply};
+use crate::storage::findings::FindingsFile;
+use crate::storage::generation::Generation;
 use crate::storage::recording::{Entry, Recorder};
-use crate::storage::short_runs;
+use crate::storage::restrictions::Bars;
 use crate::util::clock;
 use crate::util::error::Result;
-use crate::util::files;
-
-/// Hosts that have been removed from the configuration but may still be running.
-const LEAVING: &str = "leaving.json";
-/// The last applied configuration, kept for hosts that were down at the time.
-const APPLIED: &str = "applied.json";
-/// Operator overrides (drains and weights).
-const OVERRIDES: &str = "operator.json";
-/// The shares of an agent that systemd is restarting.
-const SHARES: &str = "shares.json";
 
 /// The files that an agent keeps open.
 pub struct RunFiles {
     pub checkpoint: CheckpointFile,
-    pub generation: GenerationFile,
-    pub drain: DrainFile,
-    pub bars: BarFiles,
+    pub findings: FindingsFile,
+    pub generation: DurableFile<Generation>,
+    pub drain: DurableFile<PersistentDrain>,
+    pub bars: DurableFile<Bars>,
     pub recorder: Recorder,
 }
 
 impl RunFiles {
+    /// Reads what the previous agent has left for this one. Call this only once, because the shares
+    /// are valid for one start.
+    pub fn take_inheritance(&self, context: &Context, lease_until: Option<Time>) -> Inheritance {
+        let run_dir = &context.run_dir;
+        let shares = load(run_dir, &SHARES);
+        SHARES.remove(run_dir);
+
+        let bars = self.bars.get();
+        Inheritance {
+            lease_until,
+            overrides: load(run_dir, &OVERRIDES),
+            shares,
+            persistent_drain: self.drain.get().clone(),
+            bars: bars.services_of(&context.config.cluster, &context.host.name),
+            roles: completed_roles(run_dir),
+            findings: self.findings.get().clone(),
+        }
+    }
+
+    /// Returns the reply to a command if what must outlast a reboot is on disk. Otherwise
+    /// [`Self::poll_durable`] returns it later.
+    pub fn hold(&mut self, agent: &Agent, reply: Reply) -> Option<Reply> {
+        self.update_durable(agent);
+
+        let reply = self.drain.hold(reply)?;
+        self.bars.hold(reply)
+    }
+
+    /// Keeps the files beside the config in step with the agent, and returns the replies that are
+    /// due. Never blocks.
+    pub fn poll_durable(&mut self, agent: &mut Agent) -> Vec<Reply> {
+        self.update_durable(agent);
+
+        let mut replies = self.generation.poll();
+        replies.extend(self.drain.poll());
+        replies.extend(self.bars.poll());
+
+        // The status shows what a reboot will do, and a repeated command writes the file again.
+        if let Some(stored) = self.drain.contents_after_failure().cloned() {
+            agent.set_persistent_drain(stored.clone());
+            self.drain.set(stored);
+        }
+        replies
+    }
+
+    fn update_durable(&mut self, agent: &Agent) {
+        self.drain.set(agent.persistent_drain().clone());
+        self.bars.set(Bars::of(agent));
+    }
+
     /// Writes the core's inputs to the recording, if recording is enabled.
     pub fn record(&mut self, agent: &mut Agent, context: &Context) {
         for (at, input) in agent.take_recording() {
@@ -61,9 +104,9 @@ impl RunFiles {
 /// Loads the configuration state saved by the previous agent.
 pub fn load_config_state(run_dir: &Path) -> SavedState {
     SavedState {
-        name: checkpoint::config(run_dir),
-        leaving: load(run_dir, LEAVING),
-        applied: load(run_dir, APPLIED),
+        name: checkpoint::load(run_dir).map(|stored| stored.config),
+        leaving: load(run_dir, &LEAVING),
+        applied: load(run_dir, &APPLIED),
         history: None,
     }
 }
@@ -72,24 +115,18 @@ pub fn load_config_state(run_dir: &Path) -> SavedState {
 /// the previous number plus one if the clock has gone backwards. If the clock is wrong after a
 /// reboot, the peers correct the number.
 pub fn next_incarnation(run_dir: &Path) -> Result<u64> {
-    let file = run_dir.join("incarnation");
-    let last: u64 = files::read(&file).unwrap_or(0);
-    let next = (clock::unix_ns() / 1_000_000).max(last.saturating_add(1));
+    let mut file = BootFile::<u64>::open(run_dir, &LAST_RUN);
+    file.value = (clock::unix_ns() / 1_000_000).max(file.value.saturating_add(1));
 
-    files::write(&file, &next).map_err(cannot!("write {}", file.display()))?;
-    Ok(next)
+    file.save()?;
+    Ok(file.value)
 }
 
-/// Loads the operator overrides made since the last boot.
-pub fn load_overrides(run_dir: &Path) -> OperatorOverrides {
-    load(run_dir, OVERRIDES)
-}
-
-/// Returns the configuration of a killed agent if the config file has changed since then. The next
-/// agent resumes with it to preserve connections, and then reloads the file as `onemac reload`
-/// does. Returns `None` if the file has changes that cannot be applied by a reload, since those are
-/// intended for a fresh start.
-pub fn killed_agent_config(
+/// Returns the configuration of an agent that was killed or restarted, if the config file differs
+/// from it. The next agent resumes with it to preserve connections, and then reloads the file as
+/// `onemac reload` does. Returns `None` if the file has changes that cannot be applied by a reload,
+/// since those are intended for a fresh start.
+pub fn previous_agent_config(
     run_dir: &Path,
     host: Option<&str>,
     file: &Result<ClusterConfig>,
@@ -108,9 +145,9 @@ pub fn save_state(agent: &Agent, context: &Context) {
     let saved = agent.configs().saved_state();
 
     // All three files are written even if one of them fails.
-    let stored = store(dir, active_config::FILE, agent.configs().active().to_yaml())
-        .and(store(dir, LEAVING, saved.leaving.clone()))
-        .and(store(dir, APPLIED, saved.applied.clone()));
+    let stored = store(dir, &ACTIVE_CONFIG, agent.configs().active().to_yaml())
+        .and(store(dir, &LEAVING, saved.leaving.clone()))
+        .and(store(dir, &APPLIED, saved.applied.clone()));
     if let Err(error) = stored {
         tracing::warn!(
             "cannot save a copy of the active configuration, so after a crash the agent will \
@@ -123,7 +160,7 @@ pub fn save_state(agent: &Agent, context: &Context) {
 
 /// Saves the operator overrides, if they have changed.
 pub fn save_overrides(agent: &Agent, context: &Context) {
-    let failed = store(&context.run_dir, OVERRIDES, agent.overrides()).err();
+    let failed = store(&context.run_dir, &OVERRIDES, agent.overrides()).err();
     let fault = failed.map(|error| LocalFault::OverridesNotSaved {
         error: error.to_string(),
     });
@@ -132,43 +169,22 @@ pub fn save_overrides(agent: &Agent, context: &Context) {
 
 /// Saves the shares of an agent that has left, so that a restart does not cause a slow start.
 pub fn save_shares(run_dir: &Path, shares: OwnShares) {
-    if let Err(error) = store(run_dir, SHARES, shares) {
+    if let Err(error) = store(run_dir, &SHARES, shares) {
         tracing::warn!("cannot save this host's shares for the next agent: {error}");
     }
 }
 
-/// Returns the saved shares, which are valid only for one start.
-pub fn take_shares(run_dir: &Path) -> OwnShares {
-    let shares = load(run_dir, SHARES);
-    let _ = fs::remove_file(run_dir.join(SHARES));
-    shares
-}
-
-/// Removes the files that describe the kernel state once that state has been torn down, so that the
-/// next agent starts from its config file. If `all` is set, the operator overrides are removed too.
-pub fn remove(run_dir: &Path, all: bool) {
-    let mut names = vec![checkpoint::FILE, active_config::FILE];
-    if all {
-        names.extend([OVERRIDES, SHARES, APPLIED, bar_files::RUN_FILE]);
-        short_runs::clear(run_dir);
-    }
-
-    for name in names {
-        let _ = fs::remove_file(run_dir.join(name));
-    }
-}
-
-fn load<T: Default + Serialize + DeserializeOwned>(run_dir: &Path, name: &str) -> T {
-    let saved = Persisted::load(run_dir, name).inspect_err(|error| tracing::warn!("{error}"));
+fn load<T: Default + Serialize + DeserializeOwned>(run_dir: &Path, entry: &catalog::Entry) -> T {
+    let saved = BootFile::load(run_dir, entry).inspect_err(|error| tracing::warn!("{error}"));
     saved.map(|saved| saved.value).unwrap_or_default()
 }
 
 fn store<T: Default + PartialEq + Serialize + DeserializeOwned>(
     run_dir: &Path,
-    name: &str,
+    entry: &catalog::Entry,
     value: T,
 ) -> Result<()> {
-    let mut saved = Persisted::load(run_dir, name)?;
+    let mut saved = BootFile::load(run_dir, entry)?;
     if saved.value == value {
         return Ok(());
     }

@@ -21,13 +21,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Longest `stop_timeout` that the unit's `TimeoutStopSec` covers without the agent requesting an
 /// extension.
-const MAX_WAIT_WITHOUT_EXTENSION: Duration = Duration::from_secs(600);
+const MAX_WAIT_WITHOUT_EXTENSION: Duration = Duration::from_mins(10);
 /// Timeout extension requested from systemd for longer waits. The request is repeated every third
 /// of this period.
-const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
+const TIMEOUT_EXTENSION: Duration = Duration::from_mins(1);
 /// Time after which the agent stops requesting extensions. A reboot is forced after 30 minutes
 /// (`JobTimeoutSec` of reboot.target), and other services also need time to stop before then.
-const LEAVE_MAX: Duration = Duration::from_secs(25 * 60);
+const LEAVE_MAX: Duration = Duration::from_mins(25);
 
 /// The systemd notification socket and the pending notifications.
 #[derive(Default)]
@@ -189,7 +189,7 @@ mod tests {
             ..Systemd::default()
         };
         assert_eq!(received(&mut systemd, &at, 1, false), "");
-        systemd.stopping(Time::from_millis(2000), Duration::from_secs(3600));
+        systemd.stopping(Time::from_millis(2000), Duration::from_hours(1));
         let more = "EXTEND_TIMEOUT_USEC=60000000\n";
         assert_eq!(
             received(&mut systemd, &at, 2, true),

@@ -8,9 +8,9 @@ use std::time::Duration;
 use onemac_config::ClusterConfig;
 use onemac_core::node::{Event, HoldReason};
 use onemac_core::time::Time;
+use onemac_decisions::configs::changed_keys;
 
 use super::shares::Shares;
-use crate::config::changed_keys::changed_keys;
 use crate::observe::conditions::codes::cluster::HOST_DOWN;
 use crate::observe::conditions::event::{admin_change, describe, describe_update_stall, hold_text};
 use crate::observe::events::{Events, Kind, Level, NewEvent};

@@ -1,12 +1,11 @@
 //! The parts of the daemon that report its state externally and monitor its environment. None of
-//! them provides input to the agent.
+//! them provides input to the agent, or affects clients.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use onemac_config::ClusterConfig;
 use onemac_core::node::{Event, Node};
-use onemac_core::report::HostState;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 
@@ -16,40 +15,32 @@ use super::shares::Shares;
 use super::stop_wait::WaitLog;
 use super::traffic_history::TrafficHistory;
 use crate::config::setup;
-use crate::daemon::connections::guest_flows::GuestFlows;
 use crate::daemon::context::Context;
 use crate::daemon::detectors::local_checks::LocalChecks;
-use crate::daemon::network::announcements::Announcements;
 use crate::daemon::process::systemd::Systemd;
-use crate::daemon::services::roles::RoleReporter;
 use crate::exporters::Exporters;
+use crate::kernel::Kernel;
 use crate::kernel::netfilter::UpdateStalls;
-use crate::kernel::service_addresses::AddressKeeper;
-use crate::kernel::{Announce, Kernel};
 use crate::observe::conditions::LocalFault;
 use crate::observe::log::Losses;
 use crate::observe::warnings::Warnings;
 use crate::storage::crash_marker;
 use crate::storage::short_runs::{self, SHORT_RUN};
-use crate::util::error::Result;
 use crate::util::panics::{self, Panic};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long the status shows that a thread has restarted, or that an update has stalled the agent.
-const INCIDENT_WARNING_DURATION: Duration = Duration::from_secs(5 * 60);
+const INCIDENT_WARNING_DURATION: Duration = Duration::from_mins(5);
 
 pub struct Housekeeping {
     pub systemd: Systemd,
     pub counts: EventCounts,
     pub exporters: Exporters,
-    pub roles: RoleReporter,
     pub wait_log: WaitLog,
     pub traffic: TrafficHistory,
     event_log: EventLog,
     update_stalls: UpdateStalls,
     local_checks: LocalChecks,
-    announcements: Announcements,
-    guest_flows: GuestFlows,
     losses: Losses,
     due: Time,
     /// When this run ceases to be a short one, unless it has.
@@ -57,13 +48,7 @@ pub struct Housekeeping {
 }
 
 impl Housekeeping {
-    pub fn new(
-        now: Time,
-        context: &Context,
-        agent: &Agent,
-        kernel: &Arc<Kernel>,
-        continued: bool,
-    ) -> Result<Self> {
+    pub fn new(now: Time, context: &Context, agent: &Agent) -> Self {
         let events = context.warnings.events();
         let mut exporters = Exporters::default();
         exporters.start(
@@ -77,12 +62,7 @@ impl Housekeeping {
             .with_crash(crash_marker::set(&context.run_dir));
         event_log.service_count = setup::services(&context.config).len();
 
-        Ok(Housekeeping {
-            roles: RoleReporter::new(
-                context,
-                AddressKeeper::spawn(kernel, &context.config),
-                continued,
-            )?,
+        Housekeeping {
             systemd: Systemd::open(now),
             counts: EventCounts::new(),
             exporters,
@@ -91,12 +71,10 @@ impl Housekeeping {
             event_log,
             update_stalls: UpdateStalls::default(),
             local_checks: LocalChecks::new(now, &context.warnings.inherited()),
-            announcements: Announcements::default(),
-            guest_flows: GuestFlows::default(),
             losses: Losses::default(),
             due: now,
             short_until: Some(now + SHORT_RUN),
-        })
+        }
     }
 
     /// Applies a new configuration, in which exporters, addresses and ports may have changed.
@@ -108,9 +86,7 @@ impl Housekeeping {
         );
         self.event_log.report_config(previous, &context.config);
         self.event_log.service_count = setup::services(&context.config).len();
-        self.roles.reconfigure(context);
         self.local_checks.reconfigure(now, context);
-        self.announcements = Announcements::default();
     }
 
     /// Counts and logs an event from the core.
@@ -183,13 +159,6 @@ impl Housekeeping {
             .report_hold_down(node.grade_of(&context.host.name).is_held_down);
         self.local_checks.tick(now, context, kernel, node);
 
-        let is_serving = node.state() == HostState::Serving;
-        let scope = announcement_scope(context, node);
-        self.announcements.tick(now, is_serving, scope, kernel);
-
-        let changes = self.counts.counters.commits.done;
-        self.guest_flows.tick(changes, context, kernel, node);
-
         self.exporters.check(&context.warnings);
         true
     }
@@ -209,27 +178,5 @@ fn warn_of_panics(warnings: &Warnings) {
         } else {
             warnings.raise(LocalFault::TaskFailed { thread });
         }
-    }
-}
-
-fn announcement_scope(context: &Context, node: &Node) -> Announce {
-    let hosts = &context.config.hosts;
-    let is_vip_taken = hosts.iter().any(|host| {
-        let is_running = host.name == context.host.name || node.is_peer_alive(&host.name);
-        is_running && node.probe_results_for(&host.name).foreign_host.is_some()
-    });
-    if is_vip_taken {
-        return Announce::Nothing;
-    }
-
-    let is_earlier_host_serving = hosts
-        .iter()
-        .filter(|host| host.name < context.host.name)
-        .filter_map(|host| node.live_report(&host.name))
-        .any(|report| report.state == HostState::Serving);
-    if is_earlier_host_serving {
-        Announce::Checked
-    } else {
-        Announce::All
     }
 }

@@ -14,9 +14,8 @@ use super::problems::excluded;
 use crate::config::setup;
 use crate::control::messages::{CheckState, Exclusion, ReducedShare, ServiceEligibility, State};
 use crate::director::pool::health_check_for;
-use crate::observe::command_output::leave_out_of_reason;
-use crate::observe::conditions::Unhealthy;
-use crate::observe::status::Overload;
+use crate::observe::conditions::{ClientFault, ReportedFault, Unhealthy};
+use crate::observe::status::{Hooks, Overload};
 
 /// Returns the ports and protocols of a service, such as `80/tcp`.
 pub fn ports(service: &Service) -> Vec<String> {
@@ -83,11 +82,19 @@ impl Snapshot<'_> {
         &self,
         host: &HostStatus,
     ) -> BTreeMap<String, ServiceEligibility> {
-        let services = setup::services(&self.context.config);
-        services
-            .into_iter()
-            .map(|service| (service.clone(), self.eligibility(host, &service)))
-            .collect()
+        let pending_hooks = if host.name == self.context.host.name {
+            self.agent.pending_hooks()
+        } else {
+            self.agent.details_of(&host.name).pending_hooks.clone()
+        };
+
+        let mut by_service = BTreeMap::new();
+        for service in setup::services(&self.context.config) {
+            let mut eligibility = self.eligibility(host, &service);
+            eligibility.hooks = self.hooks(&host.name, &pending_hooks, &service);
+            by_service.insert(service, eligibility);
+        }
+        by_service
     }
 
     /// Returns whether a host may serve a service and, if not, why.
@@ -126,7 +133,32 @@ impl Snapshot<'_> {
             moving,
             reduced_share: ReducedShare::of(share),
             overload: self.overload(host, service),
+            hooks: None,
         }
+    }
+
+    fn hooks(&self, host: &str, pending: &BTreeMap<String, u32>, service: &str) -> Option<Hooks> {
+        if self.context.config.service(service)?.role_hooks.is_empty() {
+            return None;
+        }
+
+        let faults = if host == self.context.host.name {
+            ReportedFault::list(self.agent.faults())
+        } else {
+            ReportedFault::list(&self.agent.details_of(host).faults)
+        };
+        let failed_role = faults.into_iter().find_map(|fault| match fault {
+            ReportedFault::Known(ClientFault::RoleHookFailed {
+                service: name,
+                role,
+            }) if name == service => Some(role),
+            _ => None,
+        });
+
+        Some(Hooks {
+            pending_s: pending.get(service).copied(),
+            failed_role,
+        })
     }
 
     fn overload(&self, host: &HostStatus, service: &str) -> Option<Overload> {
@@ -259,9 +291,7 @@ pub(super) fn health_reason(agent: &Agent, host: &HostStatus, service: &str) -> 
     if host.name == agent.configs().me.name {
         agent.healths().unhealthy_reason(service)
     } else {
-        // The previous release sends the output of its commands.
-        let reported = host.report.health_failures.get(service);
-        reported.map(leave_out_of_reason)
+        host.report.health_failures.get(service).cloned()
     }
 }
 

@@ -18,7 +18,8 @@ use crate::doctor::listeners::Listening;
 use crate::util::error::Result;
 use crate::util::names::join_abbreviated;
 
-const FORWARDED: &str = "the packets are forwarded, and onemac does not evaluate forward chains";
+const FORWARDED: &str =
+    "the packets are forwarded, and this command does not evaluate forward chains";
 const UNKNOWN_MATCH: &str = "a rule that may drop this client uses an ipset, a rate limit or \
                              another match that onemac cannot evaluate";
 const LEGACY: &str = "onemac cannot read legacy iptables; see `iptables-legacy-save`";

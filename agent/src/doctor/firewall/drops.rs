@@ -13,7 +13,7 @@ pub(super) struct MissingRule {
     pub fault: FirewallFault,
     pub why: String,
     /// Describes each kind of packet, such as that of another IP version.
-    packets: Vec<String>,
+    pub packets: Vec<String>,
 }
 
 impl MissingRule {
@@ -87,6 +87,7 @@ fn describe(
             last_port: (ports.count() > 1).then_some(ports.last),
             is_further_port: !packet.is_reply() && ports.first != packet.port,
             is_copy: packet.leg == Leg::Copy,
+            blocked_servers: Box::default(),
             manager: Some(firewall.manager(chain, packet)),
         },
     };
@@ -94,6 +95,7 @@ fn describe(
     let direction = match packet.leg {
         Leg::Request => "in",
         Leg::Reply | Leg::Copy => "out",
+        Leg::Forwarded { .. } => "through",
     };
     MissingRule {
         packets: Vec::from_iter(fault.dropped_packets()),

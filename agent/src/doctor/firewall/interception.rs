@@ -1,5 +1,7 @@
 //! Finds rules that handle clients' connections before the server does: a port redirect, which
 //! health checks bypass, and a SYN proxy, which does not work during a handover.
+//!
+//! A SYN proxy is missed if it is a named nftables object, or a rule of legacy iptables.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, TcpStream};

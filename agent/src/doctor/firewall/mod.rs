@@ -4,13 +4,14 @@
 mod catch_all;
 pub mod client;
 mod drops;
+mod forwarded;
 mod interception;
 mod notrack;
 mod packets;
 mod published;
 mod search;
 mod tracking;
-pub mod upgrade;
+mod unused;
 mod vip_source;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,16 +21,19 @@ use onemac_rules::netlink::{self, Netfilter};
 use onemac_rules::{HostFirewall, Protocol};
 use tokio::task::spawn_blocking;
 
+use self::drops::MissingRule;
 use self::packets::{ClientPath, Requests, TestPacket};
 use self::search::Search;
 use super::site::Site;
 use super::{Report, listeners};
 use crate::kernel::interfaces::link::{Links, ServiceInterface};
-use crate::util::error::{Failure, Result};
+use crate::observe::conditions::{Text, Traffic};
 
 /// Limits [`Ports::InUse`] for each service and protocol, because the agent repeats its test every
 /// minute.
 const MAX_PORTS_IN_USE: usize = 64;
+
+const RETRY_ADVICE: &str = "run `onemac doctor` again";
 
 /// An interface's index and name.
 type Interface = (u32, String);
@@ -41,8 +45,6 @@ pub enum Ports {
     /// The first one, and those on which a server listens. A closed port that nothing uses must not
     /// raise an alarm.
     InUse,
-    /// Only those on which a server listens, at every VIP.
-    Served,
 }
 
 /// Reads the firewall rules and evaluates them for test packets: gossip, client requests and their
@@ -54,15 +56,16 @@ pub async fn check(
     links: &Links,
     ports: Ports,
 ) {
-    let (firewall, summary) = match read_in_background().await {
+    let routes = forwarded::routes(site).await;
+    let read_rules = if routes.is_empty() {
+        Netfilter::firewall
+    } else {
+        Netfilter::firewall_with_forward_chains
+    };
+    let (firewall, summary) = match read_in_background(read_rules).await {
         Ok(read) => read,
-        Err(error) => {
-            let advice = "run `onemac doctor` as root";
-            report.note(
-                "the firewall rules were not checked",
-                error.to_string(),
-                advice,
-            );
+        Err(Text { what: why, advice }) => {
+            report.note("the firewall rules were not checked", why, advice);
             return;
         }
     };
@@ -73,9 +76,21 @@ pub async fn check(
         _ => interface.clone(),
     };
 
+    let search = Search {
+        site,
+        interface: &interface,
+        firewall: &firewall,
+        listening: listeners::Listening::read(),
+    };
+
     let gossip = packets::gossip(site, &gossip_interface);
     let mut requests = Requests::new(site, &interface, &firewall, ports).build();
     requests.retain(|test| !is_forwarded_to_guest(&firewall, test));
+    check_packet_priority(report, &firewall, &requests);
+    // Before the agent's first start, the servers may not be running yet.
+    if ports == Ports::InUse || site.agent.is_some() {
+        set_unused_services_aside(report, &search, &mut requests);
+    }
     let copies = packets::copies(summary, &requests);
     let replies = packets::replies(site, &interface, &firewall, &requests);
 
@@ -89,20 +104,14 @@ pub async fn check(
     }
     let admits_requests = check_admitted(report, &firewall, &requests);
     let admits_copies = check_admitted(report, &firewall, &copies);
-    if admits_requests && admits_copies && !requests.is_empty() {
+    let forward_rules = forwarded::missing_rules(site.config, &firewall, &routes, &requests);
+    let admits_forwarded = report_missing(report, forward_rules);
+    if admits_requests && admits_copies && admits_forwarded && !requests.is_empty() {
         report.good("no firewall rule on this host blocks a service", why);
     }
     check_admitted(report, &firewall, &replies);
 
-    check_packet_priority(report, &firewall, &requests);
     vip_source::check(report, site, &interface, &firewall);
-
-    let search = Search {
-        site,
-        interface: &interface,
-        firewall: &firewall,
-        listening: listeners::Listening::read(),
-    };
     published::check(report, &search);
     // The agent's periodic check has no use for notes, and must not open connections.
     if ports == Ports::All {
@@ -118,15 +127,56 @@ pub async fn check(
     }
 }
 
-fn read_rules() -> std::result::Result<(Firewall, HostFirewall), netlink::Error> {
-    let mut rules = Netfilter::open()?;
-    Ok((rules.firewall()?, rules.host_firewall()?))
+/// Reading the ruleset can be slow, and must not block the other tasks on this thread.
+async fn read_in_background(
+    read_rules: fn(&mut Netfilter) -> Result<Firewall, netlink::Error>,
+) -> Result<(Firewall, HostFirewall), Text> {
+    let read = spawn_blocking(move || {
+        let mut rules = Netfilter::open()?;
+        Ok::<_, netlink::Error>((read_rules(&mut rules)?, rules.host_firewall()?))
+    });
+
+    let (what, advice) = match read.await {
+        Ok(Ok(rules)) => return Ok(rules),
+        Ok(Err(error)) => (error.to_string(), advice_on(&error).into()),
+        Err(error) => (error.to_string(), RETRY_ADVICE.into()),
+    };
+    Err(Text { what, advice })
 }
 
-/// Reading the ruleset can be slow, and must not block the other tasks on this thread.
-async fn read_in_background() -> Result<(Firewall, HostFirewall)> {
-    let read = spawn_blocking(read_rules).await.map_err(Failure::failed)?;
-    read.map_err(Failure::failed)
+/// Returns what to do if the rules cannot be read.
+fn advice_on(error: &netlink::Error) -> &'static str {
+    match error {
+        netlink::Error::NotPermitted { .. } => "run `onemac doctor` as root",
+        netlink::Error::MalformedReply { .. } => {
+            "upgrade libnftnl, or remove the rule that a newer nft has added, perhaps from a \
+             container; until then, the status cannot warn about a closed port"
+        }
+        _ => RETRY_ADVICE,
+    }
+}
+
+/// Removes the requests to services that nothing serves. Their closed ports get only a note.
+fn set_unused_services_aside(
+    report: &mut Report,
+    search: &Search<'_>,
+    requests: &mut Vec<TestPacket>,
+) {
+    let unused = unused::services(search);
+    let is_unused = |test: &mut TestPacket| match &test.traffic {
+        Traffic::Requests { service } => unused.contains(service),
+        _ => false,
+    };
+    let removed = Vec::from_iter(requests.extract_if(.., is_unused));
+
+    for rule in drops::missing_rules(search.firewall, &removed) {
+        let text = rule.text();
+        report.note(
+            text.what,
+            "the service has no check and nothing listens on its ports, so the status does not warn",
+            format!("if the service is meant for clients, {}", text.advice),
+        );
+    }
 }
 
 /// Packets for a container's published port are forwarded, so the input rules do not apply to them.
@@ -171,7 +221,11 @@ fn check_packet_priority(report: &mut Report, firewall: &Firewall, requests: &[T
 
 /// Reports the packets that the firewall is certain to drop. Returns `true` if there are none.
 fn check_admitted(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) -> bool {
-    let missing_rules = drops::missing_rules(firewall, tests);
+    report_missing(report, drops::missing_rules(firewall, tests))
+}
+
+/// Returns `true` if there is nothing to report.
+fn report_missing(report: &mut Report, missing_rules: Vec<MissingRule>) -> bool {
     let is_open = missing_rules.is_empty();
 
     for rule in missing_rules {
@@ -191,4 +245,23 @@ fn first_of_each_family(vips: &[IpAddr]) -> impl Iterator<Item = IpAddr> {
     let ipv4 = vips.iter().copied().find(IpAddr::is_ipv4);
     let ipv6 = vips.iter().copied().find(IpAddr::is_ipv6);
     ipv4.into_iter().chain(ipv6)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_privilege_calls_for_root() {
+        let what = || "list the rules".to_owned();
+
+        let refused = advice_on(&netlink::Error::NotPermitted { what: what() });
+        assert!(refused.contains("as root"), "{refused}");
+
+        let unparsable = advice_on(&netlink::Error::MalformedReply { what: what() });
+        assert!(unparsable.starts_with("upgrade libnftnl"), "{unparsable}");
+
+        let lost = advice_on(&netlink::Error::NoReply { what: what() });
+        assert_eq!(lost, RETRY_ADVICE);
+    }
 }

@@ -18,7 +18,7 @@ use crate::observe::conditions::Traffic;
 const CATCH_ALL_PORTS: usize = 60_000;
 
 /// The kernel gives `lo` this index in every network namespace.
-const LOOPBACK_INDEX: u32 = 1;
+pub(super) const LOOPBACK_INDEX: u32 = 1;
 
 /// A packet to evaluate against the firewall rules, and the traffic that it represents.
 pub(super) struct TestPacket {
@@ -177,10 +177,10 @@ impl<'a> Requests<'a> {
     /// A local server may be meant for only some of its service's VIPs.
     fn select_vips(&self, service: &Service) -> Vec<IpAddr> {
         let vips = service.vips_among(&self.site.config.vips);
-        if !self.is_director(service) && self.ports != Ports::Served {
-            first_of_each_family(vips).collect()
-        } else {
+        if self.is_director(service) {
             vips.to_vec()
+        } else {
+            first_of_each_family(vips).collect()
         }
     }
 
@@ -194,22 +194,16 @@ impl<'a> Requests<'a> {
             return pieces.collect();
         }
 
-        let limit = match self.ports {
-            Ports::InUse => MAX_PORTS_IN_USE,
-            Ports::All | Ports::Served => usize::MAX,
-        };
         if self.is_director(service) {
-            return pieces.take(limit).collect();
+            return pieces.take(MAX_PORTS_IN_USE).collect();
         }
 
         let mut in_use = self.listening.ports(config_protocol(protocol), vip);
-        if self.ports == Ports::InUse {
-            in_use.extend(listed.first().map(|ports| ports.first));
-        }
+        in_use.extend(listed.first().map(|ports| ports.first));
         listed
             .iter()
             .flat_map(|ports| in_use.range(ports.first..=ports.last))
-            .take(limit)
+            .take(MAX_PORTS_IN_USE)
             .map(|port| PortRange::from(*port))
             .collect()
     }

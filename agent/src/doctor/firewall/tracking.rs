@@ -23,15 +23,6 @@ fn replies_through_ipvs(backends: &Backends) -> bool {
 /// Returns whether our rules let conntrack see a service's packets. That matters only to a firewall
 /// that uses conntrack.
 pub(super) fn is_tracked(config: &ClusterConfig, name: &str, protocol: Protocol) -> bool {
-    is_tracked_behind(HostFirewall::STATEFUL, config, name, protocol)
-}
-
-pub(super) fn is_tracked_behind(
-    firewall: HostFirewall,
-    config: &ClusterConfig,
-    name: &str,
-    protocol: Protocol,
-) -> bool {
     if all_tracked(config) {
         return true;
     }
@@ -41,6 +32,7 @@ pub(super) fn is_tracked_behind(
         return true;
     };
 
+    let firewall = HostFirewall::STATEFUL;
     // Exemptions are by port, and a service for all traffic has no list of ports.
     let has_ports = service.listed_ports().next().is_some();
     let tracks_unlisted_ports = services.iter().any(|service| service.datagrams_tracked);
@@ -66,15 +58,10 @@ mod tests {
     }
 
     #[test]
-    fn ipvs_is_tracked_only_behind_a_stateful_firewall() {
+    fn ipvs_is_tracked_behind_a_stateful_firewall() {
         let ipvs = "backends: { method: direct, engine: ipvs, servers: [{ address: 192.0.2.21 }] }";
-        let is_tracked = |firewall, keys: &str| {
-            let config = config(keys, "{ name: default }");
-            is_tracked_behind(firewall, &config, "web", Protocol::Tcp)
-        };
-
-        assert!(is_tracked(HostFirewall::STATEFUL, ipvs));
-        assert!(!is_tracked(HostFirewall::default(), ipvs));
+        let config = config(ipvs, "{ name: default }");
+        assert!(is_tracked(&config, "web", Protocol::Tcp));
     }
 
     #[test]

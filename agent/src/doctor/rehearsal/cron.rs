@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use onemac_import::scripts::{Analysis, analyse};
 
-use crate::doctor::Report;
 use crate::doctor::commands::{find_program, report_address_search};
+use crate::doctor::{Report, Severity};
 
 /// Crontabs, and the directories in which the common distributions keep them.
 const CRONTABS: [&str; 6] = [
@@ -32,7 +32,7 @@ pub fn check(report: &mut Report, root: &Path, is_migration: bool) {
 
         if is_migration && (analysis.controls_keepalived || analysis.tests_keepalived) {
             report.add(
-                analysis.controls_keepalived,
+                Severity::problem_if(analysis.controls_keepalived),
                 format!("{name} tests, stops or starts keepalived"),
                 "keepalived does not run after the cutover, and would compete for the VIPs if it \
                  were started",

@@ -28,9 +28,23 @@ const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(20);
 /// The exit status of timeout(1) after a timeout.
 const TIMED_OUT: i32 = 124;
 
-/// `is_migration` is true while keepalived serves the clients, so that the servers are expected to
-/// be running.
-pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is_migration: bool) {
+/// The circumstances of a rehearsal.
+#[derive(Clone, Copy, Debug)]
+pub struct Rehearsal {
+    /// Whether keepalived serves the clients. The servers are then expected to be running, and what
+    /// is only likely to fail counts as a problem, because the cutover would end a working service.
+    pub is_migration: bool,
+    /// Whether the operator has chosen the link mode, and so may have set the platform up for it.
+    pub is_link_explicit: bool,
+}
+
+pub async fn check(
+    report: &mut Report,
+    site: &Site<'_>,
+    unit: Option<&Unit>,
+    rehearsal: Rehearsal,
+) {
+    let Rehearsal { is_migration, .. } = rehearsal;
     let base = site.file.parent().unwrap_or(Path::new("."));
     let local: Vec<IpAddr> = addresses::list(None).collect();
     let own_command_line = std::fs::read_to_string("/proc/self/cmdline")
@@ -46,7 +60,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
     if is_migration {
         master::check(report, site, &local);
     }
-    network::check(report, site, &local, is_migration);
+    network::check(report, site, &local, rehearsal);
     wifi::check(report, site);
     calico::check(report);
     cron::check(report, Path::new("/"), is_migration);

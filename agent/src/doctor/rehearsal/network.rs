@@ -1,29 +1,31 @@
 //! Verifies that the link mode suits this machine, in the respects that an imported keepalived.conf
 //! does not show.
 
-use std::fs;
 use std::net::IpAddr;
 
 use onemac_config::{ClusterConfig, Link, Mode};
 use onemac_import::subnet::common_bits;
 
+use super::Rehearsal;
 use crate::doctor::platform::{self, Network, Platform};
-use crate::doctor::{Report, Site};
+use crate::doctor::{Report, Severity, Site};
 
-/// `local` has this host's addresses. What is only likely to fail counts as a problem if
-/// `is_migration` is set, because the cutover would then end a working service.
-pub fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_migration: bool) {
+/// `local` has this host's addresses.
+pub fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], rehearsal: Rehearsal) {
     let config = site.config;
     let interface = &site.host.interface;
 
     if let Some(platform) = platform::detect(interface) {
-        let is_link_explicit = fs::read_to_string(site.file)
-            .is_ok_and(|text| text.lines().any(|line| line.starts_with("link:")));
-        check_platform(report, config, platform, is_migration, is_link_explicit);
+        check_platform(report, config, platform, rehearsal);
     }
 
     if config.link == Link::Relay {
-        check_vip_subnets(report, config, local, is_migration);
+        check_vip_subnets(
+            report,
+            config,
+            local,
+            Severity::problem_if(rehearsal.is_migration),
+        );
     }
 }
 
@@ -31,7 +33,7 @@ fn check_vip_subnets(
     report: &mut Report,
     config: &ClusterConfig,
     local: &[IpAddr],
-    is_migration: bool,
+    severity: Severity,
 ) {
     for (vip, length) in config.vip_prefixes.iter().filter(|(vip, _)| vip.is_ipv4()) {
         let has_own_address = local
@@ -39,7 +41,7 @@ fn check_vip_subnets(
             .any(|own| !config.vips.contains(own) && common_bits(*vip, *own) >= *length);
         if !has_own_address {
             report.add(
-                is_migration,
+                severity,
                 format!("this host has no address of its own in the subnet of {vip}/{length}"),
                 "with `link: relay`, it cannot resolve the clients and routers in that subnet",
                 "give every host an address there, or set `link: unicast` if the network floods",
@@ -48,15 +50,12 @@ fn check_vip_subnets(
     }
 }
 
-/// Reports a link mode that does not work by default on this cloud or hypervisor. With
-/// `is_link_explicit`, the operator has chosen the mode, and so may have set the platform up for
-/// it.
+/// Reports a link mode that does not work by default on this cloud or hypervisor.
 fn check_platform(
     report: &mut Report,
     config: &ClusterConfig,
     platform: &Platform,
-    is_migration: bool,
-    is_link_explicit: bool,
+    rehearsal: Rehearsal,
 ) {
     let Platform { name, network } = platform;
     let has_one_active_host = has_one_active_host(config);
@@ -65,11 +64,11 @@ fn check_platform(
         .iter()
         .any(|service| !service.role_hooks.is_empty());
     let is_relay = config.link == Link::Relay;
+    let has_one_receiver = is_relay && has_one_active_host;
 
-    // The first argument of `add` makes the finding a problem rather than a note.
-    if *network == Network::Routed && !(is_relay && has_one_active_host && has_hook) {
+    if *network == Network::Routed && !(has_one_receiver && has_hook) {
         report.add(
-            is_migration && !(is_relay && has_one_active_host),
+            Severity::problem_if(rehearsal.is_migration && !has_one_receiver),
             format!("this machine runs on {name}, which routes each address to one machine"),
             "that needs `link: relay`, one active host for all services, and a role hook that \
              moves the address",
@@ -77,7 +76,7 @@ fn check_platform(
         );
     } else if !is_relay {
         report.add(
-            is_migration && !is_link_explicit,
+            Severity::problem_if(rehearsal.is_migration && !rehearsal.is_link_explicit),
             format!(
                 "this machine runs on {name}, which by default does not flood the VIP's traffic \
                  to every host"
@@ -118,6 +117,8 @@ mod tests {
         for (network, more, is_bad) in [
             (Network::Switched, "", Some(true)),
             (Network::Switched, "link: unicast", Some(false)),
+            (Network::Switched, "'link' : unicast", Some(false)),
+            (Network::Switched, "slices: 256", Some(true)),
             (Network::Switched, "link: relay", None),
             (Network::Filtered, "link: relay", Some(false)),
             (Network::Filtered, single, None),
@@ -127,15 +128,15 @@ mod tests {
             let text = format!(
                 "cluster: a\nsecret_file: key\nvips: [192.0.2.80]\nhosts: [{{ name: a, gossip: 192.0.2.11:7953, interface: eth0 }}]\n{more}"
             );
-            let (config, mut report) =
-                (onemac_config::parse("a", &text).unwrap(), Report::default());
-            check_platform(
-                &mut report,
-                &config,
-                &Platform { name: "X", network },
-                true,
-                !more.is_empty(),
-            );
+            let file = onemac_config::parse_file("a", &text).unwrap();
+            let rehearsal = Rehearsal {
+                is_migration: true,
+                is_link_explicit: file.is_link_explicit,
+            };
+            let platform = Platform { name: "X", network };
+
+            let mut report = Report::default();
+            check_platform(&mut report, &file.config, &platform, rehearsal);
             assert_eq!(report.findings.first().map(|it| it.bad), is_bad, "{more}");
         }
     }

@@ -2,12 +2,12 @@
 //! entirely on the server, so it works without JavaScript. The script only refreshes it.
 //!
 //! Any text on the page may be untrusted, such as names or responses from broken servers, so all of
-//! it is escaped with [`Text`].
+//! it goes through [`escaped`].
 
 mod services;
 mod traffic;
 
-use std::fmt::{self, Display, Formatter, Write};
+use std::fmt::{self, Display, Write};
 
 use crate::observe::events::{Event, Level};
 use crate::observe::history::History;
@@ -25,12 +25,10 @@ pub const SCRIPT: &str = include_str!("page.js");
 /// Maximum number of events shown.
 const EVENTS: usize = 100;
 
-/// Untrusted text that is HTML-escaped when displayed.
-struct Text<T>(T);
-
-impl<T: Display> Display for Text<T> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        for letter in self.0.to_string().chars() {
+/// Displays untrusted text with HTML's special characters escaped.
+fn escaped(text: impl Display) -> impl Display {
+    fmt::from_fn(move |f| {
+        for letter in text.to_string().chars() {
             match letter {
                 '&' => f.write_str("&amp;")?,
                 '<' => f.write_str("&lt;")?,
@@ -41,25 +39,23 @@ impl<T: Display> Display for Text<T> {
             }
         }
         Ok(())
-    }
+    })
 }
 
-/// A message, in which backticks enclose commands and keys. It is escaped like [`Text`].
-struct Message<T>(T);
-
-impl<T: Display> Display for Message<T> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let message = self.0.to_string();
+/// Like [`escaped`], for a message in which backticks enclose commands and keys.
+fn escaped_message(message: impl Display) -> impl Display {
+    fmt::from_fn(move |f| {
+        let message = message.to_string();
         let mut rest = message.as_str();
 
         while let Some((before, quoted)) = rest.split_once('`')
             && let Some((code, after)) = quoted.split_once('`')
         {
-            write!(f, "{}<code>{}</code>", Text(before), Text(code))?;
+            write!(f, "{}<code>{}</code>", escaped(before), escaped(code))?;
             rest = after;
         }
-        Text(rest).fmt(f)
-    }
+        write!(f, "{}", escaped(rest))
+    })
 }
 
 /// Renders the complete page.
@@ -111,10 +107,10 @@ pub fn html(status: &Status, history: &History, rates: Option<Rates>, events: &[
 </body>
 </html>
 "#,
-        cluster = Text(&status.cluster),
-        host = Text(&status.host),
-        vips = Text(status.describe_vips().join(" ")),
-        verdict = Message(verdict),
+        cluster = escaped(&status.cluster),
+        host = escaped(&status.host),
+        vips = escaped(status.describe_vips().join(" ")),
+        verdict = escaped_message(verdict),
         notes = notes(status),
         traffic = traffic::section(status, history),
         real_servers = services::real_servers(status),
@@ -139,20 +135,20 @@ fn notes(status: &Status) -> String {
 fn note_box(what: &str, advice: &str) -> String {
     format!(
         r#"<div class="problem note"><b>{}</b><p>{}</p></div>"#,
-        Message(what),
-        Message(advice)
+        escaped_message(what),
+        escaped_message(advice)
     )
 }
 
 fn problem(group: &WarningGroup) -> String {
     let what: String = group
         .lines()
-        .map(|what| format!("<b>{}</b>", Message(what)))
+        .map(|what| format!("<b>{}</b>", escaped_message(what)))
         .collect();
     let class = if group.urgent { " urgent" } else { "" };
     format!(
         r#"<div class="problem{class}">{what}<p>{}</p></div>"#,
-        Message(&group.remedy)
+        escaped_message(&group.remedy)
     )
 }
 
@@ -208,7 +204,7 @@ fn local_details(status: &Status, rates: Option<Rates>) -> String {
 
     items
         .iter()
-        .map(|(label, value)| format!("<dt>{label}<dd>{}\n", Message(value)))
+        .map(|(label, value)| format!("<dt>{label}<dd>{}\n", escaped_message(value)))
         .collect()
 }
 
@@ -235,10 +231,10 @@ fn list_item(event: &Event) -> String {
     format!(
         r#"<li class="{class}"><time datetime="{}">{}</time><b>{mark}</b><span>{}{}</span>
 "#,
-        Text(&event.time),
-        Text(short_time),
+        escaped(&event.time),
+        escaped(short_time),
         subject(event),
-        Message(&event.text),
+        escaped_message(&event.text),
     )
 }
 
@@ -247,7 +243,7 @@ fn subject(event: &Event) -> String {
     if event.text.contains(&event.host) {
         String::new()
     } else {
-        format!("<em>{}</em> ", Text(&event.host))
+        format!("<em>{}</em> ", escaped(&event.host))
     }
 }
 

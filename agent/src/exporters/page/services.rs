@@ -2,7 +2,7 @@
 
 use onemac_director::names;
 
-use super::{Message, Text};
+use super::{escaped, escaped_message};
 use crate::observe::conditions::Unhealthy;
 use crate::observe::overview::{self, Standing};
 use crate::observe::status::{Backend, CheckState, Host, Service, Status};
@@ -60,8 +60,8 @@ fn table(title: &str, header: &str, rows: &str) -> String {
 fn group_heading(service: &Service, remark: &str) -> String {
     format!(
         "<tbody><tr><th colspan=\"4\" scope=\"rowgroup\">{} <small>{}</small>\n",
-        Text(&service.name),
-        Text(remark)
+        escaped(&service.name),
+        escaped(remark)
     )
 }
 
@@ -86,10 +86,10 @@ fn host_row(status: &Status, service: &Service, host: &Host) -> Option<String> {
 
     Some(format!(
         "<tr><td>{}<td>{} %<td class=\"{class}\">{}<td>{}\n",
-        Text(&host.name),
+        escaped(&host.name),
         standing.percent,
         standing.health(),
-        Message(details.join("; "))
+        escaped_message(details.join("; "))
     ))
 }
 
@@ -101,7 +101,10 @@ fn server_row(server: &Backend) -> String {
         (false, _) => ("bad", "✕ unhealthy"),
     };
     let reason = match &server.why {
-        Some(why) => format!("<br><small>{}</small>", Message(Unhealthy::decode(why))),
+        Some(why) => format!(
+            "<br><small>{}</small>",
+            escaped_message(Unhealthy::decode(why))
+        ),
         None => String::new(),
     };
 
@@ -115,7 +118,7 @@ fn server_row(server: &Backend) -> String {
 
     format!(
         "<tr class=\"server\"><td>{}<td class=\"{class}\">{state}{reason}<td>{}<td>{}\n",
-        Text(names::label(
+        escaped(names::label(
             server.name.as_deref(),
             &overview::endpoint(server)
         )),

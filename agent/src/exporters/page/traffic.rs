@@ -1,7 +1,7 @@
 //! The traffic section, which has a chart for each host. All charts share one scale, so that uneven
 //! load is visible at a glance.
 
-use super::Text;
+use super::escaped;
 use crate::observe::history::History;
 use crate::observe::overview::{self, Role, format_rate};
 use crate::observe::status::{Host, Status};
@@ -29,7 +29,7 @@ pub fn section(status: &Status, history: &History) -> String {
 }
 
 fn row(status: &Status, host: &Host, history: &History, scale: f64) -> String {
-    let name = Text(&host.name);
+    let name = escaped(&host.name);
     let role = overview::host_role(status, host);
     let (role_class, mark) = role_style(role);
     let (class, badge) = match overview::worst_overload(host) {

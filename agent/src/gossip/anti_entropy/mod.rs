@@ -5,6 +5,10 @@
 //! DNS zones, and its counts of given-up connections. Liveness is decided only by heartbeats and
 //! the core. chitchat's own failure detector is used only to choose gossip partners and to discard
 //! stale measurements.
+//!
+//! A body is published once it has been unchanged for ten seconds, and its arrival is no evidence
+//! that its host is alive. Besides being displayed, the traffic decides trials and shedding under
+//! overload. The zones take at most 32 KiB.
 
 mod digest;
 mod runs;

@@ -3,6 +3,10 @@
 //! chitchat treats every start of an agent as a new member, lists all members in every digest, and
 //! panics when a digest fills a datagram. It learns members only from digests, so filtering those
 //! bounds its state, whatever the peers have done or remember.
+//!
+//! A member takes 41 bytes (53 with IPv6) plus its host name. Expiry alone would not bound the
+//! digest: a fast crash loop outruns any grace period, and hosts that restart in turn keep learning
+//! dead members from each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -14,7 +14,7 @@ use crate::gossip::socket::Incoming;
 use crate::util::runtime::runtime;
 
 const ROUND: Duration = Duration::from_millis(10);
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 /// A host whose socket stays open while its agents come and go.
 struct Host {

@@ -3,6 +3,9 @@
 //! The ARP budget allows only a few probes per second, so many VIPs take longer than a command waits
 //! for the agent. `onemac apply` and `onemac reload` therefore probe before they send their request,
 //! and the agent does so only for SIGHUP.
+//!
+//! The probe takes a second for every four IPv4 addresses. If it cannot run, the configuration is
+//! accepted with a note.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -106,7 +109,7 @@ fn probe(agent: &Status, new: &ClusterConfig, added: &[IpAddr]) -> io::Result<Ve
 
 /// Many pairs on ordinary networks have hooks too, and there a router answers only for addresses
 /// that it uses. A relayed packet that has arrived shows such a network.
-fn may_be_routed(agent: &Status, new: &ClusterConfig) -> bool {
+pub fn may_be_routed(agent: &Status, new: &ClusterConfig) -> bool {
     let mut relay_tests = agent.hosts.iter().map(|host| host.relay_test.as_deref());
     moves_vips_by_hook(new) && !relay_tests.any(|result| result == Some("passed"))
 }

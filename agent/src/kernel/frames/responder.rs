@@ -3,6 +3,9 @@
 //!
 //! The replies are sent from threads at normal priority, so that a flood of requests cannot delay
 //! lease renewal. They stop when the lease expires, even if the event loop is stuck.
+//!
+//! Since the agent answers and not the kernel, a request that arrives during a restart is answered
+//! only when it is repeated.
 
 use std::io;
 use std::net::IpAddr;

@@ -4,6 +4,10 @@
 //! The rules keep conntrack and DNAT away from packets for a VIP until they have passed the lease.
 //! That includes a bridge's own option `nf_call_iptables`, so the agent does not read it. They
 //! cannot do the same for routed packets, or for a service's `addresses`.
+//!
+//! A host that serves with filtering on refuses a new configuration with which it would stop. Its
+//! published ports accept clients only while it is active and has its lease, and connections to the
+//! VIPs survive a drain.
 
 use std::net::IpAddr;
 

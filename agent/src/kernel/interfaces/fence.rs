@@ -16,6 +16,9 @@
 //! They also hide the interface from other daemons. Every broadcast and multicast would otherwise
 //! arrive a second time on it, so that a DHCP server replies twice, and Avahi takes its own
 //! announcements for a name conflict.
+//!
+//! Before Linux 6.16, the filters also drop the raw frames that a program such as `arping` sends on
+//! the interface.
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{

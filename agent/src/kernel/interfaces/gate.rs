@@ -3,6 +3,9 @@
 //! The thread that owns the rules does this directly, with one netlink message per interface, so it
 //! never waits for another thread. On a kernel without the secondary fence (`fence`), it also does
 //! so after every ruleset flush.
+//!
+//! An interface must never come up without the rules, because its first multicast listener report
+//! would teach the switch a port for the cluster MAC.
 
 use std::fs::File;
 use std::io;

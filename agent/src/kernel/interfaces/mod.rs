@@ -1,8 +1,10 @@
 //! Network interfaces: the service interface, the macvlans on top of it, and those of other
 //! software.
 
+pub(super) mod addresses;
 pub mod bridge_filter;
 pub mod ethtool;
+pub(super) mod events;
 pub(super) mod fence;
 pub(super) mod gate;
 pub(super) mod guests;

@@ -112,10 +112,8 @@ impl Links {
         &self,
         family: AddressFamily,
     ) -> Result<Vec<NeighbourMessage>> {
-        let request = self.handle().neighbour().dump().match_family(family);
         let _dump_lock = self.lock_for_dump().await;
-        let entries = rtnl::collect(request.execute()).await;
-        entries.map_err(cannot!("read the kernel's neighbour table"))
+        rtnl::neighbours(&self.handle(), family, Some).await
     }
 }
 

@@ -24,7 +24,7 @@ use crate::util::priority::without_realtime;
 pub const BOOT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 
 /// Interval between reads of the boot files, and the maximum number of bytes read from each.
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_mins(1);
 const MAX_BYTES: u64 = 16 << 20;
 
 /// Checks the boot files periodically, without blocking the event loop on disk I/O.

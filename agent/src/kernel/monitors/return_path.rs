@@ -53,13 +53,9 @@ struct State {
 }
 
 impl ReturnPath {
-    /// Continues any loss that the previous agent has reported.
     pub(crate) fn new(warnings: Warnings) -> Self {
-        let [v4, v6] =
-            IpVersion::BOTH.map(|version| warnings.is_open(ProblemId::lost_return_path(version)));
-
         let state = State {
-            baseline: Baseline::new(clock::now(), PerVersion { v4, v6 }),
+            baseline: Baseline::new(clock::now()),
             routing: None,
             had_carrier: false,
             losses: PerVersion::default(),
@@ -73,6 +69,28 @@ impl ReturnPath {
         }
     }
 
+    /// Continues the previous agent's [`Self::losses`].
+    pub fn inherit_losses(&self, losses: PerVersion<bool>) {
+        let now = clock::now();
+        let mut state = self.state.lock();
+
+        state.baseline.inherit_losses(losses);
+        state.compare_with_baseline(now);
+        self.report(&mut state, now);
+    }
+
+    /// Returns the IP versions whose loss the next agent must inherit.
+    pub fn losses(&self) -> PerVersion<bool> {
+        let state = self.state.lock();
+        // Without a carrier since the start, nothing is known of a repair.
+        if state.routing.is_none() {
+            return state.baseline.earlier_losses();
+        }
+
+        let [v4, v6] = IpVersion::BOTH.map(|version| state.broken_from.get(version).is_some());
+        PerVersion { v4, v6 }
+    }
+
     /// Compares a scan with the baseline, and warns of what was lost. `routing` is `None` while the
     /// service interface has no carrier.
     pub(crate) fn check(&self, routing: Option<Routing>) {
@@ -84,12 +102,8 @@ impl ReturnPath {
             return;
         };
 
-        for version in IpVersion::BOTH {
-            let has = *routing.connectivity.get(version);
-            let loss = state.baseline.check(now, version, has, &routing.next_hops);
-            *state.losses.get_mut(version) = loss;
-        }
         state.routing = Some(routing);
+        state.compare_with_baseline(now);
 
         // A host whose link has only just come up has no clients to keep.
         let grace = if had_carrier { GRACE } else { Duration::ZERO };
@@ -154,13 +168,21 @@ impl ReturnPath {
 }
 
 impl State {
+    fn compare_with_baseline(&mut self, now: Time) {
+        let Some(routing) = &self.routing else { return };
+
+        for version in IpVersion::BOTH {
+            let has = *routing.connectivity.get(version);
+            let loss = self.baseline.check(now, version, has, &routing.next_hops);
+            *self.losses.get_mut(version) = loss;
+        }
+    }
+
     /// Returns the loss of an IP version, if it affects the clients of a VIP.
     fn fault(&self, version: IpVersion) -> Option<ClientFault> {
         let routing = self.routing.as_ref()?;
-        let missing = match (*self.losses.get(version))? {
-            Loss::Earlier(_) if !self.counts_earlier_loss.get(version) => return None,
-            Loss::Earlier(missing) | Loss::Certain(missing) => missing,
-        };
+        let loss = (*self.losses.get(version))?;
+        let missing = loss.fault(*self.counts_earlier_loss.get(version))?;
 
         let is_ignored = missing == Missing::DefaultRoute && self.ignores_default_route;
         if is_ignored || !versions(&routing.vips).contains(&version) {
@@ -217,6 +239,23 @@ mod tests {
             assert!(!path.is_broken(before + GRACE / 2, IpVersion::V4));
             assert_eq!(warnings.list().len(), usize::from(!state.default_route));
         }
+    }
+
+    #[test]
+    fn inherited_loss_is_passed_on_until_a_scan_finds_the_repair() {
+        let lost = PerVersion {
+            v4: true,
+            v6: false,
+        };
+        let path = ReturnPath::new(Warnings::default());
+        path.inherit_losses(lost);
+        assert_eq!(path.losses(), lost);
+
+        path.check(Some(routing(NO_ROUTE)));
+        assert_eq!(path.losses(), lost);
+
+        path.check(Some(routing(WORKING)));
+        assert_eq!(path.losses(), PerVersion::default());
     }
 
     #[test]

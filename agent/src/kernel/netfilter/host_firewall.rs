@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use onemac_core::node::Sources;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
-use onemac_rules::{DesiredState, HostFirewall};
+use onemac_rules::{DesiredState, Filtering, HostFirewall};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -76,8 +76,9 @@ impl Requested {
     }
 }
 
-/// Starts the thread and waits for its first reading, but no longer than `patience`. Until then,
-/// the firewall is assumed to be stateful. Unpark the thread when another program has committed.
+/// Starts the thread and waits for its first attempt, but no longer than `patience`. Until a reading
+/// has succeeded, the firewall is assumed to be stateful. Unpark the thread when another program has
+/// committed.
 pub(super) async fn follow(
     mut wanted: DesiredState,
     patience: Duration,
@@ -103,7 +104,7 @@ fn run(requested: &Weak<Mutex<Requested>>, first_reading: oneshot::Sender<()>) {
     loop {
         let rest = reader.refresh();
         match requested.upgrade() {
-            Some(requested) => requested.lock().set_host_firewall(reader.found),
+            Some(requested) => requested.lock().set_host_firewall(reader.assumed()),
             None => return,
         }
         if let Some(done) = first_reading.take() {
@@ -114,18 +115,33 @@ fn run(requested: &Weak<Mutex<Requested>>, first_reading: oneshot::Sender<()>) {
             return;
         }
         std::thread::sleep(rest);
-        std::thread::park_timeout(POLL_INTERVAL.saturating_sub(rest));
+        if !reader.has_failed {
+            std::thread::park_timeout(POLL_INTERVAL.saturating_sub(rest));
+        }
     }
 }
+
+/// What the firewall does, and the generation of the ruleset before it was read.
+type Reading = std::result::Result<(HostFirewall, u32), Error>;
 
 #[derive(Default)]
 struct Reader {
     found: HostFirewall,
     /// The generation of the ruleset before it was last read.
     generation: Option<u32>,
+    /// Whether the last attempt has failed.
+    has_failed: bool,
 }
 
 impl Reader {
+    /// Returns the firewall that our rules must allow for.
+    fn assumed(&self) -> HostFirewall {
+        match self.generation {
+            Some(_) => self.found,
+            None => HostFirewall::STATEFUL,
+        }
+    }
+
     /// Adds what has changed, and returns how long to rest. After an error, the next call reads
     /// again.
     fn refresh(&mut self) -> Duration {
@@ -133,14 +149,16 @@ impl Reader {
         let before = self.found;
 
         self.found = self.found.union(HostFirewall::of_legacy_tables());
-        if let Err(error) = with_kept_socket(|rules| self.read_nftables(rules)) {
-            tracing::debug!("cannot read the host's firewall: {error}");
-        }
+        self.record(with_kept_socket(|rules| self.read_nftables(rules)));
 
-        if self.found.filters_input && !before.filters_input {
-            tracing::info!("the host's firewall filters input");
-        } else if self.found.filters_inbound && !before.filters_inbound {
-            tracing::info!("the host's firewall filters in prerouting");
+        if self.found.filtering != before.filtering {
+            match self.found.filtering {
+                Filtering::Input => tracing::info!("the host's firewall filters input"),
+                Filtering::Prerouting => {
+                    tracing::info!("the host's firewall filters at ingress or in prerouting");
+                }
+                Filtering::Nowhere => {}
+            }
         }
         if self.found.uses_conntrack && !before.uses_conntrack {
             tracing::info!("the host's firewall uses conntrack or NAT");
@@ -148,12 +166,49 @@ impl Reader {
         (started_at.elapsed() * REST_FACTOR).clamp(MIN_REST, MAX_REST)
     }
 
-    fn read_nftables(&mut self, rules: &mut Rules) -> std::result::Result<(), Error> {
-        let generation = Some(rules.generation()?);
-        if generation != self.generation {
-            self.found = rules.host_firewall_beyond(self.found)?;
-            self.generation = generation;
+    fn read_nftables(&self, rules: &mut Rules) -> Reading {
+        let generation = rules.generation()?;
+        if Some(generation) == self.generation {
+            return Ok((self.found, generation));
         }
-        Ok(())
+        Ok((rules.host_firewall_beyond(self.found)?, generation))
+    }
+
+    fn record(&mut self, reading: Reading) {
+        self.has_failed = reading.is_err();
+        match reading {
+            Ok((found, generation)) => {
+                self.found = found;
+                self.generation = Some(generation);
+            }
+            Err(error) => tracing::debug!("cannot read the host's firewall: {error}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_reading_is_no_answer() {
+        let failure = || {
+            Err(Error::NoReply {
+                what: "list".into(),
+            })
+        };
+        let mut reader = Reader::default();
+
+        reader.record(failure());
+        assert_eq!(reader.assumed(), HostFirewall::STATEFUL);
+        assert!(reader.has_failed);
+
+        reader.record(Ok((reader.found, 7)));
+        assert_eq!(reader.assumed(), HostFirewall::default());
+        assert!(!reader.has_failed);
+
+        reader.record(failure());
+        assert_eq!(reader.assumed(), HostFirewall::default());
+        assert!(reader.has_failed);
     }
 }

@@ -295,6 +295,8 @@ impl LeaseThread {
 
     /// Logs wall clock steps. A forward step expires the lease early, until this renewal. After a
     /// backward step, the kernel's own timeout still expires it.
+    ///
+    /// The host therefore drops VIP traffic for up to about a heartbeat after a forward step.
     fn notice_clock_steps(&mut self) {
         let offset = clock_offset();
         let step_ms = (offset - self.clock_offset) / 1_000_000;

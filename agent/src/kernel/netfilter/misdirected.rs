@@ -16,7 +16,7 @@ const JOINING: Duration = Duration::from_secs(30);
 const QUIET: Duration = Duration::from_secs(3);
 /// A warning that returns within this time has a slow sender, and lasts for as long as the kernel
 /// lists that sender.
-const RELAPSE: Duration = Duration::from_secs(60);
+const RELAPSE: Duration = Duration::from_mins(1);
 
 pub(super) struct MisdirectedTraffic {
     /// Packets before this time are ignored.

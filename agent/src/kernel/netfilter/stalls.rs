@@ -4,6 +4,17 @@
 //! waits if it wakes up on the same CPU. To the core, that looks like a paused machine. The
 //! difference is that the netfilter thread has used the missing time. With several CPUs, the event
 //! loop may move to another one, so that only the lease's renewal waits.
+//!
+//! Linux 6.1 validates the rules of each service once for every port or range, whenever any program
+//! adds a rule. According to their sources, so do the kernels of RHEL 9.3 to 9.6, while those of
+//! RHEL 10.0 and Ubuntu 24.04 (6.8) validate them only when onemac's own table changes. A
+//! validation that another program causes is reported as an ordinary stall.
+//!
+//! The worst case is relay mode with IPv4 and IPv6 VIPs. Each port then costs about two million CPU
+//! instructions per protocol, which is 2 ms on a slow virtual machine, so that 100 ports with both
+//! TCP and UDP take half of the default lease. Flooding takes a fraction of that time. A host
+//! firewall adds about half to the cost of a director's `direct` services, and more for those with
+//! both local and other servers.
 
 use std::collections::VecDeque;
 use std::time::Duration;

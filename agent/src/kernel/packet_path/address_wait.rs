@@ -1,5 +1,7 @@
 //! Keeps a host out of service if its link returns before its address, as it does with DHCP,
 //! NetworkManager or systemd-networkd. It would otherwise take clients that it cannot reply to.
+//!
+//! The host waits for its IPv4 address even if its peers are down.
 
 use std::time::Duration;
 

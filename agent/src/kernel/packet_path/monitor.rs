@@ -1,4 +1,6 @@
 //! Decides when the packet path is checked, retries failed checks, and reports their results.
+//!
+//! A host drops VIP traffic for a few milliseconds when its interface is renamed on Linux 6.18.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::{PacketPath, PathState};
-use crate::kernel::interfaces::link::{Change, Events};
+use crate::kernel::interfaces::events::{Change, Events};
 use crate::kernel::monitors::conntrack::TableUsage;
 use crate::kernel::{Kernel, conntrack_limit};
 use crate::observe::conditions::KernelFault;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use onemac_rules::MacAddr;
 use rtnetlink::{Handle, NeighbourMessageBuilder};
@@ -23,9 +24,7 @@ pub struct NextHops {
 impl NextHops {
     pub async fn read(interface: u32) -> Result<Self> {
         let handle = rtnl::connect()?;
-        let entries = rtnl::collect(handle.neighbour().dump().execute())
-            .await
-            .map_err(cannot!("read the kernel's neighbour table"))?;
+        let entries = rtnl::neighbours(&handle, AddressFamily::Unspec, Some).await?;
 
         let neighbours = entries
             .iter()

@@ -1,5 +1,8 @@
 //! Sends gratuitous ARP and unsolicited neighbour advertisements for the addresses that this host
 //! has taken over.
+//!
+//! To stay below the limit of dynamic ARP inspection, a host announces at most nine IPv4 addresses
+//! per second on each NIC, but only four on the service interface's NIC and its VLANs.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};

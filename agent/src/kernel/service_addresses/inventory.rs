@@ -13,7 +13,8 @@ use onemac_rules::{MacAddr, ServiceAddress};
 use rtnetlink::Handle;
 
 use crate::config::instance::names;
-use crate::kernel::interfaces::link::{Interface, address_of, deprecated_lifetime};
+use crate::kernel::interfaces::addresses::{address_of, deprecated_lifetime};
+use crate::kernel::interfaces::link::Interface;
 use crate::kernel::interfaces::lister::Lister;
 use crate::kernel::rtnl::{self, attribute, errno, netlink_failure};
 use crate::kernel::sysctl;

@@ -1,5 +1,9 @@
 //! The task that gives this host the addresses and routes of exactly those services for which the
 //! rules make it active. Routes stay for longer if established connections may need them.
+//!
+//! When a reload gives such a service more ports, the active host loses the addresses for about a
+//! heartbeat. If that removes a route that a hook has added, the `active` hooks run again, which
+//! the key `routes` avoids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +24,7 @@ use super::announcements::{Announcements, Sender};
 use super::inventory::Inventory;
 use super::{Fenced, conflicts, look_up_interfaces};
 use crate::kernel::Kernel;
-use crate::kernel::interfaces::link::Events;
+use crate::kernel::interfaces::events::Events;
 use crate::kernel::routing::service_routes::{ConfiguredRoutes, ServiceRoutes};
 use crate::observe::conditions::codes::service::SERVICE_ADDRESS_FAILED;
 use crate::observe::conditions::{AddressFault, ClientFault};

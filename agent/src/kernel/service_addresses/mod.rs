@@ -4,6 +4,15 @@
 //! netfilter thread publishes what it has installed as [`Fenced`], and the task in `keeper` then
 //! adds, announces and removes the addresses. Safety does not depend on that task, which can wait
 //! for the kernel's lock for seconds.
+//!
+//! The task does not wait for role hooks. If the role changes twice in quick succession, a hook may
+//! therefore find the addresses as they are for the later role. A service's routes can outlast its
+//! `standby` hooks, but go at once with `cut_connections`, and on a router with `addresses`. A
+//! route that depends on one of the addresses stops working when that address moves.
+//!
+//! A host whose agent has hung or crashed keeps the addresses. Its own programs, and packets from
+//! interfaces that the config does not list, still reach its copy of them. The last agent of a
+//! cluster removes the addresses as soon as it stops.
 
 mod announcements;
 pub mod conflicts;

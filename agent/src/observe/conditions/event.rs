@@ -3,7 +3,6 @@
 use onemac_core::node::{Event, HoldReason};
 
 use super::{HoldContext, Text, hold};
-use crate::observe::command_output::leave_out_of_reason;
 use crate::observe::events::Level;
 use crate::util::names::join_with_and;
 
@@ -138,8 +137,6 @@ pub fn describe(event: &Event) -> (Level, String) {
             service,
             health_failure: Some(reason),
         } => {
-            // The previous release sends the output of its commands.
-            let reason = leave_out_of_reason(reason);
             let host = host_label(host);
             if reason.is_fault() {
                 (

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use onemac_rules::firewall::Manager;
 use serde::{Deserialize, Serialize};
 
+use super::forward_rules::{self, ServerPorts};
 use super::text::Text;
 
 const COPY_ADVICE: &str = "add an output rule that accepts `oifname \"lo\"` in any state: a \
@@ -15,7 +16,7 @@ const COPY_ADVICE: &str = "add an output rule that accepts `oifname \"lo\"` in a
 /// A way in which third-party rules on this host are certain to block required packets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FirewallFault {
-    /// The rules drop `traffic`. `to` is the local address and port, and `tracked` is set if
+    /// The rules drop `traffic`. `to` is their destination address and port, and `tracked` is set if
     /// conntrack sees the packets.
     Drops {
         traffic: Traffic,
@@ -40,11 +41,17 @@ pub struct DropDetails {
     pub is_further_port: bool,
     /// Whether the output rules drop the copy that a director sends through `lo`.
     pub is_copy: bool,
+    /// If the forward rules drop the packets, all real servers that they cut off, in sorted order.
+    pub blocked_servers: Box<[ServerPorts]>,
     /// The program with which the rules are changed, or `None` for another host's firewall.
     pub manager: Option<Manager>,
 }
 
 impl DropDetails {
+    fn is_forwarded(&self) -> bool {
+        !self.blocked_servers.is_empty()
+    }
+
     /// Returns the port, or a range such as `80-90`.
     fn ports(&self, first: u16) -> String {
         match self.last_port {
@@ -63,10 +70,16 @@ pub enum Traffic {
 }
 
 impl Traffic {
-    fn describe(&self, protocol: &str, ports: &str, to: SocketAddr) -> String {
+    fn describe(&self, protocol: &str, to: SocketAddr, details: &DropDetails) -> String {
         let address = to.ip();
+        let ports = details.ports(to.port());
         match self {
             Traffic::Gossip { host, from } => format!("gossip from {host} ({from} to {to})"),
+            Traffic::Requests { service } if details.is_forwarded() => {
+                format!(
+                    "every client of {service} that is forwarded to {address} ({protocol} {ports})"
+                )
+            }
             Traffic::Requests { service } => {
                 format!("every client of {service} ({protocol} {ports} at {address})")
             }
@@ -85,7 +98,7 @@ impl FirewallFault {
                 traffic: Traffic::Requests { service },
                 details,
                 ..
-            } if !details.is_further_port => Some(service),
+            } if !details.is_further_port && !details.is_forwarded() => Some(service),
             _ => None,
         }
     }
@@ -99,7 +112,7 @@ impl FirewallFault {
                 to,
                 details,
                 ..
-            } => Some(traffic.describe(protocol, &details.ports(to.1), (*to).into())),
+            } => Some(traffic.describe(protocol, (*to).into(), details)),
             Self::PublishedPortsUntracked { .. } => None,
         }
     }
@@ -120,7 +133,7 @@ impl FirewallFault {
             } => {
                 let to = SocketAddr::from(*to);
                 let ports = details.ports(to.port());
-                let packets = traffic.describe(protocol, &ports, to);
+                let packets = traffic.describe(protocol, to, details);
 
                 let opening = Opening {
                     is_reply: *traffic == Traffic::Replies,
@@ -131,6 +144,9 @@ impl FirewallFault {
                 };
                 let mut fix = match &details.manager {
                     _ if details.is_copy => COPY_ADVICE.into(),
+                    Some(manager) if details.is_forwarded() => {
+                        forward_rules::advice(manager, interface, &details.blocked_servers)
+                    }
                     Some(manager) => opening.advice(manager),
                     None => opening.without_command(),
                 };

@@ -27,6 +27,7 @@ pub enum LocalFault {
         error: String,
     },
     SecretReused,
+    ReloadRefused,
     ScriptRefused(RefusedCommand),
     StalledByUpdate,
     RunDirectorySlow {
@@ -108,6 +109,7 @@ impl LocalFault {
             }
             Self::ProbeSocketFailed { .. } => &host::PROBE_PORT_IN_USE,
             Self::SecretReused => &config::SECRET_REUSED,
+            Self::ReloadRefused => &config::RELOAD_REFUSED,
             Self::ScriptRefused(_) => &config::SCRIPT_REFUSED,
             Self::StalledByUpdate => &config::SLOW_RULESET_UPDATE,
             Self::RunDirectorySlow { .. } => &host::RUN_DIRECTORY_SLOW,
@@ -151,6 +153,11 @@ impl LocalFault {
                 "another cluster on this segment uses the same secret; this host ignores its \
                  messages",
                 "give that cluster its own secret with `onemac keygen`",
+            ),
+            Self::ReloadRefused => Text::new(
+                "the agent has restarted with its previous configuration, because it refused to \
+                 reload the changed config file",
+                "run `onemac reload` to see why; fix that or undo the edit, and reload again",
             ),
 
             Self::StalledByUpdate => Text::new(

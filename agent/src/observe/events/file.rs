@@ -30,7 +30,7 @@ pub fn load(run_dir: &Path) -> Vec<Event> {
         .collect()
 }
 
-/// The previous release quoted the output of failed commands.
+/// Releases up to 0.11.0 quoted the output of failed commands.
 fn without_output(mut event: Event) -> Event {
     event.text = command_output::leave_out(&event.text);
     event
@@ -142,7 +142,7 @@ mod tests {
         for kind in Kind::value_variants() {
             events.record(NewEvent::warning(*kind, "text"));
         }
-        events.flush(Duration::from_secs(60));
+        events.flush(Duration::from_mins(1));
         events.after(0)
     }
 

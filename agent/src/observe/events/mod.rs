@@ -37,7 +37,7 @@ const MAX_WARNINGS_PER_CODE: usize = 100;
 const MAX_TEXT_LEN: usize = 1000;
 /// Identical events within this window are deduplicated, unless the same host or service had
 /// another event in between.
-const DEDUP_WINDOW: Duration = Duration::from_secs(60);
+const DEDUP_WINDOW: Duration = Duration::from_mins(1);
 
 /// Type of an event. The names are a contract (docs/reference/events.md). Add new kinds at the end,
 /// because the saved file treats them differently.
@@ -328,8 +328,8 @@ fn append_bounded(events: &mut VecDeque<Arc<Event>>, event: Arc<Event>) {
     events.push_back(event);
 }
 
-/// Finds the oldest event that the next agent does not need. A restarted agent knows of a lost route
-/// or address only from its unresolved warning.
+/// Finds the oldest event that the next agent does not need. After a rollback, release 0.12.0 knows
+/// of a lost route or address only from its unresolved warning.
 fn oldest_dispensable(events: &VecDeque<Arc<Event>>) -> Option<usize> {
     let is_about_return_path = |event: &Event| {
         event.warning_code() == Some(network::RETURN_PATH_LOST.id) && event.host == event.reporter
@@ -629,7 +629,7 @@ mod tests {
         let dir = dir.path();
         let first = Events::open(dir, "c", "a").unwrap();
         first.record(news("same"));
-        first.flush(Duration::from_secs(60));
+        first.flush(Duration::from_mins(1));
 
         let second = Events::open(dir, "c", "a").unwrap();
         second.record(news("same"));

@@ -66,6 +66,7 @@ fn local_faults() -> Vec<LocalFault> {
         ThreadRestarted { thread: text() },
         TaskFailed { thread: text() },
         LogBlocked,
+        ReloadRefused,
         ScriptRefused(crate::config::root_commands::RefusedCommand { name: text(), file: "/s".into(), why: text(), advice: text() }),
         EventHookFailed { error: text(), undelivered: 1 },
         RoleHookFailed { service: web(), role: Role::Active, program: text(), error: text() },

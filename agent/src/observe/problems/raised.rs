@@ -11,7 +11,7 @@ use crate::observe::conditions::{Condition, Severity};
 use crate::observe::events::NewEvent;
 
 /// A warning that becomes critical again within this time gets no further event.
-pub(super) const ESCALATION_PAUSE: Duration = Duration::from_secs(10 * 60);
+pub(super) const ESCALATION_PAUSE: Duration = Duration::from_mins(10);
 
 /// How to tell the operator about a change.
 #[derive(Debug)]

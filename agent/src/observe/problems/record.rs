@@ -18,12 +18,12 @@ pub(super) const MIN_GAP: Duration = Duration::from_secs(5);
 const END_DELAYS: [Duration; 5] = [
     MIN_GAP,
     MIN_GAP,
-    Duration::from_secs(60),
-    Duration::from_secs(5 * 60),
-    Duration::from_secs(30 * 60),
+    Duration::from_mins(1),
+    Duration::from_mins(5),
+    Duration::from_mins(30),
 ];
 /// How long the earlier ends of an absent problem are remembered.
-pub(super) const MEMORY: Duration = Duration::from_secs(60 * 60);
+pub(super) const MEMORY: Duration = Duration::from_hours(1);
 /// Time for a new agent to find the problems that the previous one had.
 pub(super) const REDISCOVERY_TIME: Duration = Duration::from_secs(30);
 /// The same for [`Detection::Slow`]. The longest such detector forgets a problem after two minutes.

@@ -10,7 +10,7 @@ use crate::observe::events::{Kind, Level, NewEvent};
 /// The hosts' reports disagree for a moment whenever one of them starts or stops.
 pub(super) const START_DELAY: Duration = Duration::from_secs(5);
 /// Time for an operator to repeat a step on the other hosts.
-pub(super) const OPERATOR_DELAY: Duration = Duration::from_secs(60);
+pub(super) const OPERATOR_DELAY: Duration = Duration::from_mins(1);
 /// Shorter waits are a normal part of startup.
 pub(super) const HOLD_DELAY: Duration = Duration::from_secs(3);
 

@@ -8,7 +8,7 @@ use crate::observe::conditions::{ClientFault, HoldContext, ProbeFault, ReportedF
 use crate::observe::events::Events;
 
 const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 const START: Kind = Kind::Warning;
 const END: Kind = Kind::WarningResolved;
 

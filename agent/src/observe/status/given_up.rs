@@ -24,6 +24,9 @@ pub type GivenUpByService = BTreeMap<String, GivenUpCount>;
 pub struct GivenUpCount {
     pub closed: u64,
     /// Forwarded connections, UDP sessions, and sockets that the kernel cannot close.
+    ///
+    /// While conntrackd runs, forwarded connections are not counted, because their entries are
+    /// kept.
     pub left_open: u64,
 }
 

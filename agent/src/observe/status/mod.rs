@@ -14,7 +14,7 @@ mod state;
 pub use self::address::ServiceAddress;
 pub use self::fault::{Problem, Subject, Warning};
 pub use self::given_up::{GivenUp, GivenUpByService, GivenUpCount};
-pub use self::standing::{CheckState, Exclusion, Overload, ReducedShare, ShareReason};
+pub use self::standing::{CheckState, Exclusion, Hooks, Overload, ReducedShare, ShareReason};
 pub use self::state::{ServiceMode, State};
 
 use std::collections::BTreeMap;
@@ -371,6 +371,9 @@ pub struct ServiceEligibility {
     /// Set while the host's server does not keep up with its clients.
     #[serde(default)]
     pub overload: Option<Overload>,
+    /// Set if the service has role hooks.
+    #[serde(default)]
+    pub hooks: Option<Hooks>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -46,6 +46,16 @@ pub enum Exclusion {
     Absent,
 }
 
+/// The state of a service's role hooks on a host, as of its last report.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hooks {
+    /// How long the hooks that have not ended may take, or 0 if there are none. It is only known
+    /// while the host is active, or steps down in a planned move.
+    pub pending_s: Option<u32>,
+    /// The role whose hook has raised the warning `role-hook-failed`.
+    pub failed_role: Option<String>,
+}
+
 /// The state of a server that has not kept up with its clients for several seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overload {

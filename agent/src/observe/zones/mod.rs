@@ -4,6 +4,9 @@
 //! A host is behind if its serial has not changed for [`MAX_LAG`], while a peer that once had the
 //! same version has had a newer serial for as long. Each host judges only itself, so no time is
 //! ever sent, and every status shows the same result.
+//!
+//! The same version means the same SOA record with the same DNSSEC signatures. A host is missed if
+//! no peer's check has received its version, or if it and those peers have all rebooted since.
 
 #[cfg(test)]
 mod tests;
@@ -18,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use self::zone::Zone;
 
 /// How long a host may keep a version that a peer has replaced.
-pub const MAX_LAG: Duration = Duration::from_secs(5 * 60);
+pub const MAX_LAG: Duration = Duration::from_mins(5);
 
 /// Maximum number of zones that are followed. It keeps the reports within one chitchat value.
 pub const MAX_ZONES: usize = 32;

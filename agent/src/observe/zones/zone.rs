@@ -15,7 +15,7 @@ pub(super) const MAX_HAD: usize = 8;
 /// Number of checks in a row without a version, after which this host no longer serves the zone.
 const MAX_MISSES: u8 = 3;
 /// How long a peer's last report counts. That bridges a restart of either agent or either server.
-pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(60);
+pub(super) const REPORT_LIFETIME: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Zone {

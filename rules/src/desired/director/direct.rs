@@ -44,12 +44,12 @@ pub struct ForwardedConnection {
 pub(crate) const CONNECTIONS: u32 = 131_072;
 /// Time after which an idle connection is forgotten. Its packets are then forwarded according to
 /// the slots.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Flag set in the stored server ID of a closing connection.
 pub(crate) const CLOSING: u32 = 1 << 31;
 /// Timeout for closing connections, and for those that have sent only one packet, because anyone
 /// can send many such packets.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
+const SHORT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Maximum number of ICMP errors per second that are copied to the servers of a service.
 const COPIED_ERRORS: u32 = 10_000;
@@ -261,6 +261,9 @@ impl Plan<'_> {
     ///
     /// It is a base chain so that no slice state leads to the slot maps. Linux 6.1 would validate
     /// them once for each path through the slice lookups and the states, and outlast the lease.
+    ///
+    /// A packet mark instead of the tag would save this chain, but a mark that another program has
+    /// set could then bypass the lease.
     pub(crate) fn dispatch_chain(&self) -> Chain {
         let is_untagged = is_not(DESTINATION_MAC, Value::Raw(self.dispatch_tag().0.to_vec()));
         let untagged = rule(
@@ -351,7 +354,7 @@ impl Plan<'_> {
         let mut chains = Vec::new();
         let mut rules = Vec::new();
         if let Some(to_all) = self.errors_to_all(forward) {
-            let limit = Statement::Limit((COPIED_ERRORS / forward.servers.len() as u32).max(1));
+            let limit = Statement::limit((COPIED_ERRORS / forward.servers.len() as u32).max(1));
             let why = "The rate limit prevents amplification. Errors above it are sent to one \
                        server only.";
             rules.push(rule(why, "", vec![limit, goto(&to_all.name)]));

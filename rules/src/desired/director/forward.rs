@@ -420,7 +420,7 @@ pub(crate) fn ports_set(service: &Service) -> String {
 /// Maximum number of other hosts' connections stored per IP version, and how long each is kept
 /// after it was last reported.
 const INHERITED: u32 = 65_536;
-const INHERITED_FOR: Duration = Duration::from_secs(15 * 60);
+const INHERITED_FOR: Duration = Duration::from_mins(15);
 
 /// Builds the map of other hosts' connections, which this host takes over together with their
 /// slices.

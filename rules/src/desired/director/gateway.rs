@@ -5,6 +5,13 @@
 //! connection. The client's slice narrows down which host that can be, and conntrack confirms it.
 //! Connections that the servers open themselves leave through the host that owns the destination's
 //! slice, using that host's address. See docs/reference/director.md for usage.
+//!
+//! UDP flows move with their slice, and a reply can arrive twice or be lost during the handover.
+//! Fragmented replies, and those from a server port that several services share, can arrive twice
+//! for a few seconds longer.
+//!
+//! A TCP connection that was idle for its director's whole absence stalls while another director
+//! still has connections in the same slice, for up to `drain_timeout`.
 
 use std::net::IpAddr;
 

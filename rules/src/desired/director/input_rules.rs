@@ -14,8 +14,25 @@
 //! tables act only on tagged packets, and name no interface. They therefore do nothing under a
 //! release that does not know them, and do not keep a saved ruleset from loading.
 //!
-//! A host has none of this unless an input rule, or with `direct` a prerouting rule, can refuse a
-//! packet.
+//! A host has none of this unless an input rule, or with `direct` an ingress or prerouting rule, can
+//! refuse a packet.
+//!
+//! A frame from the network cannot forge a tag, because it has neither a priority nor a mark. The
+//! kernel also clears both in a packet from another network namespace. The kernel sets the flag
+//! that forbids fragmentation in the copy, and a reassembled datagram leaves `lo` in fragments.
+//!
+//! The detour has these consequences for the host's firewall:
+//!
+//! - The first packet loses one more hop, and its copy on `lo` is untracked.
+//! - With `nat`, the kernel can translate a packet only before the input rules. Prerouting
+//!   therefore sees the first packet twice, the second time from the host's own MAC address. So do
+//!   the input rules if the packet is translated to this host.
+//! - A packet can arrive again only on the service interface, so `nat` clients on other interfaces
+//!   meet only the forward rules.
+//! - A flow is not forwarded if a prerouting or input rule overwrites its priority, or if the
+//!   output rules overwrite both its priority and its mark, because these carry the tag.
+//! - A SYN proxy does not work, because it would have to see the replies and stay with the
+//!   connection.
 
 use super::forward::{Forward, Forwarding, RealServer, ServerLocation};
 use crate::desired::local::bridge::had_early_pass;

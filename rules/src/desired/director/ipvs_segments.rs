@@ -3,6 +3,9 @@
 //! Their segments pass through conntrack, so that the firewall's state rules apply. But IPVS
 //! discards each new entry, so conntrack calls every FIN and reset invalid, and most firewalls would
 //! drop them.
+//!
+//! Conntrack calls the other segments new, so the operator must exempt the service from a rule that
+//! drops new segments without SYN.
 
 use crate::desired::terms::quick::{compare_bits, word};
 use crate::desired::terms::sets::fixed;

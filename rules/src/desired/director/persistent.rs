@@ -17,7 +17,7 @@ use crate::model::*;
 const MAX_CLIENTS: u32 = 131_072;
 /// Default timeout of the map. Each element carries its service's timeout, so changing that does
 /// not require a new map.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Client persistence settings.
 #[derive(Clone, Debug, PartialEq, Eq)]

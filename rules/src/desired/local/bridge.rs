@@ -11,6 +11,8 @@
 //!
 //! With flooding, the early pass recognises a frame by the cluster MAC. In relay mode, frames have
 //! the host's own MAC address in both passes, so the ingress chain tags those that it delivers.
+//!
+//! Frames between the bridge's guests and a VIP are untracked in its forward chain as a result.
 
 use super::hairpin::FROM_CLUSTER;
 use crate::desired::{Plan, VIPS4, accept, chain, goto, hooked, is, is_in, is_not, join, rule};

@@ -8,6 +8,7 @@
 
 use super::guests::is_internal;
 use super::hairpin::{LOOPBACK, port_set};
+use crate::desired::routed::OTHER_MACHINE;
 use crate::desired::terms::ip::{V4, V6};
 use crate::desired::{Plan, accept, chain, drop, goto, is, is_in, is_not, join, rule};
 use crate::model::*;
@@ -73,6 +74,21 @@ impl Plan<'_> {
             ));
         }
         rules
+    }
+
+    /// Returns the rule for the packets that `vip_sources` has tagged as possible replies to a guest.
+    /// It must follow NAT, which gives a reply its guest's address.
+    pub(crate) fn refuse_reply_to_host(&self) -> Rule {
+        rule(
+            "It is from an unknown sender, and would not be forwarded.",
+            "guard: not a reply to a guest",
+            vec![
+                is(Expr::InputName, self.macvlan_name()),
+                is_not(Expr::DestinationType, OTHER_MACHINE),
+                Statement::Counter,
+                drop(),
+            ],
+        )
     }
 
     pub(crate) fn expect_reply_chain(&self) -> Chain {

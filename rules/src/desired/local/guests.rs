@@ -11,6 +11,13 @@
 //! serves its connection.
 //!
 //! A host without guests has none of these rules.
+//!
+//! DNAT to a peer's own address would be simpler, but it would bypass the owner's slice state and
+//! lease, and would miss servers that are bound to the VIP.
+//!
+//! A flow that conntrack knows keeps the NAT decision of its first packet, so tracked UDP can stay
+//! on the guest's host. An ICMP error from the routing step itself, such as one that asks for
+//! fragmentation, quotes the placeholder, so the guest ignores it.
 
 use std::net::Ipv4Addr;
 
@@ -38,6 +45,7 @@ const VIP_BITS: u8 = 8;
 
 const REQUEST: &str = "guest_request";
 const CONNECTION: &str = "guest_connection";
+const TAGGED: &str = "guest_tagged";
 const HIDE_VIP: &str = "hide_vip";
 const RESTORE_VIP: &str = "restore_vip";
 const TRACKED: &str = "guest_tracked";
@@ -117,7 +125,11 @@ impl Plan<'_> {
             chains.extend(self.chains_around_dnat());
         }
 
-        chains.extend([self.guest_routing_chain(), self.hide_vip_chain()]);
+        chains.extend([
+            self.guest_routing_chain(),
+            self.tagged_chain(),
+            self.hide_vip_chain(),
+        ]);
         chains.extend(self.guest_forward_chain());
         chains.extend([
             self.restore_vip_chain(),
@@ -215,12 +227,28 @@ impl Plan<'_> {
             refuse,
         );
 
+        let tagged = rule(
+            "It must not be delivered to this host.",
+            "",
+            vec![is_remote(), goto(TAGGED)],
+        );
+
         hooked(
             "guests_routed",
             HookPoint::Prerouting.with_priority(LAST),
             "sends containers, VMs and VPN clients to a host that is serving",
             "After the host's firewall, and directly before routing.",
-            vec![guard, self.hide_vip_rule()],
+            vec![guard, tagged],
+        )
+    }
+
+    /// Builds the chain for both kinds of tagged packets, so that all others pass only one rule.
+    fn tagged_chain(&self) -> Chain {
+        chain(
+            TAGGED,
+            "keeps tagged packets away from this host's sockets",
+            "Requests from guests to another host, and packets from a VIP that may be the replies.",
+            vec![self.hide_vip_rule(), self.refuse_reply_to_host()],
         )
     }
 

@@ -5,17 +5,17 @@
 //! MAC, like those of any other client. This needs neither routing rules nor firewall marks.
 //!
 //! The replies come from a VIP, which reverse-path checks reject on the service interface. So
-//! expected replies are put back on `lo`, where the host's firewall saw the request leave. Other
-//! IPv4 packets from a VIP enter through the macvlan interface, which accepts local source
-//! addresses, so the firewall sees that interface's name.
+//! expected replies are put back on `lo`, where the host's firewall saw the request leave.
+//! `vip_sources` decides about the other IPv4 packets from a VIP.
 
 use std::time::Duration;
 
 use super::clients::is_remote;
+use super::vip_sources::VIP_SOURCE;
 use crate::desired::egress::EGRESS_PRIORITY;
 use crate::desired::terms::ip::{IpTerms, TCP, UDP};
 use crate::desired::terms::quick::DESTINATION_MAC;
-use crate::desired::{PACKET_HOST, Plan, accept, chain, goto, hooked, is, is_in, join, jump, rule};
+use crate::desired::{PACKET_HOST, Plan, chain, goto, hooked, is, is_in, join, jump, rule};
 use crate::model::*;
 
 pub(crate) const LOOPBACK: &str = "lo";
@@ -30,7 +30,7 @@ const CLIENT_PORTS: &str = "local_client_ports";
 const CLIENT_PORTS_MAX: u32 = 65_536;
 /// How long a reply is expected after the last request. Later replies are treated like any other
 /// packet from a VIP.
-const CLIENT_PORTS_KEPT: Duration = Duration::from_secs(600);
+const CLIENT_PORTS_KEPT: Duration = Duration::from_mins(10);
 
 /// A raw field, because nft's named fields imply a check for an Ethernet interface, which `lo`
 /// fails.
@@ -58,6 +58,16 @@ pub(crate) fn port_set(name: &str, comment: &str, why: &str) -> Set {
 /// Records a local client's source port, so that other hosts' replies to it are put on `lo`.
 pub(crate) fn expect_reply() -> Statement {
     Statement::Update(CLIENT_PORTS.into(), Expr::ProtocolSourcePort)
+}
+
+/// Returns the matches for the replies that local clients expect.
+pub(super) fn expected_replies(version: &IpTerms) -> [Statement; 2] {
+    let is_echo_reply = if version.is_v4 {
+        is(Field::IcmpType, Value::Named(0, "echo-reply"))
+    } else {
+        is(Field::Icmpv6Type, Value::Named(129, "echo-reply"))
+    };
+    [is_in(Expr::ProtocolPort, CLIENT_PORTS), is_echo_reply]
 }
 
 impl Plan<'_> {
@@ -105,7 +115,7 @@ impl Plan<'_> {
             Statement::ForwardTo(LOOPBACK_INDEX),
         ];
 
-        vec![
+        let mut chains = vec![
             hooked(
                 "loopback",
                 HookPoint::Egress(LOOPBACK.into()).with_priority(EGRESS_PRIORITY),
@@ -131,7 +141,9 @@ impl Plan<'_> {
                 "Replies that a local client expects.",
                 vec![rule("The MAC address of lo is all zeros.", "", to_loopback)],
             ),
-        ]
+        ];
+        chains.extend(self.vip_source_chains());
+        chains
     }
 
     fn requests(&self) -> Vec<Rule> {
@@ -174,13 +186,7 @@ impl Plan<'_> {
     fn replies(&self) -> Vec<Rule> {
         let mut rules = Vec::from_iter(self.reenter_reply());
         for version in self.versions() {
-            let to_client_port = is_in(Expr::ProtocolPort, CLIENT_PORTS);
-            let is_echo_reply = if version.is_v4 {
-                is(Field::IcmpType, Value::Named(0, "echo-reply"))
-            } else {
-                is(Field::Icmpv6Type, Value::Named(129, "echo-reply"))
-            };
-            for is_expected in [to_client_port, is_echo_reply] {
+            for is_expected in expected_replies(&version) {
                 rules.push(rule(
                     "An expected reply. Fragments are excluded, because one of them could take a \
                      whole packet past the firewall.",
@@ -192,14 +198,11 @@ impl Plan<'_> {
 
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "Any other IPv4 packet enters through the macvlan interface. Its tc filter passes \
-                 this source MAC address.",
+                "Any other IPv4 packet can enter only through the macvlan interface.",
                 "",
                 vec![
                     is(Expr::Protocol, crate::desired::terms::fields::IP),
-                    Statement::SetMac(Field::EtherDaddr, self.shared_mac()),
-                    Statement::SetMac(Field::EtherSaddr, self.shared_mac()),
-                    accept(),
+                    goto(VIP_SOURCE),
                 ],
             ));
         }

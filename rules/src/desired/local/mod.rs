@@ -6,3 +6,4 @@ pub(super) mod guest_replies;
 pub(super) mod guests;
 pub(super) mod hairpin;
 pub(super) mod single_writer;
+pub(super) mod vip_sources;

@@ -6,6 +6,9 @@
 //!
 //! The other modules therefore take their keys from [`Plan::port_keys`] and [`Plan::port_entries`],
 //! and write their rules as for a hash. [`intervals`] then replaces the sets whose keys are ranges.
+//!
+//! This concerns only nftables. The XDP program has an entry for every port, and IPVS has no
+//! ranges.
 
 pub(super) mod intervals;
 

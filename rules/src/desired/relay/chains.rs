@@ -6,6 +6,23 @@
 //! slice states then decide as usual. A frame from another host's MAC address has already been
 //! distributed, and is not distributed again. Neither is a multicast or broadcast frame, which the
 //! switch has sent to every host.
+//!
+//! The slice state and the lease of each receiving host decide, so relaying needs neither agreement
+//! nor a lease. A packet that may start a flow has exactly one destination, so there is no
+//! duplicate detection. Conntrack accepts the other packets on at most one host.
+//!
+//! - The set `hosts` has only the live hosts, because frames from them count as relayed. The
+//!   programs of a host without an agent are ordinary clients.
+//! - A host that is missing from `hosts` can cause a brief loop among three or more hosts, if each
+//!   considers the next one alive and the previous one dead.
+//! - Only the state *relaying* forwards a packet from another host again. A host enters it after
+//!   the new owner has reported that it is ready, which a host that relays the same slice never
+//!   does, so this causes no loop. The new owner can get a TCP segment twice, which TCP ignores.
+//! - Flooded unicast frames are ignored, because every host would relay them.
+//! - While the old owner relays a slice that the new one has not taken yet, no host accepts a new
+//!   flow from a multicast or broadcast frame.
+//! - The state *own* does not recognise the copy of a fragmented SYN, so that SYN can be accepted
+//!   twice.
 
 use crate::desired::priority_tags::drop_stacked_tags_first;
 use crate::desired::slices::ports::has;

@@ -5,6 +5,9 @@
 //! host then treats it like any flooded packet, so this needs no knowledge of owners and works
 //! during handovers. It cannot loop, because frames for the cluster MAC and frames from other hosts
 //! are never sent on.
+//!
+//! The agent fills the set `relaying_hosts` only once it knows the MAC addresses of all hosts that
+//! could hand a slice over to this one. Until then, the host sends nothing on.
 
 use std::time::Duration;
 

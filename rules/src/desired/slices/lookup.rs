@@ -1,5 +1,12 @@
 //! The slice lookup, which hashes an incoming frame to its slice and gets the verdict from the
 //! maps of its service.
+//!
+//! Most packets belong to other hosts, so the first lookup determines the overall cost. One lookup
+//! in `settled` decides both own and foreign slices, because a hit is cheaper than a miss.
+//!
+//! ARP requests and neighbour solicitations for a VIP pass only on the host that owns the
+//! requester's slice. Solicitations are matched by their full target, because all addresses with
+//! the same last 24 bits share one solicited-node group.
 
 use crate::desired::priority_tags::drop_stacked_tags;
 use crate::desired::terms::fields::*;

@@ -10,7 +10,7 @@ use crate::desired::terms::ip::IpTerms;
 use crate::model::*;
 
 /// State of a slice on this host, which determines what happens to its packets.
-/// docs/internals/handover.md shows how a slice moves between hosts.
+/// docs/internals/protocol.md shows how a slice moves between hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SliceState {
     /// The slice belongs to another host, and its packets are dropped.

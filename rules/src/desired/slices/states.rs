@@ -109,6 +109,9 @@ impl Plan<'_> {
 
     /// Returns the matches for the protocols that have sessions. Protocols without ports need no
     /// special handling on the new owner, which ignores packets for a tunnel that it does not have.
+    ///
+    /// ESP and GRE traffic stays on the old host only as long as the client has a tracked session
+    /// there, such as IKE with keepalives. During that time, both hosts receive it.
     pub(crate) fn match_session_protocols(service: &Service) -> Vec<Statement> {
         if !service.sessions {
             return Vec::new();
@@ -135,6 +138,10 @@ impl Plan<'_> {
     /// firewalls, reverse-path checks and sockets bound to it see the interface on which a packet
     /// really arrived and its reply leaves. The macvlan interface holds the VIPs and answers ARP
     /// and neighbour solicitations for them with the cluster MAC.
+    ///
+    /// The kernel answers a solicitation only on the interface that has the address. That interface
+    /// is a macvlan, because the kernel does not answer for addresses on a dummy interface or on
+    /// `lo`.
     fn delivered(&self) -> Vec<Chain> {
         let why = "Accepted packets.";
         let mut rules = Vec::from_iter(self.drop_own_packets());
@@ -364,6 +371,14 @@ impl Plan<'_> {
     /// Builds the new owner's chain for a slice that the previous owner still relays. A packet can
     /// arrive both flooded and relayed. Its *fingerprint*, a hash that is held in the mark, is
     /// recorded so that only the first copy is accepted.
+    ///
+    /// Two identical packets that arrive by the same path are both accepted, because the client
+    /// really sent both. A relayed packet's fingerprint is recorded with `add`, because `update`
+    /// would extend the time in which it can make this host drop a different packet.
+    ///
+    /// Detection is not perfect. Two identical packets that arrive within microseconds of the
+    /// switchover may be treated as one, and two copies that are processed simultaneously on
+    /// different CPUs may both be accepted.
     fn taking(&self, service: &Service) -> Chain {
         let mut rules = self.neighbour_request_rules(service);
         if self.keeps_all_connections(service) {

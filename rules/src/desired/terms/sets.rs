@@ -45,6 +45,7 @@ impl Plan<'_> {
         sets.extend(self.probe_sets("the service interface"));
         sets.push(self.misdirected_set());
         sets.push(self.hairpin_set());
+        sets.extend(self.vip_source_sets());
         sets.extend(self.transit_sets());
         sets.extend(self.direct_sets());
         sets.extend(self.gateway_sets());

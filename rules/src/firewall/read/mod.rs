@@ -19,12 +19,15 @@ use crate::{
     },
 };
 
-/// Classifies a chain by its type and hook. Returns `None` unless packets for this host or their
-/// replies traverse it.
+/// The chains that packets for this host or their replies traverse.
+const LOCAL_KINDS: &[Kind] = &[Kind::Translating, Kind::Incoming, Kind::Outgoing];
+
+/// Classifies a chain by its type and hook. Returns `None` if it is never evaluated.
 fn kind(kind: &str, hook: u32) -> Option<Kind> {
     match (kind, hook as i32) {
         ("nat", libc::NF_INET_PRE_ROUTING) => Some(Kind::Translating),
         ("filter", libc::NF_INET_PRE_ROUTING | libc::NF_INET_LOCAL_IN) => Some(Kind::Incoming),
+        ("filter", libc::NF_INET_FORWARD) => Some(Kind::Forwarding),
         // Chains of the type `route` may drop too.
         ("filter" | "route", libc::NF_INET_LOCAL_OUT | libc::NF_INET_POST_ROUTING) => {
             Some(Kind::Outgoing)
@@ -37,7 +40,18 @@ impl Netfilter {
     /// Reads the rules that other software has installed for incoming packets and their replies.
     /// Requires CAP_NET_ADMIN.
     pub fn firewall(&mut self) -> Result<Firewall, Error> {
-        self.read_consistent(firewall).map(|(found, _)| found)
+        self.read_firewall(LOCAL_KINDS)
+    }
+
+    /// Like [`Self::firewall`], but also reads the rules for [`Leg::Forwarded`](super::Leg). It
+    /// leaves out a table that has only such rules and cannot be parsed.
+    pub fn firewall_with_forward_chains(&mut self) -> Result<Firewall, Error> {
+        self.read_firewall(&[LOCAL_KINDS, &[Kind::Forwarding]].concat())
+    }
+
+    fn read_firewall(&mut self, kinds: &[Kind]) -> Result<Firewall, Error> {
+        let (found, _) = self.read_consistent(|socket| firewall(socket, kinds))?;
+        Ok(found)
     }
 
     /// Whether other software has a DNAT chain, for incoming connections or for this host's own.
@@ -59,11 +73,18 @@ impl Netfilter {
     }
 }
 
-fn firewall(socket: &mut Socket) -> Result<Firewall, Error> {
+fn firewall(socket: &mut Socket, kinds: &[Kind]) -> Result<Firewall, Error> {
     let mut tables = Vec::new();
     for family in [Family::Inet, Family::Ip, Family::Ip6] {
         for table in &foreign_tables(socket, family)? {
-            tables.extend(read_table(socket, TableId { family, table })?);
+            let id = TableId { family, table };
+            tables.extend(match read_table(socket, id, kinds) {
+                // A table that only forwarded packets traverse must not hide what the others drop.
+                Err(Error::MalformedReply { .. }) if kinds != LOCAL_KINDS => {
+                    read_table(socket, id, LOCAL_KINDS)?
+                }
+                table => table?,
+            });
         }
     }
     Ok(Firewall { tables })
@@ -75,8 +96,12 @@ fn foreign_tables(socket: &mut Socket, family: Family) -> Result<Vec<String>, Er
     Ok(names.filter(|name| !is_agent_table(name)).collect())
 }
 
-/// Reads a table, or returns `None` if neither incoming packets nor their replies traverse it.
-fn read_table(socket: &mut Socket, id: TableId<'_>) -> Result<Option<Table>, Error> {
+/// Reads a table, or returns `None` if it has no base chain of these kinds.
+fn read_table(
+    socket: &mut Socket,
+    id: TableId<'_>,
+    kinds: &[Kind],
+) -> Result<Option<Table>, Error> {
     let mut table = Table {
         name: id.to_string(),
         sees_ipv4: id.family != Family::Ip6,
@@ -87,7 +112,7 @@ fn read_table(socket: &mut Socket, id: TableId<'_>) -> Result<Option<Table>, Err
     for chain in read::chains(socket, id)? {
         let base = chain.hook.and_then(|hook| {
             Some(Base {
-                kind: kind(&hook.kind, hook.number)?,
+                kind: kind(&hook.kind, hook.number).filter(|kind| kinds.contains(kind))?,
                 hook: hook.number,
                 priority: hook.priority,
                 drops: hook.policy == libc::NF_DROP as u32,

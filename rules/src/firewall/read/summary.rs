@@ -2,6 +2,9 @@
 //!
 //! The agent repeats this after other programs' commits, so no rule is kept in memory, and only
 //! what is still in question is read.
+//!
+//! A container with a newer nft can add objects that this host's libnftnl cannot parse. These are
+//! assumed to do whatever is in question, because a director would otherwise bypass them.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +12,20 @@ use nftnl::nftnl_sys::{self as sys, libc};
 
 use super::{Step, Verdict, element, foreign_tables, has_notrack_flag, step};
 use crate::{
-    HostFirewall,
+    Filtering, HostFirewall,
+    desired::INGRESS_PRIORITY,
     model::Family,
     netlink::{
         Error, Netfilter, Socket, TableId, none_if_interrupted,
-        read::{self, bytes, text},
+        read::{self, FoundHook, bytes, text},
     },
 };
 
-const PREROUTING: u32 = libc::NF_INET_PRE_ROUTING as u32;
-const INPUT: u32 = libc::NF_INET_LOCAL_IN as u32;
+/// The last stage comes first, because the other need not be read if it filters.
+const STAGES: [Filtering; 2] = [Filtering::Input, Filtering::Prerouting];
+
+/// The ingress hook of the inet family (linux/netfilter.h).
+const NF_INET_INGRESS: i32 = 5;
 
 /// These files list the tables of iptables-legacy. Unlike a request for a table's rules, reading
 /// them loads nothing.
@@ -71,12 +78,19 @@ impl Netfilter {
             let tables = none_if_interrupted(foreign_tables(socket, family))?;
             for table in &tables.unwrap_or_default() {
                 let id = TableId { family, table };
-                found.filters_input = found.filters_input || can_refuse(socket, id, INPUT)?;
-                found.filters_inbound = found.filters_inbound
-                    || found.filters_input
-                    || can_refuse(socket, id, PREROUTING)?;
-                found.uses_conntrack = found.uses_conntrack || uses_conntrack(socket, id)?;
+                for stage in STAGES {
+                    if found.filtering < stage && true_if_unparsable(can_refuse(socket, id, stage))?
+                    {
+                        found.filtering = stage;
+                    }
+                }
+                found.uses_conntrack =
+                    found.uses_conntrack || true_if_unparsable(uses_conntrack(socket, id))?;
             }
+        }
+
+        if found.filtering == Filtering::Nowhere && true_if_unparsable(netdev_can_refuse(socket))? {
+            found.filtering = Filtering::Prerouting;
         }
         Ok(found)
     }
@@ -95,12 +109,46 @@ impl HostFirewall {
     }
 }
 
-/// Whether the table's chains at this hook, or those that they lead to, can refuse a packet.
-fn can_refuse(socket: &mut Socket, id: TableId<'_>, hook_number: u32) -> Result<bool, Error> {
+/// Other errors may pass, so they must not count as an answer.
+fn true_if_unparsable(answer: Result<bool, Error>) -> Result<bool, Error> {
+    match answer {
+        Err(Error::MalformedReply { .. }) => Ok(true),
+        answer => answer,
+    }
+}
+
+/// Returns where a base chain sees inbound packets, unless a director cannot bypass it.
+fn stage_of(family: Family, hook: &FoundHook) -> Option<Filtering> {
+    match (family, hook.number as i32) {
+        // A director forwards nothing until the priority after that of our ingress chain.
+        (Family::Netdev, libc::NF_NETDEV_INGRESS) | (Family::Inet, NF_INET_INGRESS) => {
+            (hook.priority > INGRESS_PRIORITY).then_some(Filtering::Prerouting)
+        }
+        (Family::Netdev, _) => None,
+        (_, libc::NF_INET_PRE_ROUTING) => Some(Filtering::Prerouting),
+        (_, libc::NF_INET_LOCAL_IN) => Some(Filtering::Input),
+        _ => None,
+    }
+}
+
+/// Whether a table of the netdev family can refuse an inbound packet.
+fn netdev_can_refuse(socket: &mut Socket) -> Result<bool, Error> {
+    let family = Family::Netdev;
+    let tables = none_if_interrupted(foreign_tables(socket, family))?;
+    for table in &tables.unwrap_or_default() {
+        if can_refuse(socket, TableId { family, table }, Filtering::Prerouting)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether the table's chains at this stage, or those that they lead to, can refuse a packet.
+fn can_refuse(socket: &mut Socket, id: TableId<'_>, stage: Filtering) -> Result<bool, Error> {
     let mut walk = Walk::default();
     none_if_interrupted(read::each_chain(socket, id, &mut |chain| {
         if let Some(hook) = chain.hook
-            && hook.number == hook_number
+            && stage_of(id.family, &hook) == Some(stage)
         {
             walk.can_refuse |= hook.policy == libc::NF_DROP as u32;
             walk.reach(Source::Chain(chain.name));
@@ -125,7 +173,7 @@ enum Source {
     Map(String),
 }
 
-/// A search through the verdicts that the chains at one hook lead to.
+/// A search through the verdicts that the chains at one stage lead to.
 #[derive(Default)]
 struct Walk {
     reached: BTreeSet<Source>,

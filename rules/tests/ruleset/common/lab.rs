@@ -312,7 +312,7 @@ pub fn connect(from: SocketAddr) -> std::io::Result<TcpStream> {
 
 /// Waits until the condition holds, allowing up to a minute for busy machines.
 pub fn wait_until(condition: impl Fn() -> bool) {
-    let patience = Instant::now() + Duration::from_secs(60);
+    let patience = Instant::now() + Duration::from_mins(1);
     while !condition() {
         assert!(Instant::now() < patience, "waited for a minute");
         thread::sleep(Duration::from_millis(5));

@@ -17,7 +17,7 @@ use onemac_testkit::Injector;
 use super::{frame::*, *};
 
 /// Timeout for any step, generous enough for a heavily loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Both ends of the veth pair, with an observer table that counts the frames that pass the rules.
 pub struct Link {

@@ -267,7 +267,7 @@ pub fn forwards() -> Vec<Forward> {
             slots6: vec![3, 2, 4],
             vacated: vec![1, 4],
             persistence: Some(Persistence {
-                time: Duration::from_secs(300),
+                time: Duration::from_mins(5),
                 keeping: vec![0, 2, 3],
             }),
         },
@@ -385,7 +385,7 @@ pub fn remote_connections() -> BTreeSet<(IpAddr, u16)> {
 }
 
 /// The maximum lease duration used by [`wanted`].
-pub const MAX_LEASE: Duration = Duration::from_secs(3600);
+pub const MAX_LEASE: Duration = Duration::from_hours(1);
 
 /// Returns a lease that outlives any test.
 pub fn lease() -> Lease {
@@ -771,7 +771,7 @@ pub fn states_with_single_ports() -> Vec<(&'static str, DesiredState)> {
                         method,
                         by: Affinity::Network,
                         persistence: Some(Persistence {
-                            time: Duration::from_secs(3600),
+                            time: Duration::from_hours(1),
                             keeping: vec![0, 1],
                         }),
                         ..forwards().remove(0)

@@ -85,7 +85,7 @@ impl Config {
     }
 
     /// Returns the number of ticks after the last fault within which every slice must have an owner
-    /// again. This is four expiry periods and six heartbeats (see docs/internals/serving.md), plus
+    /// again. This is four expiry periods and six heartbeats (see docs/internals/protocol.md), plus
     /// the ten seconds for which a host is held down after a fault.
     pub fn recovery_bound_ticks(&self) -> u8 {
         let bound = self.timing.expiry() * 4 + self.timing.heartbeat * 6 + Duration::from_secs(10);

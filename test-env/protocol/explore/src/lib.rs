@@ -12,6 +12,21 @@
 //!
 //! `test-env/sim` samples thousands of random clusters, whereas this search covers the smallest
 //! ones systematically.
+//!
+//! The model assumes that:
+//! - a second fault comes within the minute in which the damper counts it as a repeat;
+//! - no host receives nothing for the 10 s after which it gives up although it has no live peer;
+//! - states that differ only in how long ago an agent resumed from a pause behave alike;
+//! - there are no router probes, tracked connections or clock drift, and no host forwards another
+//!   host's reports.
+//!
+//! With three hosts, one fault can cut a host off from one peer in one direction, or from both
+//! peers in either or both directions. Those links recover together. Only clusters of three or more
+//! hosts use the quorum lease and the takeover announcements. One fault is not enough to show the
+//! need for `probation`, so a scenario of the simulator covers that rule.
+//!
+//! Two owners are tolerated for four heartbeats after a two-way partition of those hosts.
+//! `tests/explore/timelines.rs` covers the rules that matter only within that time.
 #![forbid(unsafe_code)]
 
 pub mod config;

@@ -78,7 +78,7 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     }
     inherit_modes(&mut file.services);
     if config.local.has_slow_hooks {
-        add_hooks(&mut file.services, hook_timeout(config));
+        add_hooks(&mut file.services, config);
     }
 
     if let Some(relay) = config.relay {
@@ -136,13 +136,13 @@ fn inherit_modes(services: &mut [file::Service]) {
 }
 
 /// Gives each active/standby service a hook for all roles.
-fn add_hooks(services: &mut [file::Service], timeout: Duration) {
+fn add_hooks(services: &mut [file::Service], config: &Config) {
     let hook = RoleHook {
         when: vec![Role::Active, Role::Standby, Role::Fault, Role::Stopped],
         command: vec!["/hook".into()],
         user: None,
-        timeout,
-        kill: true,
+        timeout: hook_timeout(config),
+        kill: !config.local.has_lasting_hooks,
         repeat: true,
     };
 

@@ -14,6 +14,14 @@
 //! The simulator does not model packet contents, the kernel's rules (which are tested in
 //! rules/tests/ruleset/packets.rs), datagram authentication, or several machines with the same
 //! name.
+//!
+//! It models connections by slice, so a host that loses a tracked link keeps them. Only runs of
+//! operator actions have slow hooks.
+//!
+//! In a series, every service has a health check, whose results go through flap damping. Scripted
+//! scenarios and pinned seeds have no checks, tracked links, persistent drains or stop timeout
+//! unless they set `config.local`. Without checks, the core is told directly that a service is
+//! unhealthy.
 
 #![forbid(unsafe_code)]
 

@@ -32,7 +32,7 @@ const WATCH: Duration = Duration::from_millis(20);
 const CONNECTING: usize = 50;
 /// Timeout for opening or closing all connections. It is long enough to retransmit a SYN that was
 /// lost four times.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The number of connections and the traffic on each.
 #[derive(Clone, Copy, Debug)]

@@ -13,7 +13,7 @@ use crate::network::netns::Netns;
 use crate::network::topology::addr;
 
 /// Timeout for a reply. It covers TCP's retransmission backoff after a stall of half that time.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A connection to the [`super::EchoServer`] at a VIP. Dropping it resets the connection and frees
 /// its port at once.

@@ -28,7 +28,7 @@ const WRITE_MEMORY: &str = "--write-memory";
 const BYTES_PER_WRITER: u64 = 128 << 20;
 /// Timeout for the machine to start swapping. An emulated machine takes a long time to write that
 /// much memory.
-const SWAP_TIMEOUT: Duration = Duration::from_secs(300);
+const SWAP_TIMEOUT: Duration = Duration::from_mins(5);
 /// The kernel's page size in bytes.
 const PAGE: u64 = 4096;
 

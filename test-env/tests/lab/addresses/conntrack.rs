@@ -38,7 +38,7 @@ fn entry_survives_drain(pair: &TwoNetworks) -> Result<bool> {
     run(h1, &["drain"])?;
     pair.wait_for("h2")?;
     pair.lab.wait_until("the drain to finish", PATIENCE, || {
-        Ok(h1.agent_status()?["services"][0]["moving"] == 0)
+        Ok(h1.status()?["services"][0]["moving"] == 0)
     })?;
 
     let entries = h1.netns().run("conntrack", &["-L", "-p", "tcp"])?;

@@ -63,7 +63,7 @@ fn addresses_return_after_a_split_brain() -> Result<()> {
         Ok(pair
             .lab
             .host(2)
-            .agent_status()?
+            .status()?
             .to_string()
             .contains("service-address-failed"))
     };
@@ -101,7 +101,7 @@ fn router_without_an_own_upstream_address_switches_back_and_forth() -> Result<()
     run(h1, &["drain"])?;
     pair.wait_for("h2")?;
     wait_for_route(lab.host(2))?;
-    let has_let_go = || Ok(h1.agent_status()?["services"][0]["moving"] == 0);
+    let has_let_go = || Ok(h1.status()?["services"][0]["moving"] == 0);
     lab.wait_until(
         "h1 to give up the connection, whose replies go to h2",
         PATIENCE,

@@ -131,7 +131,7 @@ fn reload_adds_only_free_addresses_and_removes_them_again() -> Result<()> {
     let peer_warns = || {
         anyhow::Ok(
             lab.host(2)
-                .agent_status()?
+                .status()?
                 .to_string()
                 .contains("on eth1 uses it"),
         )

@@ -128,6 +128,78 @@ fn hook_restores_its_lost_route_or_is_reported() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn route_that_a_hook_adds_after_its_timeout_is_watched() -> Result<()> {
+    let pair = start_slow_hook("")?;
+    let h1 = pair.lab.host(1);
+    add_and_lose_route(&pair)?;
+
+    pair.lab.wait_until("the hook to end", PATIENCE, || {
+        let text = fs::read_to_string(h1.run_dir().join("hook-routes.json"))?;
+        Ok(!text.contains("to_restore"))
+    })?;
+    fs::write(h1.dir().join("hook"), "sleep 1")?;
+    h1.netns().ip(&format!("route del {HOOK_ROUTE}"))?;
+    pair.lab
+        .wait_until("the warning", PATIENCE, || {
+            reports(h1, "10.1.0.0/16 is still missing")
+        })
+        .map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn route_of_a_hanging_hook_is_watched_even_if_added_after_a_restart() -> Result<()> {
+    let pair = start_slow_hook("while test -e go; do sleep 1; done")?;
+    let h1 = pair.lab.host(1);
+
+    let is_accepted = || run(h1, &["restart"]).map(|_| true);
+    pair.lab.wait_until("a restart", PATIENCE, is_accepted)?;
+    pair.lab.wait_settled()?;
+    add_and_lose_route(&pair)
+}
+
+/// Starts a pair, and waits for the timeout of h1's hook. The hook adds its route once the file `go`
+/// exists, and then runs `last_command`.
+fn start_slow_hook(last_command: &str) -> Result<TwoNetworks> {
+    let pair = TwoNetworks::build(false)?;
+    let h1 = pair.lab.host(1);
+    let script = h1.dir().join("hook");
+    let text = format!(
+        "cd {}; until test -e go; do test -e hook || exit; sleep 0.1; done
+         ip route replace {HOOK_ROUTE}; {last_command}",
+        h1.dir().display()
+    );
+    fs::write(&script, text)?;
+    pair.configure(&format!(
+        "role_hooks: [{{ when: [active], command: [/bin/sh, '{}'], timeout: 100ms, kill: false }}]",
+        script.display()
+    ))?;
+
+    pair.lab.start_agents()?;
+    pair.lab.wait_until("the hook's timeout", PATIENCE, || {
+        Ok(fs::read_to_string(h1.run_dir().join("roles.json"))?.contains("active"))
+    })?;
+    Ok(pair)
+}
+
+/// Lets the slow hook add its route, removes the route, and waits until it is restored.
+fn add_and_lose_route(pair: &TwoNetworks) -> Result<()> {
+    let h1 = pair.lab.host(1);
+    fs::write(h1.dir().join("go"), "")?;
+    pair.lab
+        .wait_until("the route to be watched", PATIENCE, || {
+            let text = fs::read_to_string(h1.run_dir().join("hook-routes.json"))?;
+            let services: serde_json::Value = serde_json::from_str(&text)?;
+            let record = services.as_object().and_then(|it| it.values().next());
+            Ok(record.is_some_and(|it| it["named"].to_string().contains("10.1.0.0")))
+        })?;
+
+    h1.netns().ip(&format!("route del {HOOK_ROUTE}"))?;
+    wait_for_hook_route(pair).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
 fn route_of_another_program_does_not_rerun_the_hooks() -> Result<()> {
     const BAN: &str = "unreachable 203.0.113.7";
     /// The agent checks the routes every second, and acts on the second check.
@@ -187,7 +259,7 @@ fn reload(pair: &TwoNetworks, keys: &str) -> Result<()> {
 }
 
 fn reports(host: &Host, text: &str) -> Result<bool> {
-    Ok(host.agent_status()?.to_string().contains(text))
+    Ok(host.status()?.to_string().contains(text))
 }
 
 fn listing(host: &Host) -> Result<String> {

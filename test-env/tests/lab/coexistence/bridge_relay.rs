@@ -235,7 +235,7 @@ fn filter_all(lab: &Lab, value: &str) -> Result<()> {
 fn wait_for_warning(lab: &Lab, code: &str) -> Result<()> {
     for host in lab.hosts() {
         lab.wait_until(&format!("{code} on {}", host.name()), PATIENCE, || {
-            let status = host.agent_status()?;
+            let status = host.status()?;
             let mut warnings = status["warnings"].as_array().into_iter().flatten();
             Ok(warnings.any(|warning| warning["code"] == code))
         })?;

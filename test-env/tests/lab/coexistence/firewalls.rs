@@ -590,6 +590,7 @@ fn all_hosts_report_rules_that_drop_service_traffic() -> Result<()> {
     plan.config.more = "services:\n  - { name: app, ports: [9000], protocols: [udp] }\n  - { name: ssh, ports: [22] }\n"
         .into();
     let lab = Lab::start(&plan)?;
+    let _server = lab.host(1).start_server(9000)?;
     let wait_named = |words: &str| {
         lab.wait_until(&format!("all hosts warn: {words}"), PATIENCE, || {
             for host in lab.hosts() {

@@ -224,8 +224,7 @@ fn start_with_next_binary(script: &str) -> Result<(Lab, Vec<Server>)> {
 
     let file = host.dir().join("next");
     let agent = copy.display();
-    let directory = host.dir().display();
-    let text = format!("#!/bin/sh\nAGENT={agent} DIR={directory}\n{script}\nexec $AGENT \"$@\"\n");
+    let text = format!("#!/bin/sh\nAGENT={agent}\n{script}\nexec $AGENT \"$@\"\n");
     std::fs::write(&file, text)?;
     std::fs::set_permissions(&file, Permissions::from_mode(0o755))?;
     host.install_binary(&file)?;
@@ -247,27 +246,6 @@ fn flush_during_a_restart_resets_no_relayed_connection() -> Result<()> {
 
     ensure!(lab.host(1).stop_agent()?.success());
     ensure!(!has_guard(lab.host(1))?, "the guard has outlived the agent");
-    Ok(())
-}
-
-/// Release 0.11.0 tags no resets, so the guard would drop them all.
-#[test]
-#[ignore = "needs root"]
-fn previous_release_inherits_no_guard() -> Result<()> {
-    let script = "case $1 in
-        --version) $AGENT --version | sed 's/cluster protocol [0-9]*/cluster protocol 15/'; exit;;
-        run) nft list tables >$DIR/tables;;
-    esac";
-    let (lab, _servers) = start_with_next_binary(script)?;
-    let host = lab.host(1);
-    ensure!(has_guard(host)?, "there is no guard");
-
-    command(host, "restart")?;
-    let tables = std::fs::read_to_string(host.dir().join("tables"))?;
-    ensure!(
-        tables.contains("inet onemac\n") && !tables.contains(GUARD),
-        "{tables}"
-    );
     Ok(())
 }
 

@@ -123,26 +123,41 @@ fn prerouting_rules_apply_at_any_priority() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn doctor_notes_input_rules_that_miss_the_macvlan_interface() -> Result<()> {
-    let lab = Lab::build(&two_host_plan(""))?;
+    let hooked = "{ name: default, mode: single, \
+                  role_hooks: [{ when: [active], command: [/bin/true] }] }";
+    let lab = Lab::build(&two_host_plan(hooked).link("relay"))?;
     let host = lab.host(1);
-    let _servers = serve(&lab)?;
     let _private = host
         .netns()
         .within(|| Ok(TcpListener::bind("0.0.0.0:4000")?))?;
-    host.netns().run(
-        "nft",
-        &["table ip own { chain in { type filter hook input priority 0; }; }"],
-    )?;
 
-    for (interface, is_noted) in [("eth0", true), ("onemac0", false)] {
-        let rule = format!("add rule ip own in iifname {interface} tcp dport 4000 drop");
-        host.netns().run("nft", &[&rule])?;
+    let nft = |command: &str| host.netns().run("nft", &[command]);
+    let is_noted = |arguments: &[&str]| {
+        let report = host
+            .onemac(&[&["doctor", "--json"], arguments].concat())?
+            .stdout;
+        ensure!(report.contains("drops gossip"), "{report}");
+        anyhow::Ok(report.contains("whose source is a VIP"))
+    };
+    let block = |interface| format!("add rule ip own in iifname {interface} tcp dport 4000 drop");
 
-        let report = host.onemac(&["doctor", "--json"])?.stdout;
-        ensure!(
-            report.contains("whose source is a VIP") == is_noted,
-            "{report}"
-        );
-    }
+    // This config suits a routed network, and nothing has shown yet that this one is not.
+    let file = host.config_path().display().to_string();
+    let before_start = [file.as_str(), "--host", "h1"];
+    nft("table ip own { chain in { type filter hook input priority 0; }; }")?;
+    nft(&block("eth0"))?;
+    ensure!(is_noted(&before_start)?, "the rule for eth0 is not noted");
+    nft(&block("onemac0"))?;
+    ensure!(
+        !is_noted(&before_start)?,
+        "a rule for onemac0 does not end the note"
+    );
+
+    nft("flush chain ip own in")?;
+    nft(&block("eth0"))?;
+    let _servers = serve(&lab)?;
+    lab.wait_until("the note to end on an ordinary network", PATIENCE, || {
+        Ok(!is_noted(&[])?)
+    })?;
     Ok(())
 }

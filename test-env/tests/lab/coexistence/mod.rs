@@ -23,3 +23,4 @@ mod saved;
 mod shaping;
 mod software;
 mod support;
+mod vip_source;

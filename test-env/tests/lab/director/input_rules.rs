@@ -94,6 +94,26 @@ fn restart_and_failure_keep_connections_in_relay_mode() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn blocklist_at_ingress_alone_applies() -> Result<()> {
+    let site = Site::build(Plan::hosts(1), ALL_ACTIVE)?;
+
+    let mut rules = String::new();
+    for client in outsiders() {
+        let family = if client.is_ipv4() { "ip" } else { "ip6" };
+        rules += &format!("{family} saddr {client} drop; ");
+    }
+    let table = format!(
+        "table netdev site {{ chain blocklist {{ type filter hook ingress device eth0 priority 0; \
+         {rules} }}; }}"
+    );
+    site.lab.host(1).netns().run("nft", &[&table])?;
+
+    site.start()?;
+    ensure_only_friends_are_served(&site.lab, &PORTS)
+}
+
+#[test]
+#[ignore = "needs root"]
 fn apply_on_a_bridge() -> Result<()> {
     ensure_rules_apply_on_a_bridge(Plan::hosts(2), ALL_ACTIVE)
 }

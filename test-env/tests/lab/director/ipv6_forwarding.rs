@@ -38,7 +38,7 @@ fn doctor_names_sysctl(host: &Host) -> Result<bool> {
 fn wait_for_warning(lab: &Lab, is_expected: bool) -> Result<()> {
     let host = lab.host(1);
     lab.wait_until(&format!("{CODE} to be {is_expected}"), PATIENCE, || {
-        Ok(has_warning(&host.agent_status()?, CODE) == is_expected)
+        Ok(has_warning(&host.status()?, CODE) == is_expected)
     })?;
 
     ensure!(names_sysctl(host, &["status"])? == is_expected);

@@ -62,6 +62,12 @@ fn state(host: &Host) -> Result<String> {
     Ok(all)
 }
 
+fn ensure_state(host: &Host, before: &str) -> Result<()> {
+    let after = state(host)?;
+    ensure!(after == before, "before:\n{before}\nafter:\n{after}");
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root"]
 fn direct_serves_clients_without_advertising_vip() -> Result<()> {
@@ -213,7 +219,7 @@ fn nat_routes_only_replies_through_gateway() -> Result<()> {
     ensure!(!host.netns().run("ip", &direct)?.contains("via"));
     ensure!(run_action(host, "apply")?.contains("already configured"));
     run_action(host, "clean")?;
-    ensure!(state(host)? == before);
+    ensure_state(host, &before)?;
     Ok(())
 }
 
@@ -235,7 +241,7 @@ fn existing_settings_are_preserved() -> Result<()> {
         "{applied}"
     );
     run_action(host, "clean")?;
-    ensure!(state(host)? == before);
+    ensure_state(host, &before)?;
     // If the VIP is on any interface other than loopback, the kernel would reply to ARP requests
     // for it.
     host.netns().ip(&format!(
@@ -354,6 +360,6 @@ fn two_clusters_can_share_a_service_name() -> Result<()> {
     );
     std::fs::write(host.config_path(), own)?;
     run_action(host, "clean")?;
-    ensure!(state(host)? == before);
+    ensure_state(host, &before)?;
     Ok(())
 }

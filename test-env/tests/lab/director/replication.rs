@@ -217,7 +217,7 @@ fn run(host: &Host, arguments: &[&str]) -> Result<()> {
 }
 
 fn service_status(host: &Host) -> Result<serde_json::Value> {
-    let status = host.agent_status()?;
+    let status = host.status()?;
     let mut services = status["services"].as_array().into_iter().flatten();
     services
         .find(|service| service["name"] != "default")

@@ -1,9 +1,8 @@
 //! Tests real servers that hang, or that pass a check on their own address although clients get no
 //! reply. They must get no new clients, and clients of other servers must be unaffected. These
-//! tests use nftables; the IPVS equivalents are in test-env/vm.d.
+//! tests use nftables; the IPVS equivalents are in `ipvs::servers`.
 
 use std::net::{IpAddr, TcpListener};
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::network::frames;
@@ -242,6 +241,49 @@ fn server_with_wrong_gateway_gets_no_clients() -> Result<()> {
     wait_served_by(&lab, 80, &["s1", "s2"])
 }
 
+/// The failing forwarding checks of s2 keep their pace, so they measure the time.
+#[test]
+#[ignore = "needs root"]
+fn healthy_interval_spares_a_healthy_server() -> Result<()> {
+    const FALL: usize = 5;
+
+    let mut plan = Plan::hosts(2).lease("2s");
+    plan.config.more = format!(
+        "services:\n  - {{ name: web, ports: [80], backends: {{ engine: nft, method: direct, \
+         check: {{ type: tcp, healthy_interval: 1h, timeout: 1s, fall: {FALL}, rise: 1 }}, \
+         servers: [{{ address: 192.0.2.151 }}, {{ address: 192.0.2.152 }}] }} }}\n"
+    );
+    let lab = Lab::build(&plan)?;
+    let healthy = RealServer::start(&lab, 1)?;
+    let without_vip = RealServer::start(&lab, 2)?;
+    healthy.assign_vips()?;
+
+    let count_syns = "add table inet test; add counter inet test syns; \
+                      add chain inet test input { type filter hook input priority 0; }; \
+                      add rule inet test input tcp dport 80 tcp flags == syn counter name syns";
+    healthy.netns().run("nft", &[count_syns])?;
+
+    lab.start_agents()?;
+    lab.wait_settled()?;
+    lab.wait_until("the forwarding checks of s2 to fail", PATIENCE, || {
+        for host in lab.hosts() {
+            let status = host.status()?.to_string();
+            ensure!(status.contains(known_phrase("connections to the VIP")));
+        }
+        Ok(true)
+    })?;
+    wait_unhealthy(&lab, &[&without_vip], || Ok(()))?;
+
+    // Each director needs one check of each kind, and may have had to retry.
+    let listing = healthy.netns().run("nft", &["-j", "list counters"])?;
+    let listing: serde_json::Value = serde_json::from_str(&listing)?;
+    let syns = listing["nftables"][1]["counter"]["packets"].as_u64();
+    let syns = usize::try_from(syns.context("no counter")?)?;
+    ensure!((4..2 * FALL).contains(&syns), "s1 has got {syns} SYNs");
+
+    wait_served_by(&lab, 80, &["s1"])
+}
+
 /// Starts two directors and two real servers. `of_service` holds extra keys for the `web` service,
 /// and `of_backends` holds extra keys for its `backends`.
 fn with_keys(of_service: &str, of_backends: &str) -> Result<(Lab, Vec<RealServer>)> {
@@ -326,28 +368,9 @@ fn director_with_failing_check_owns_no_slices() -> Result<()> {
     wait_owned(512).map(drop)
 }
 
-/// In the virtual machine, the script runs the same checks against keepalived, using the file that
-/// is imported here.
+/// `ipvs::import` runs the same checks against keepalived, with the file that is imported here.
 #[test]
 #[ignore = "needs root"]
 fn imported_config_forwards_like_keepalived() -> Result<()> {
-    let program = onemac_test_env::binary()?;
-    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/vm.d/import"));
-    let run = command
-        .current_dir(root)
-        .env("VM_BIN", program.parent().context("no directory")?)
-        .output()?;
-    let said = String::from_utf8_lossy(&run.stdout);
-    ensure!(
-        run.status.success(),
-        "{}: {said}{}",
-        run.status,
-        String::from_utf8_lossy(&run.stderr)
-    );
-    ensure!(
-        said.lines().filter(|line| line.starts_with("ok ")).count() > 10,
-        "{said}"
-    );
-    Ok(())
+    crate::ipvs::import::check_imported_config("nft")
 }

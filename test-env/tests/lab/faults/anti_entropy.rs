@@ -30,11 +30,9 @@ fn chitchat_delivers_a_body_that_heartbeats_cannot() -> Result<()> {
     let changed = Instant::now();
     let output = lab.host(2).onemac(&["weight", "h2", "7"])?;
     ensure!(output.code == 0, "{output:?}");
-    lab.wait_until(
-        "h1 to learn the new weight",
-        Duration::from_secs(60),
-        || Ok(lab.host(1).agent_status()?["hosts"][1]["weight"] == 7),
-    )?;
+    lab.wait_until("h1 to learn the new weight", Duration::from_mins(1), || {
+        Ok(lab.host(1).status()?["hosts"][1]["weight"] == 7)
+    })?;
     ensure!(
         changed.elapsed() > Duration::from_secs(9),
         "the body arrived before chitchat can have published it"
@@ -50,22 +48,18 @@ fn host_keeps_serving_when_chitchat_panics() -> Result<()> {
     h1.start_agent_with_panics(&[])?;
     h2.start_agent()?;
     lab.wait_settled()?;
-    let run = h1.agent_status()?["run"].clone();
+    let run = h1.status()?["run"].clone();
 
     fs::write(h1.dir().join("panics/gossip"), "")?;
     lab.wait_until("the warning", PATIENCE, || {
-        Ok(warning_says(
-            &h1.agent_status()?,
-            "thread-restarted",
-            "`gossip`",
-        ))
+        Ok(warning_says(&h1.status()?, "thread-restarted", "`gossip`"))
     })?;
 
     // Only chitchat carries the traffic, and h2's new agent has none of it yet.
     let output = h2.onemac(&["restart"])?;
     ensure!(output.code == 0, "{output:?}");
     let knows_all_traffic = |host: &Host| -> Result<bool> {
-        let hosts = &host.agent_status()?["hosts"];
+        let hosts = &host.status()?["hosts"];
         Ok((0..2).all(|index| hosts[index]["packets_per_second"].is_object()))
     };
     lab.wait_until("gossip to resume", PATIENCE, || {
@@ -75,6 +69,6 @@ fn host_keeps_serving_when_chitchat_panics() -> Result<()> {
     let status = h1.onemac(&["status"])?.stdout;
     ensure!(status.contains("[thread-restarted]"), "{status}");
     ensure!(!status.contains(known_code("task-failed")), "{status}");
-    ensure!(h1.agent_status()?["run"] == run, "the agent has restarted");
+    ensure!(h1.status()?["run"] == run, "the agent has restarted");
     lab.wait_settled().map(drop)
 }

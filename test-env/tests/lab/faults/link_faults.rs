@@ -21,7 +21,7 @@ const PROBING: Duration = Duration::from_secs(2);
 fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
     let all = u64::from(lab.config().slices);
     lab.wait_until("the others have its share", PATIENCE, || {
-        let owned = |host: &usize| owned_slices(&lab.host(*host).agent_status()?);
+        let owned = |host: &usize| owned_slices(&lab.host(*host).status()?);
         let (inside, outside) =
             (1..=lab.hosts().len()).partition::<Vec<_>, _>(|host| hosts.contains(host));
         let sum = |hosts: Vec<usize>| hosts.iter().map(owned).sum::<Result<u64>>();

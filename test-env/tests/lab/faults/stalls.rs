@@ -27,7 +27,7 @@ const STALL_DURATION: Duration = Duration::from_secs(5);
 
 fn wait_for_warning(lab: &Lab, host: &Host, code: &str, words: &str) -> Result<()> {
     lab.wait_until(&format!("{code}: {words}"), PATIENCE, || {
-        let status = host.agent_status()?;
+        let status = host.status()?;
         ensure!(warning_says(&status, code, words), "{}", status["warnings"]);
         Ok(true)
     })

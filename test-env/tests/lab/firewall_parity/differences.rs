@@ -1,5 +1,4 @@
 //! The differences between a VIP and the host's own address that these labs meet.
-//! docs/reference/director.md lists all of them.
 //!
 //! These concern more than a flow's start, so only `programs` meets them:
 //!

@@ -1,11 +1,15 @@
 //! Tests that the advice about a closed port works with the host's firewall, and that a reload of
 //! that firewall raises no alarm.
 
+use std::net::{IpAddr, SocketAddr};
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, PrivateDirs, find_warnings, has_warning};
+use onemac_test_env::{
+    Host, Lab, Plan, PrivateDirs, RealServer, Server, addr, client_v4, client_v6, fetch_tcp,
+    find_warnings, has_warning, query_udp, warning_says,
+};
 
 use super::{Findings, Level, PATIENCE, commands_in, text};
 use crate::firewalld::Firewalld;
@@ -103,6 +107,95 @@ fn ufw_advice_opens_both_directions() -> Result<()> {
     super::ensure_no_warnings(&lab)
 }
 
+#[test]
+#[ignore = "needs root"]
+fn ufw_advice_lets_a_nat_director_forward() -> Result<()> {
+    const SERVER_PORT: u16 = 9100;
+
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    lab.allow_ipv6_nat()?;
+    let real_server = RealServer::start(&lab, 1)?;
+    let addresses = [real_server.v4(), real_server.v6()];
+    let _server = Server::start(real_server.netns(), "s1", &addresses, SERVER_PORT)?;
+
+    let servers =
+        addresses.map(|address| format!("{{ address: '{address}', port: {SERVER_PORT} }}"));
+    let mut config = lab.config().clone();
+    config.more += &format!(
+        "services: [{{ name: default }}, {{ name: app, ports: [9000], protocols: [udp, tcp], \
+         backends: {{ method: nat, snat: true, check: {{ type: tcp }}, servers: [{}] }} }}]\n",
+        servers.join(", ")
+    );
+    host.write_config(&config)?;
+
+    let files = ufw_files(host)?;
+    let setup = "ufw allow 7946/udp; ufw allow in on eth0 to any port 9000; ufw --force enable";
+    files.run("sh", &["-ec", setup])?;
+    lab.start_agents()?;
+    lab.wait_until("the warning", PATIENCE, || {
+        Ok(warning_says(
+            &host.status()?,
+            WARNING,
+            "app that is forwarded to",
+        ))
+    })?;
+
+    let status = host.status()?;
+    let warning = find_warnings(&status, WARNING)
+        .next()
+        .context("no warning")?;
+    let commands = commands_in(text(warning, "do"), "ufw route");
+    files.run("sh", &["-ec", &commands.join("\n")])?;
+    lab.wait_until("the status to be OK", PATIENCE, || {
+        super::ensure_no_warnings(&lab).map(|()| true)
+    })?;
+
+    let vips = [IpAddr::from(addr::VIP4), addr::VIP6.into()];
+    for (client, vip) in [client_v4(1)[0], client_v6(1)[0]].into_iter().zip(vips) {
+        let vip = SocketAddr::new(vip, 9000);
+        fetch_tcp(lab.clients(), client, vip, 100, PATIENCE)?;
+        query_udp(lab.clients(), client, vip, 10, PATIENCE)?;
+    }
+    Ok(())
+}
+
+/// The closed port of the service `checked` shows that the agent has looked at the firewall.
+#[test]
+#[ignore = "needs root"]
+fn service_without_a_server_may_stay_closed() -> Result<()> {
+    let mut plan = Plan::hosts(1);
+    plan.config.more = "services: [{ name: default }, { name: jobs, ports: [9], mode: single }, \
+                        { name: checked, ports: [9000], check: { type: tcp, port: 9001 } }]\n"
+        .into();
+    let lab = Lab::build(&plan)?;
+    let host = lab.host(1);
+    let _checked_server = host.start_server(9001)?;
+
+    let files = ufw_files(host)?;
+    files.run("sh", &["-ec", "ufw allow 7946/udp; ufw --force enable"])?;
+    lab.start_agents()?;
+    let wait_until_blocked = |services: &[&str]| {
+        lab.wait_until(&format!("a warning about {services:?}"), PATIENCE, || {
+            let status = host.status()?;
+            let mut warnings = find_warnings(&status, WARNING);
+            Ok(warnings.any(|warning| warning["blocked_services"] == serde_json::json!(services)))
+        })
+    };
+    wait_until_blocked(&["checked"])?;
+
+    files.run("ufw", &["allow", "9000"])?;
+    lab.wait_until("the status to be OK", PATIENCE, || {
+        super::ensure_no_warnings(&lab).map(|()| true)
+    })?;
+    Findings::of_running_agent(host)?.ensure(DROPS, Level::Note)?;
+
+    // The change of the firewall makes the agent look again at once.
+    let _server = host.start_server(9)?;
+    files.run("ufw", &["allow", "22"])?;
+    wait_until_blocked(&["jobs"]).map(drop)
+}
+
 /// firewalld drops everything while it reloads, for a time that depends on the machine. This table
 /// does the same for a time that the test can choose.
 #[test]
@@ -117,6 +210,7 @@ fn only_a_drop_that_lasts_is_reported() -> Result<()> {
 
     let lab = Lab::start(&plan())?;
     let (host, peer) = (lab.host(1), lab.host(2));
+    let _server = host.start_server(9000)?;
 
     for _ in 0..2 {
         sleep(PAUSE * 2 + RELOAD);

@@ -87,6 +87,50 @@ fn rehearsal_fails_if_the_output_rules_drop_admitted_flows() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn rehearsal_fails_only_if_the_forward_rules_are_certain_to_drop() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    let (server, vip) = (addr::NEIGHBOUR4, addr::VIP4);
+    let ensure_behind = |command: &str, expected| {
+        host.netns()
+            .run("sh", &["-ec", &format!("nft flush ruleset; {command}")])?;
+        let findings = Findings::of_rehearsal(host)?;
+        findings
+            .ensure(BLOCKED, expected)
+            .with_context(|| format!("behind `{command}`"))
+    };
+    let nft = |rule: &str| {
+        format!(
+            "nft 'table inet site {{ chain through {{ type filter hook forward priority 0; \
+             policy drop; ct state established accept; {rule} accept; }}; }}'"
+        )
+    };
+    let iptables =
+        |rule: &str| format!("iptables -P FORWARD DROP; iptables -A FORWARD {rule} -j ACCEPT");
+
+    configure(&lab, "method: nat, snat: true", server.into())?;
+    for (command, expected) in [
+        (nft("ct status dnat"), Level::Absent),
+        (
+            nft(&format!("iif eth0 oif eth0 ip daddr {server}")),
+            Level::Absent,
+        ),
+        (nft(&format!("ct original ip daddr {vip}")), Level::Absent),
+        (nft("ip saddr 198.18.0.0/30"), Level::Absent),
+        (iptables("-m conntrack --ctstate DNAT"), Level::Absent),
+        (nft(&format!("ip daddr {vip}")), Level::Failure),
+        (nft("tcp dport 80"), Level::Failure),
+        (iptables("-o docker0"), Level::Failure),
+    ] {
+        ensure_behind(&command, expected)?;
+    }
+
+    configure(&lab, "method: direct", server.into())?;
+    ensure_behind(&iptables("-o docker0"), Level::Absent)
+}
+
+#[test]
+#[ignore = "needs root"]
 fn status_names_a_closed_port_and_owner_names_a_ban() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);

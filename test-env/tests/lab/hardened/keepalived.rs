@@ -132,6 +132,10 @@ fn rehearsal_fails_for_a_script_that_another_user_can_change() -> Result<()> {
         Findings::of_rehearsal(host)?.ensure(EXPOSED, expected)?;
     }
 
+    let as_owner = format!("/bin/sh, -c, 'su nobody -c \"cd /; {file}\"'");
+    configure(&lab, &hook(&as_owner))?;
+    Findings::of_rehearsal(host)?.ensure("which another user can change", Level::Note)?;
+
     configure(&lab, &hook(&file))?;
     let findings = Findings::of_rehearsal(host)?;
     let remedy = format!("chown -h root '{}'", script.directory.display());

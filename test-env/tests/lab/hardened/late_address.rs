@@ -45,6 +45,9 @@ fn host_takes_no_clients_until_its_address_is_back() -> Result<()> {
 /// Takes h1's interface down, as `nmcli networking off` does, and brings it up again with the `ip`
 /// commands in `restore`, which leave something out.
 fn ensure_incomplete_return_takes_no_clients(restore: impl Fn(&Host) -> String) -> Result<()> {
+    /// `TICK_INTERVAL` of the delivery probes.
+    const TICK: Duration = Duration::from_millis(200);
+
     // With a longer lease, a returning host waits for so long that it finds any fault in time.
     let lab = Lab::start(&Plan::hosts(2).default_timing())?;
     let (host, peer) = (lab.host(1), lab.host(2));
@@ -56,6 +59,11 @@ fn ensure_incomplete_return_takes_no_clients(restore: impl Fn(&Host) -> String) 
         Ok(has_warning(&peer.status()?, "host-down"))
     })?;
     let before = acquired()?.context("no counter")?;
+
+    // Until its next tick, the peer still reports that it misses h1's probes. A host that returns
+    // before then has no evidence that the peer receives traffic. It takes its clients, and releases
+    // them within three heartbeats of the peer's next report.
+    sleep(TICK * 2);
 
     host.netns().ip(&restore(host))?;
     lab.wait_until("h1 to rejoin with a delivery failure", PATIENCE, || {

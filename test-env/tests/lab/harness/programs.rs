@@ -10,7 +10,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-const LAB: &str = env!("CARGO_BIN_EXE_onemac-lab");
+use onemac_test_env::built_program;
+
 /// Scripts that pass `--help` on to `cargo run`.
 const CARGO_WRAPPERS: [&str; 2] = ["sim", "explore-all"];
 
@@ -36,15 +37,16 @@ fn package_test_types_every_command_of_the_guides() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs python3 and the benchmarks: cargo build --workspace"]
 fn scripts_document_their_options() {
+    let benchmarks = built_program("onemac-lab").unwrap();
     let mut wrappers = 0;
     for script in scripts() {
         let help = checked_help(&script, &[]);
         let text = fs::read_to_string(&script).unwrap();
         if text.contains("\nrun_lab ") {
             let subcommand = script.file_name().unwrap().to_str().unwrap();
-            let expected = checked_help(Path::new(LAB), &[subcommand]);
+            let expected = checked_help(&benchmarks, &[subcommand]);
             assert_eq!(options(&help), options(&expected), "{}", script.display());
             wrappers += 1;
         }
@@ -58,7 +60,7 @@ fn scripts_document_their_options() {
 #[test]
 #[ignore = "needs the binaries of the other crates: cargo build --workspace --all-targets"]
 fn other_binaries_document_their_options() {
-    let help = |name| checked_help(&Path::new(LAB).with_file_name(name), &[]);
+    let help = |name| checked_help(&built_program(name).unwrap(), &[]);
     help("onemac-sim");
     help("onemac-explore");
     let script = checked_help(&Path::new(env!("CARGO_MANIFEST_DIR")).join("demo"), &[]);

@@ -3,11 +3,12 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use onemac_test_env::built_program;
 
 #[test]
 #[ignore = "needs root"]
 fn short_soak_run_finds_no_leaks() -> Result<()> {
-    let ended = Command::new(env!("CARGO_BIN_EXE_onemac-lab"))
+    let ended = Command::new(built_program("onemac-lab")?)
         .args(["soak", "--quick"])
         .output()?;
     let [results, errors] =

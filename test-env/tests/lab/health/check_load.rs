@@ -124,11 +124,7 @@ fn leases(lab: &Lab, span: Duration) -> Result<(u64, u64)> {
     let end = Instant::now() + span;
     let mut left = Vec::new();
     for host in lab.hosts().iter().cycle() {
-        left.push(
-            host.agent_status()?["lease_ms"]
-                .as_u64()
-                .unwrap_or_default(),
-        );
+        left.push(host.status()?["lease_ms"].as_u64().unwrap_or_default());
         if Instant::now() >= end {
             break;
         }

@@ -71,7 +71,7 @@ pub fn service_status(host: &Host, service: &str) -> Result<Value> {
 /// Returns how many of a service's slices each host owns, according to its own status.
 pub fn owned_per_host(lab: &Lab, service: &str) -> Result<Vec<u64>> {
     let of = |host: &Host| -> Result<u64> {
-        let status = host.agent_status()?;
+        let status = host.status()?;
         let services = status["services"].as_array().context("no services")?;
         let found = services
             .iter()
@@ -103,7 +103,7 @@ pub fn wait_owned(lab: &Lab, service: &str, wanted: &[u64]) -> Result<Duration> 
 /// Returns the state of `service` on host `who`, as reported by each host.
 pub fn reported_service_states(lab: &Lab, who: &str, service: &str) -> Result<Vec<Value>> {
     let of = |host: &Host| {
-        let status = host.agent_status()?;
+        let status = host.status()?;
         let hosts = status["hosts"].as_array().context("no hosts")?;
         let told = hosts
             .iter()

@@ -8,13 +8,17 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, PATIENCE, Plan, has_warning, warning_says};
+use onemac_test_env::servers::web::HttpClients;
+use onemac_test_env::{
+    Host, Lab, PATIENCE, Plan, RealServer, client_v4, has_warning, warning_says,
+};
 
-use super::cluster::service_status;
+use super::cluster::{owned_per_host, service_status};
 
 const NOBODY: u32 = 65534;
 const REFUSED: &str = "script-refused";
-const TIMING: &str = "interval: 500ms, timeout: 5s, fall: 2";
+/// The timeout includes the examination of the script, which is slow on a loaded machine.
+const TIMING: &str = "interval: 500ms, timeout: 30s, fall: 2";
 /// Enough for a check to fail, if its refusals counted as failures.
 const OBSERVATION: Duration = Duration::from_secs(3);
 const METRICS: &str = "127.0.0.1:9946";
@@ -130,6 +134,120 @@ fn refused_check_keeps_its_result_until_a_fresh_start() -> Result<()> {
     lab.wait_until("the warning to end", PATIENCE, || {
         Ok(!has_warning(&host.status()?, REFUSED))
     })?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn one_host_serves_if_a_check_without_a_result_is_refused_on_all() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let check = write_script(lab.host(1), "check", "touch \"$0.ran\"")?;
+    chown(&check, Some(NOBODY), None)?;
+    let keys = root_check(&check);
+    let more = format!(
+        "services: [{{ name: db, ports: [5432], mode: single, all_failed: silent, check: {keys} }}]\n"
+    );
+    configure(&lab, &more)?;
+    lab.start_agents()?;
+
+    let mut standby = lab.host(2);
+    lab.wait_until("one host to serve", PATIENCE, || {
+        let owned = owned_per_host(&lab, "db")?;
+        standby = lab.host(if owned[0] == 0 { 1 } else { 2 });
+
+        let why = service_status(standby, "db")?["why"].to_string();
+        Ok(owned != [0, 0] && why.contains("not run as root"))
+    })?;
+
+    for host in lab.hosts() {
+        if host.name() != standby.name() {
+            host.stop_agent()?;
+        }
+    }
+    lab.wait_until("the other host to serve", PATIENCE, || {
+        Ok(service_status(standby, "db")?["owned"].as_u64() > Some(0))
+    })?;
+    ensure!(!check.with_extension("ran").exists(), "root ran it");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn one_director_serves_if_a_server_check_without_a_result_is_refused_on_all() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let server = RealServer::start(&lab, 1)?;
+    server.assign_vips()?;
+
+    let check = write_script(lab.host(1), "check", "touch \"$0.ran\"")?;
+    chown(&check, Some(NOBODY), None)?;
+    let keys = root_check(&check);
+    let address = server.v4();
+    let more = format!(
+        "services: [{{ name: web, ports: [80], all_failed: silent, backends: {{ method: direct, \
+         engine: nft, check: {keys}, servers: [{{ address: {address} }}] }} }}]\n"
+    );
+    configure(&lab, &more)?;
+    lab.start_agents()?;
+
+    let wait_for_clients = || {
+        lab.wait_until("clients to reach the server", PATIENCE, || {
+            let clients = HttpClients::connect_from_addresses(lab.clients(), client_v4(8), 80)?;
+            Ok(clients.connections_to("s1") > 0)
+        })
+    };
+    let mut serving = lab.host(1);
+    lab.wait_until("exactly one director to serve", PATIENCE, || {
+        let owned = owned_per_host(&lab, "web")?;
+        serving = lab.host(if owned[0] == 0 { 2 } else { 1 });
+        Ok(owned != [0, 0] && owned.contains(&0))
+    })?;
+    wait_for_clients()?;
+
+    serving.stop_agent()?;
+    wait_for_clients()?;
+    ensure!(!check.with_extension("ran").exists(), "root ran it");
+
+    // This agent finds the server stored as unhealthy.
+    serving.start_agent()?;
+    for host in lab.hosts() {
+        if host.name() != serving.name() {
+            host.stop_agent()?;
+        }
+    }
+    wait_for_clients()?;
+
+    write_script(lab.host(1), "check", "false")?;
+    chown(&check, Some(0), None)?;
+    lab.wait_until("the failed server to end the service", PATIENCE, || {
+        Ok(service_status(serving, "web")?["owned"] == 0)
+    })?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hook_may_run_a_script_as_its_owner() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    let script = write_script(host, "start", "id -u")?;
+    chown(&script, Some(NOBODY), None)?;
+    fs::set_permissions(host.dir(), Permissions::from_mode(0o755))?;
+
+    let code = format!(
+        "setpriv --reuid {NOBODY} sh -c \"cd /; {}\" >\"$0.ran\"",
+        script.display()
+    );
+    let hook = write_script(host, "hook", &code)?;
+    let hooks = format!("[{{ when: [active], command: [{}] }}]", hook.display());
+    let more =
+        format!("services: [{{ name: db, ports: [5432], mode: single, role_hooks: {hooks} }}]\n");
+    configure(&lab, &more)?;
+    host.start_agent()?;
+
+    lab.wait_until("the script to run as its owner", PATIENCE, || {
+        Ok(fs::read_to_string(hook.with_extension("ran"))?.trim() == NOBODY.to_string())
+    })?;
+    ensure!(!has_warning(&host.status()?, REFUSED));
     Ok(())
 }
 

@@ -50,10 +50,10 @@ fn deferred_accepts_and_filtered_clients_are_no_overload() -> Result<()> {
     // The socket that nothing reads is the control. It starts to drop packets last.
     lab.wait_until("the full socket is reported", PATIENCE, || {
         send_for_a_second(&lab)?;
-        Ok(is_overloaded(&host.agent_status()?, "full"))
+        Ok(is_overloaded(&host.status()?, "full"))
     })?;
 
-    let status = host.agent_status()?;
+    let status = host.status()?;
     for service in ["deferred", "filtered"] {
         ensure!(!is_overloaded(&status, service), "{}", status["warnings"]);
     }

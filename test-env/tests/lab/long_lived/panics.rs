@@ -26,7 +26,7 @@ fn scanner_closer_and_exporters_restart_with_a_warning() -> Result<()> {
     let (mut on_h1, mut others) = open_sessions(&lab)?;
     run(h1, &["drain"])?;
     lab.wait_until("the scanner to count connections", PATIENCE, || {
-        Ok(h1.agent_status()?["hosts"][0]["connections"] == on_h1.len())
+        Ok(h1.status()?["hosts"][0]["connections"] == on_h1.len())
     })?;
     lab.wait_until("`on_event` to hear of the closer", PATIENCE, || {
         Ok(fs::read_to_string(&mail)?.contains("connections_closed"))

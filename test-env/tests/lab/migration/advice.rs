@@ -169,7 +169,7 @@ fn activations(host: &Host) -> usize {
 }
 
 /// Returns the imported config, whose header repeats the notes.
-fn import(lab: &Lab, template: &str) -> Result<String> {
+pub(super) fn import(lab: &Lab, template: &str) -> Result<String> {
     for (index, host) in lab.hosts().iter().enumerate() {
         write_config(host, index, template)?;
     }
@@ -189,7 +189,7 @@ fn has_question(config: &str, text: &str) -> bool {
         .any(|line| line.contains("unknown: ") && line.contains(text))
 }
 
-fn install(lab: &Lab, config: &str) -> Result<()> {
+pub(super) fn install(lab: &Lab, config: &str) -> Result<()> {
     for host in lab.hosts() {
         fs::write(host.config_path(), config)?;
     }
@@ -203,7 +203,7 @@ fn doctor_passes(lab: &Lab) -> Result<bool> {
     Ok(output.code == 0)
 }
 
-fn serve(host: &Host, port: u16) -> Result<Server> {
+pub(super) fn serve(host: &Host, port: u16) -> Result<Server> {
     Server::start(
         host.netns(),
         &host.name(),

@@ -216,7 +216,7 @@ fn wait_for_scripts(lab: &Lab, states: &str, stage: &str) -> Result<()> {
 
 /// Imports the nodes' files, checks the exit code, fills in the hosts' addresses, and follows the
 /// note's advice.
-fn import(lab: &Lab, setup: &Setup, is_shared_file: bool) -> Result<()> {
+pub fn import(lab: &Lab, setup: &Setup, is_shared_file: bool) -> Result<()> {
     let files =
         lab.hosts()
             .iter()

@@ -159,7 +159,7 @@ impl Pair<'_> {
             Some("enable --now onemac") => {
                 host.start_agent()?;
                 self.lab.wait_until("the agent to start", PATIENCE, || {
-                    host.agent_status().map(|_| true)
+                    host.status().map(|_| true)
                 })?;
             }
             Some("disable --now onemac") => {

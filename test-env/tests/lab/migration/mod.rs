@@ -7,7 +7,9 @@ mod compare;
 mod cutover;
 mod probe;
 mod rehearsal;
+mod seeded;
 mod setups;
+mod slow_scripts;
 mod splits;
 mod two_networks;
 

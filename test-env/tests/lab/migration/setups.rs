@@ -321,6 +321,11 @@ fn add_hooks_from_note(config: String, notes: &str) -> String {
 }
 
 impl Setup {
+    /// A setup whose import needs no options and no edits, and must print this note.
+    pub fn with_note(note: &'static str) -> Self {
+        differs("", "", "", note)
+    }
+
     fn clients(self, clients: Clients) -> Self {
         Setup { clients, ..self }
     }

@@ -9,7 +9,7 @@ use super::false_alarms::ensure_never_reported;
 
 const CODE: &str = "no-default-gateway";
 /// The time after an agent's start in which its host may still be configuring the network.
-const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+const STARTUP_PERIOD: Duration = Duration::from_mins(1);
 
 const MISTYPE_GATEWAY: &str = "route replace default via 192.0.2.254";
 

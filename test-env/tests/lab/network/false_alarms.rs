@@ -24,7 +24,7 @@ pub fn ensure_never_reported(lab: &Lab, code: &str, span: Duration) -> Result<()
 /// Fails if a host has a warning with this code now.
 fn ensure_not_reported(lab: &Lab, code: &str) -> Result<()> {
     for host in lab.hosts() {
-        let status = host.agent_status()?;
+        let status = host.status()?;
         ensure!(
             !has_warning(&status, code),
             "{}: {}",

@@ -129,11 +129,11 @@ fn ensure_same_incarnation(host: &Host, life: u64) -> Result<()> {
 }
 
 fn warns(host: &Host, code: &str) -> Result<bool> {
-    Ok(has_warning(&host.agent_status()?, code))
+    Ok(has_warning(&host.status()?, code))
 }
 
 fn warns_that(host: &Host, code: &str, words: &str) -> Result<bool> {
-    Ok(warning_says(&host.agent_status()?, code, words))
+    Ok(warning_says(&host.status()?, code, words))
 }
 
 fn is_joining(host: &Host) -> Result<bool> {

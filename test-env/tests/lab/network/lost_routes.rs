@@ -1,5 +1,6 @@
 //! Hosts that have lost a route or an address, and what a restart of their agent makes of it.
 
+use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -83,6 +84,25 @@ fn restarted_agent_remembers_a_lost_address_in_relay_mode() -> Result<()> {
         &format!("address del {address}"),
         &format!("address add {address} nodad"),
     )
+}
+
+#[test]
+#[ignore = "needs root"]
+fn lost_route_is_remembered_without_the_event_log() -> Result<()> {
+    let lab = Lab::start(&Plan::hosts(2))?;
+    let host = lab.host(2);
+    let incident = Incident::new(&lab, CODE, Verdict::Warning).with_failover();
+    incident.ensure_healthy()?;
+    host.netns().ip("route del ::/0")?;
+    incident.ensure_reported()?;
+
+    host.kill_agent();
+    fs::remove_file(host.run_dir().join("events.json"))?;
+    host.start_agent()?;
+
+    sleep(OBSERVATION);
+    ensure_never_acquired_slices(host)?;
+    incident.ensure_reported()
 }
 
 #[test]

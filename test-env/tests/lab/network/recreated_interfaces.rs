@@ -18,7 +18,9 @@ fn attached_chains(host: &Host) -> Result<BTreeSet<String>> {
     let listing = host.netns().run("nft", &["list chains netdev"])?;
     let lines: Vec<&str> = listing.lines().map(str::trim).collect();
 
-    let declarations = lines.windows(2).filter(|pair| pair[1].contains(" hook "));
+    let declarations = lines
+        .array_windows()
+        .filter(|[_, next]| next.contains(" hook "));
     Ok(declarations.map(|pair| pair.join(" ")).collect())
 }
 
@@ -104,7 +106,7 @@ fn chains_return_with_the_service_interface_and_onemac0() -> Result<()> {
     // The interface comes back with its MAC address, after the agent has missed it.
     host.remove_nic()?;
     lab.wait_until("h2 to miss its interface", PATIENCE, || {
-        Ok(has_warning(&host.agent_status()?, "data-path-down"))
+        Ok(has_warning(&host.status()?, "data-path-down"))
     })?;
     host.add_nic(None)?;
     wait_for_vip(&lab, host, &chains).context("a new eth0")?;

@@ -85,6 +85,7 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
         "{text}"
     );
 
+    lab.start_nameservers()?;
     host.netns().run(
         "nft",
         &["table inet f { chain i { type filter hook input priority 0; policy drop; }; }"],
@@ -168,6 +169,7 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
     let closed =
         "table inet mine { chain in { type filter hook input priority 0; udp dport 53 drop; }; }";
     host.run("nft", &[closed])?;
+    lab.start_nameservers()?;
     lab.start_agents()?;
     // Wait until the agents are running, because they would refuse to start with the VIP on another
     // interface.

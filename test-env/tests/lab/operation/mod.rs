@@ -7,6 +7,7 @@ mod control_socket;
 mod doctor;
 mod monitoring;
 mod on_call;
+mod package_upgrade;
 mod progress;
 mod random_reloads;
 mod refusals;

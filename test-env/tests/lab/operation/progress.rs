@@ -4,16 +4,16 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan, Terminal, poll_until};
+use onemac_test_env::{Lab, Plan, Terminal, built_program, poll_until};
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const PATIENCE: Duration = Duration::from_mins(5);
 
-fn bench() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_onemac-lab"));
+fn bench() -> Result<Command> {
+    let mut command = Command::new(built_program("onemac-lab")?);
     command.args(["hostile", "--only", "calm", "--seconds", "5"]);
     // With this variable, the lab would print the logs of its agents.
     command.env_remove("NEXTEST");
-    command
+    Ok(command)
 }
 
 #[test]
@@ -23,13 +23,13 @@ fn benchmark_shows_progress_only_on_a_terminal() -> Result<()> {
 
     // The lab is only needed for its directory.
     let lab = Lab::build(&Plan::hosts(1))?;
-    let terminal = Terminal::run(&bench(), lab.dir())?;
+    let terminal = Terminal::run(&bench()?, lab.dir())?;
     for step in ["building a lab of 4 hosts", MEASURING, " s of 5"] {
         poll_until(PATIENCE, || Ok(terminal.text()?.contains(step)))?;
     }
     drop(terminal);
 
-    let ended = bench().output()?;
+    let ended = bench()?.output()?;
     let (results, errors) = (
         String::from_utf8(ended.stdout)?,
         String::from_utf8(ended.stderr)?,

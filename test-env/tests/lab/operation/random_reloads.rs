@@ -76,7 +76,7 @@ fn run(lab: &Lab, command: &str) -> Result<()> {
     ensure!(output.code == 0, "{output:?}");
 
     lab.wait_until("h1 to serve all slices of its config", PATIENCE, || {
-        let status = host.agent_status()?;
+        let status = host.status()?;
         let services = status["services"].as_array().context("no services")?;
         let is_served = |service: &Value| service["owned"] == 64 && service["unsettled"] == 0;
         Ok(services.iter().all(is_served))
@@ -128,7 +128,7 @@ fn start(picks: Picks) -> Result<Lab> {
     host.start_agent()?;
 
     lab.wait_until("h1 to serve", PATIENCE, || {
-        Ok(host.agent_status()?["state"] == "serving")
+        Ok(host.status()?["state"] == "serving")
     })?;
     run(&lab, "reload")?;
     Ok(lab)

@@ -13,7 +13,7 @@ use onemac_test_env::{
 use serde_json::Value;
 
 const LEASE: Duration = Duration::from_secs(3);
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns a pair with a DNS service, and another service that has this many separate ports.
 fn plan(ports: u16) -> Plan {

@@ -109,7 +109,7 @@ fn wait_done(lab: &Lab, hosts: &[Host]) -> Result<()> {
     for host in hosts {
         let what = format!("{} says no more of a change", host.name());
         lab.wait_until(&what, PATIENCE, || {
-            let status = host.agent_status()?;
+            let status = host.status()?;
             let codes = ["secret-rotation", "secret-mismatch", "secret-reused"];
             Ok(!codes.iter().any(|code| has_warning(&status, code)))
         })?;

@@ -4,12 +4,13 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::clients::tcp::ConnectionPool;
 use onemac_test_env::{AgentOptions, Host, Lab, PATIENCE, Plan, binary};
+use serde_json::Value;
 
 /// The unit's `RestartKillSignal`.
 const RESTART_SIGNAL: Signal = Signal::SIGINT;
@@ -17,6 +18,9 @@ const RESTART_SIGNAL: Signal = Signal::SIGINT;
 /// A start that outlasts the lease is a failover. On a slow machine, two unoptimised agents need
 /// several seconds to start at once, so these labs give them as long as any other step.
 const LONG_LEASE: Duration = PATIENCE;
+
+/// How long an agent that cannot start waits before it exits.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The hook waits while the file `block` exists, and then logs its role. The hosts share a file
 /// system and a configuration, so it finds its directory through the network namespace.
@@ -52,16 +56,114 @@ fn keeps_everything_with_xdp() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
-fn hands_over_if_a_file_has_changed() -> Result<()> {
+fn resumes_and_then_reloads_a_changed_file() -> Result<()> {
+    let lab = start_with_long_lease(Plan::hosts(2))?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let logs_before = [hooks(h1), hooks(h2)];
+    let incarnations = [h1.incarnation()?, h2.incarnation()?];
+    let connections = ConnectionPool::open(&lab, 40)?;
+
+    let edit_files = |preempt_delay: &str| {
+        let mut edited = lab.config().clone();
+        edited.more += &format!("    preempt_delay: {preempt_delay}\n");
+        h1.write_config(&edited)?;
+        h2.write_config(&edited)?;
+        anyhow::Ok(h1.status()?["definition"].clone())
+    };
+    let wait_for_other_config = |old: &Value| {
+        lab.wait_until("the new config on both hosts", PATIENCE, || {
+            Ok(h1.status()?["definition"] != *old && h2.status()?["definition"] != *old)
+        })?;
+        lab.wait_settled()?;
+        connections.wait_unbroken("after a restart", PATIENCE)
+    };
+
+    // The second restart of h1 finds a reload that still waits for h2.
+    let old = edit_files("1s")?;
+    for _ in 0..2 {
+        restart_units(&lab, &[h1])?;
+        lab.wait_until("h1 to wait for h2's reload", PATIENCE, || {
+            Ok(h1.status()?["staged"].is_object())
+        })?;
+    }
+    restart_units(&lab, &[h2])?;
+    wait_for_other_config(&old)?;
+
+    let old = edit_files("2s")?;
+    restart_units(&lab, &[h1, h2])?;
+    wait_for_other_config(&old)?;
+
+    ensure!(
+        [h1.incarnation()?, h2.incarnation()?] == incarnations,
+        "a host has left the cluster and rejoined"
+    );
+    let logs = [hooks(h1), hooks(h2)];
+    ensure!(logs == logs_before, "{logs:?} after {logs_before:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn refused_reload_keeps_the_old_config_and_warns() -> Result<()> {
+    let lab = start_with_long_lease(Plan::hosts(2))?;
+    let host = lab.host(1);
+    let before = host.status()?;
+    let has_warning = || {
+        let warnings = host.status()?["warnings"].to_string();
+        Ok(warnings.contains("reload-refused"))
+    };
+
+    let mut edited = lab.config().clone();
+    edited.more += "    addresses: [{ address: 198.51.100.9/24, interface: missing0 }]\n";
+    host.write_config(&edited)?;
+    restart_units(&lab, &[host])?;
+    lab.wait_until("the warning", PATIENCE, has_warning)?;
+
+    let after = host.status()?;
+    for key in ["incarnation", "definition", "staged"] {
+        ensure!(after[key] == before[key], "{key} has changed: {after}");
+    }
+
+    host.write_config(lab.config())?;
+    let reloaded = host.onemac(&["reload"])?;
+    ensure!(reloaded.code == 0, "{reloaded:?}");
+    ensure!(!has_warning()?, "the warning has outlasted a reload");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn agent_that_cannot_start_waits_before_it_exits() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(1))?;
+    let host = lab.host(1);
+    let config = lab.config().to_string();
+    let without_interface = config.replace("interface: eth0", "interface: missing0");
+    fs::write(host.config_path(), without_interface)?;
+
+    let started_at = Instant::now();
+    start_unit(host)?;
+    let status = host.wait_agent_exit(PATIENCE)?;
+
+    ensure!(status.code() == Some(1), "{}", host.agent_log(20));
+    ensure!(started_at.elapsed() >= RETRY_DELAY);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hands_over_if_a_change_cannot_be_reloaded() -> Result<()> {
     let lab = start(Plan::hosts(2))?;
     let host = lab.host(1);
 
-    let mut other_weight = lab.config().clone();
-    other_weight.hosts[0].weight = 3;
+    let renamed = |name: &str| {
+        let config = lab.config().to_string();
+        config.replace(&format!("name: {name}"), "name: renamed")
+    };
     let mut other_lease = lab.config().clone();
     other_lease.lease = Some("4s".into());
     for (reason, text) in [
-        ("differs from the active", other_weight.to_string()),
+        ("no longer lists h1", renamed("h1")),
+        ("a reload would be refused", renamed("h2")),
         ("timing.lease has changed", other_lease.to_string()),
         ("cluster.yaml:1", "hosts: [".to_owned()),
     ] {
@@ -105,6 +207,18 @@ fn hands_over_unless_the_new_binary_passes_its_check() -> Result<()> {
     host.signal_agent(RESTART_SIGNAL)?;
     ensure_handover_because(&lab, "is not compatible")?;
 
+    // As in a rollback, this binary accepts only the edited file, so it could not resume.
+    start_with_own_binary()?;
+    let mut edited = lab.config().clone();
+    edited.hosts[0].weight = 3;
+    host.write_config(&edited)?;
+    let real = copy.display();
+    let script = format!("test $1 != check || exec grep -q 'weight: 3' $2; exec {real} \"$@\"");
+    install_script(host, &script)?;
+    host.signal_agent(RESTART_SIGNAL)?;
+    ensure_handover_because(&lab, "rejects the active configuration")?;
+    host.write_config(lab.config())?;
+
     // This binary hangs until the test removes it.
     start_with_own_binary()?;
     let hanging = host.binary_path()?;
@@ -146,16 +260,8 @@ fn hands_over_while_a_hook_runs_and_on_ctrl_c() -> Result<()> {
 
 /// Restarts one host after the other, and then both at once.
 fn restarts_change_nothing(plan: Plan) -> Result<()> {
-    let lab = build(plan.lease(&format!("{}s", LONG_LEASE.as_secs())))?;
+    let lab = start_with_long_lease(plan)?;
     let (h1, h2) = (lab.host(1), lab.host(2));
-
-    // A host that started alone would wait for its peer for longer than the lease.
-    start_unit(h1)?;
-    start_unit(h2)?;
-    lab.wait_settled()?;
-    lab.wait_until("the hooks of the first roles", PATIENCE, || {
-        Ok(hooks(h1).ends_with("active") && hooks(h2).ends_with("standby"))
-    })?;
 
     let logs_before = [hooks(h1), hooks(h2)];
     let incarnations = [h1.incarnation()?, h2.incarnation()?];
@@ -223,6 +329,21 @@ fn start(plan: Plan) -> Result<Lab> {
     Ok(lab)
 }
 
+/// Like [`start`], with a lease that outlasts a restart.
+fn start_with_long_lease(plan: Plan) -> Result<Lab> {
+    let lab = build(plan.lease(&format!("{}s", LONG_LEASE.as_secs())))?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+
+    // A host that started alone would wait for its peer for longer than the lease.
+    start_unit(h1)?;
+    start_unit(h2)?;
+    lab.wait_settled()?;
+    lab.wait_until("the hooks of the first roles", PATIENCE, || {
+        Ok(has_finished_hooks(h1, "active") && has_finished_hooks(h2, "standby"))
+    })?;
+    Ok(lab)
+}
+
 /// Starts an agent that takes itself to be run by systemd.
 fn start_unit(host: &Host) -> Result<()> {
     host.start_agent_with(AgentOptions {
@@ -280,11 +401,19 @@ fn hooks(host: &Host) -> String {
     Vec::from_iter(log.lines()).join(" ")
 }
 
+/// A hook logs its role before it ends, and a restart hands over until the agent has seen that end.
+fn has_finished_hooks(host: &Host, role: &str) -> bool {
+    let log = host.agent_log(100);
+    let last_end = log.lines().rfind(|line| line.ends_with("have finished"));
+    last_end.is_some_and(|line| line.contains(&format!("`{role}` hooks")))
+}
+
 fn wait_for_hooks(lab: &Lab, host: &Host, expected: &str) -> Result<()> {
+    let last_role = expected.rsplit(' ').next().unwrap_or_default();
     let have_run = || {
         let found = hooks(host);
         ensure!(found == expected, "found `{found}`");
-        Ok(true)
+        Ok(has_finished_hooks(host, last_role))
     };
     let what = format!("the hooks `{expected}` on {}", host.name());
     lab.wait_until(&what, PATIENCE, have_run).map(drop)

@@ -193,7 +193,7 @@ fn routers_second_address_is_refused_on_an_ordinary_network() -> Result<()> {
 
     let h1 = lab.host(1);
     lab.wait_until("the relay test to pass", super::PATIENCE, || {
-        let status = h1.agent_status()?;
+        let status = h1.status()?;
         let mut hosts = status["hosts"].as_array().into_iter().flatten();
         Ok(hosts.any(|host| host["relay_test"] == "passed"))
     })?;

@@ -1,5 +1,8 @@
 //! Tests `link: relay` on a switch that floods no unicast frames to the hosts and lets them use
 //! only their own MAC address.
+//!
+//! In the labs with both VIPs, h1 receives the IPv4 traffic and h2 the IPv6 traffic. A fault on one
+//! of them therefore tests the receiver and the other host at once.
 
 mod bgp;
 mod clients;
@@ -57,7 +60,7 @@ fn router_uses(lab: &Lab, vip: IpAddr, host: &Host) -> Result<bool> {
 /// Waits until a host's status has a warning that contains all of `words`.
 fn wait_warning(lab: &Lab, host: &Host, words: &[&str]) -> Result<()> {
     let found = || {
-        let warnings = host.agent_status()?["warnings"].take();
+        let warnings = host.status()?["warnings"].take();
         let mut each = warnings
             .as_array()
             .into_iter()
@@ -81,7 +84,7 @@ fn wait_warning(lab: &Lab, host: &Host, words: &[&str]) -> Result<()> {
 fn wait_clean(lab: &Lab, result: &str) -> Result<()> {
     let is_clean = || {
         for host in lab.hosts() {
-            let status = host.agent_status()?;
+            let status = host.status()?;
             let mut peers = status["hosts"]
                 .as_array()
                 .into_iter()

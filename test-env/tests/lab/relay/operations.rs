@@ -121,7 +121,7 @@ fn stopping_host_relays_until_the_router_has_moved() -> Result<()> {
     let watch = prober(&lab).watch(EVERY)?;
     stopping.signal_agent(Signal::SIGTERM)?;
     lab.wait_until("h1 has left", PATIENCE, || {
-        Ok(stopping.agent_status()?["state"] == "left")
+        Ok(stopping.status()?["state"] == "left")
     })?;
     ensure!(receiver(other, addr::VIP4.into())? == "h2");
     // Without traffic, the agent would exit after one second.
@@ -147,7 +147,7 @@ fn stopping_host_relays_although_it_cannot_hand_a_service_over() -> Result<()> {
 
     stopping.signal_agent(Signal::SIGTERM)?;
     lab.wait_until("h1 has left", PATIENCE, || {
-        Ok(stopping.agent_status()?["state"] == "left")
+        Ok(stopping.status()?["state"] == "left")
     })?;
     lab.wait_until("h1 has no lease", PATIENCE, || Ok(!stopping.has_lease()?))?;
     lab.wait_served("through the host that has left", &["h2"])?;

@@ -15,9 +15,9 @@ use anyhow::{Context, Result, ensure};
 use onemac_test_env::{AgentOptions, Host, Lab, PATIENCE, Plan, binary};
 use serde_json::Value;
 
-const RELEASES: [&str; 11] = [
+const RELEASES: [&str; 12] = [
     "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0",
-    "0.11.0",
+    "0.11.0", "0.12.0",
 ];
 
 /// One line for each command, flag, key or metric.

@@ -179,7 +179,7 @@ fn failed_or_interrupted_hook_runs_again_in_the_next_agent() -> Result<()> {
     let lab = pair()?;
     let (first, second) = (lab.host(1), lab.host(2));
     let is_reported = || {
-        let status = second.agent_status()?;
+        let status = second.status()?;
         let warnings = status["warnings"].as_array().context("no warnings")?;
         Ok(warnings
             .iter()
@@ -190,7 +190,7 @@ fn failed_or_interrupted_hook_runs_again_in_the_next_agent() -> Result<()> {
     lab.wait_until("a warning", PATIENCE, is_reported)?;
     let is_shown_on_peer = || {
         Ok(first
-            .agent_status()?
+            .status()?
             .to_string()
             .contains("`active` hook of service app failed"))
     };

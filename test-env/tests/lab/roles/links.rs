@@ -108,7 +108,7 @@ impl Gateways {
         self.wait_for_session("h2")?;
         // When h1 takes its slices back, the session stays where it is, although h1 once knew it.
         set_uplink(&self.lab, self.lab.host(1), "up")?;
-        let is_active = || Ok(self.lab.host(1).agent_status()?["services"][0]["role"] == "active");
+        let is_active = || Ok(self.lab.host(1).status()?["services"][0]["role"] == "active");
         self.lab
             .wait_until("h1 to be active again", PATIENCE, is_active)?;
         self.wait_for_session("h2")

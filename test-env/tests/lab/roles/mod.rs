@@ -6,6 +6,7 @@ mod background;
 mod hook_failures;
 mod hooks;
 mod links;
+mod planned_moves;
 mod published_ports;
 mod reloads;
 mod slow_hooks;

@@ -77,6 +77,16 @@ fn unblock(host: &Host, role: &str) -> Result<()> {
     Ok(fs::remove_file(host.dir().join(format!("block-{role}")))?)
 }
 
+/// Moves the service to h2 as `onemac switchover` does, but does not wait for the hooks.
+fn move_to_second_host(lab: &Lab) -> Result<()> {
+    let first = lab.host(1);
+    run(first, &["drain", "--service", "db"])?;
+    lab.wait_until("h2 to become active", PATIENCE, || {
+        Ok(lab.host(2).status()?["services"][0]["role"] == "active")
+    })?;
+    run(first, &["resume", "--service", "db"]).map(drop)
+}
+
 fn restart(lab: &Lab, host: &Host) -> Result<()> {
     let is_accepted = || run(host, &["restart"]).map(|_| true);
     lab.wait_until("a restart", PATIENCE, is_accepted)?;
@@ -89,13 +99,13 @@ fn has_hook_warning(host: &Host) -> Result<bool> {
 
 #[test]
 #[ignore = "needs root"]
-fn promotion_follows_the_demotion_in_a_switchover_and_a_stop() -> Result<()> {
+fn promotion_follows_the_demotion_in_a_move_and_a_stop() -> Result<()> {
     let lab = pair("", "timeout: 10m")?;
     let (first, second) = (lab.host(1), lab.host(2));
     let _servers = [first.start_server(PORT)?, second.start_server(PORT)?];
 
     block(first, "standby")?;
-    run(first, &["switchover", "h2"])?;
+    move_to_second_host(&lab)?;
     wait_for_clients(&lab, "h2")?;
     std::thread::sleep(QUIET);
     ensure_log(second, "")?;
@@ -121,6 +131,27 @@ fn promotion_follows_the_demotion_in_a_switchover_and_a_stop() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn promotion_follows_a_stop_with_a_preempt_delay() -> Result<()> {
+    let lab = pair("preempt: true\n    preempt_delay: 2s", "timeout: 10m")?;
+    let (first, second) = (lab.host(1), lab.host(2));
+    let _servers = [first.start_server(PORT)?, second.start_server(PORT)?];
+    lab.wait_until("the end of the standby's delay", PATIENCE, || {
+        let hosts = first.status()?["hosts"].to_string();
+        Ok(!hosts.contains("preempt_delay"))
+    })?;
+
+    block(first, "stopped")?;
+    first.signal_agent(Signal::SIGTERM)?;
+    wait_for_clients(&lab, "h2")?;
+    std::thread::sleep(QUIET);
+    ensure_log(second, "")?;
+
+    unblock(first, "stopped")?;
+    wait_for_log(&lab, 2, "active /active")
+}
+
+#[test]
+#[ignore = "needs root"]
 fn wait_for_the_old_host_does_not_count_towards_the_start_period() -> Result<()> {
     let check = "check: { type: exec, user: root, active_only: true, start_period: 3s, interval: \
                  500ms, timeout: 500ms, command: [/bin/sh, -c, 'test ! -e $(cat /sys/class/net/lo/ifalias)/down'] }";
@@ -129,7 +160,7 @@ fn wait_for_the_old_host_does_not_count_towards_the_start_period() -> Result<()>
 
     fs::write(second.dir().join("down"), "")?;
     block(first, "standby")?;
-    run(first, &["switchover", "h2"])?;
+    move_to_second_host(&lab)?;
     std::thread::sleep(QUIET * 4);
 
     fs::remove_file(second.dir().join("down"))?;
@@ -154,21 +185,21 @@ fn hook_without_kill_outlives_its_timeout_a_restart_and_a_stop() -> Result<()> {
     std::thread::sleep(QUIET);
     ensure_log(first, "standby stopped /stopped")?;
 
-    // The next agent finds the hook running.
+    // The next agent starts a second copy, and ignores release 0.12.0's list of running hooks.
+    let old_list = first.run_dir().join("running-hooks.json");
+    fs::write(&old_list, "[]")?;
     first.start_agent()?;
-    lab.wait_settled()?;
-    ensure_log(first, "standby stopped /stopped")?;
+    wait_for_log(&lab, 1, "standby stopped /stopped standby")?;
+    ensure!(!old_list.exists());
+
     unblock(first, "standby")?;
-    wait_for_log(
-        &lab,
-        1,
-        "standby stopped /stopped /standby standby /standby",
-    )
+    let expected = "standby stopped /stopped standby /standby /standby";
+    wait_for_log(&lab, 1, expected)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn hanging_hook_delays_no_promotion_and_runs_again_only_for_the_current_role() -> Result<()> {
+fn hanging_hook_runs_again_and_its_outdated_failure_is_only_logged() -> Result<()> {
     let lab = pair("", "timeout: 1s, kill: false")?;
     let first = lab.host(1);
 
@@ -179,12 +210,16 @@ fn hanging_hook_delays_no_promotion_and_runs_again_only_for_the_current_role() -
 
     run(first, &["switchover", "h2"])?;
     run(first, &["switchover", "h1"])?;
-    wait_for_log(&lab, 1, "standby active /active active /active")?;
+    wait_for_log(&lab, 1, "standby active /active standby active /active")?;
 
+    fs::write(first.dir().join("fail"), "")?;
     unblock(first, "standby")?;
-    wait_for_log(&lab, 1, "standby active /active active /active /standby")?;
-    std::thread::sleep(QUIET);
-    ensure_log(first, "standby active /active active /active /standby")
+    lab.wait_until("both runs to fail", PATIENCE, || {
+        let log = first.agent_log(100);
+        Ok(log.matches("has failed after later hooks").count() == 2)
+    })?;
+    ensure!(!has_hook_warning(first)?);
+    Ok(())
 }
 
 #[test]
@@ -197,7 +232,10 @@ fn hook_that_fails_after_its_timeout_raises_the_warning() -> Result<()> {
     block(second, "active")?;
     run(first, &["switchover", "h2"])?;
     wait_for_log(&lab, 2, "active")?;
-    restart(&lab, second)?;
+    lab.wait_until("the timeout", PATIENCE, || {
+        let log = second.agent_log(100);
+        Ok(log.contains("`active` hook /bin/sh of service db continues"))
+    })?;
 
     for (host, role) in [(first, "standby"), (second, "active")] {
         ensure!(!has_hook_warning(host)?);

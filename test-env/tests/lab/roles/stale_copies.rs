@@ -9,8 +9,9 @@ use onemac_test_env::{Host, Lab, Plan, Server};
 
 use super::{PATIENCE, PORT, run, serving_host, wait_for_clients};
 
-/// How long a role check must pass on two hosts before one is barred.
-const BAR_DELAY: Duration = Duration::from_secs(30);
+/// How long a role check must pass on two hosts before one is barred: 30 s, plus `fall` times the
+/// check's `timeout`.
+const BAR_DELAY: Duration = Duration::from_secs(30 + 2 * 10);
 /// Several times what a move takes once the hosts know that a check passes.
 const MOVE_ALLOWANCE: Duration = Duration::from_secs(2);
 
@@ -50,7 +51,7 @@ fn fail_check(host: &Host) -> Result<()> {
 fn wait_for_check(lab: &Lab, host: usize, state: &str) -> Result<()> {
     let what = format!("the check of h{host} to be {state}");
     lab.wait_until(&what, BAR_DELAY + PATIENCE, || {
-        let status = lab.host(2).agent_status()?;
+        let status = lab.host(2).status()?;
         let check = &status["hosts"][host - 1]["services"]["db"]["check"];
         Ok(check == state && status["view"]["agreed"] == true)
     })
@@ -91,7 +92,7 @@ fn former_primary_is_barred_until_a_switchover() -> Result<()> {
     fs::remove_dir_all(former.run_dir())?;
     former.start_agent()?;
     lab.wait_until("h1 to have rejoined", PATIENCE, || {
-        Ok(promoted.agent_status()?["hosts"][0]["state"] == "serving")
+        Ok(promoted.status()?["hosts"][0]["state"] == "serving")
     })?;
     wait_for_check(&lab, 1, "barred")?;
     let reply = serving_host(&lab, MOVE_ALLOWANCE);
@@ -139,7 +140,7 @@ fn drained_host_stays_active_until_a_switchover() -> Result<()> {
 
     run(primary, &["switchover", "h1"])?;
     ensure!(serving_host(&lab, PATIENCE)? == "h1");
-    let status = replica.agent_status()?;
+    let status = replica.status()?;
     ensure!(
         status["services"][0]["persistent_drain"] == true,
         "{status}"

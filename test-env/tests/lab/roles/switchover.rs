@@ -33,7 +33,7 @@ fn switch(lab: &Lab, target: &str, drained: &[&str]) -> Result<String> {
     let output = run(lab.host(1), &["switchover", target])?;
     ensure!(serving_host(lab, PATIENCE)? == target, "{output}");
     lab.wait_until("the drains to end", PATIENCE, || {
-        let status = lab.host(1).agent_status()?;
+        let status = lab.host(1).status()?;
         let hosts = status["hosts"].as_array().into_iter().flatten();
         Ok(hosts
             .filter(|host| host["drained"][0] == "app")

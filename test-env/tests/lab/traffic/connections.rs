@@ -114,7 +114,7 @@ fn connections_chain_exists_only_while_needed() -> Result<()> {
     let _alone = ALONE.lock();
     let lab = Lab::start(&plan_with_long_lease(2))?;
     let chains_exist = |what: &str, wanted: bool| {
-        lab.wait_until(what, Duration::from_secs(60), || {
+        lab.wait_until(what, Duration::from_mins(1), || {
             let have: Result<Vec<bool>> = lab
                 .hosts()
                 .iter()
@@ -128,7 +128,7 @@ fn connections_chain_exists_only_while_needed() -> Result<()> {
     // Conntrack must learn these connections while the chain is absent.
     let crowd = ConnectionPool::open_with(lab.clients(), Load::with_connections(40))?;
     let answered = |each| crowd.connections().iter().all(|one| one.answered >= each);
-    lab.wait_until("all have answers", Duration::from_secs(60), || {
+    lab.wait_until("all have answers", Duration::from_mins(1), || {
         Ok(answered(1))
     })?;
     ensure!(lab.host(1).onemac(&["drain"])?.code == 0);
@@ -140,7 +140,7 @@ fn connections_chain_exists_only_while_needed() -> Result<()> {
         .map(|one| one.answered)
         .max()
         .unwrap_or(0);
-    lab.wait_until("all have more answers", Duration::from_secs(60), || {
+    lab.wait_until("all have more answers", Duration::from_mins(1), || {
         Ok(answered(so_far + 1))
     })?;
     crowd.close()?.ensure_unbroken("drained")?;

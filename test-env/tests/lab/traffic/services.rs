@@ -314,6 +314,8 @@ fn same_port_can_have_different_hosts_per_vip() -> Result<()> {
         ensure!(of_all == [(512, 0), (512, 0), (0, 1024)], "{of_all:?}");
         Ok(true)
     })?;
+    // A slice counts as owned before the kernel accepts it, and the queries are not retried.
+    lab.wait_settled()?;
     let mut of_one = BTreeSet::new();
     for (client, vip) in client_v4(12)
         .into_iter()

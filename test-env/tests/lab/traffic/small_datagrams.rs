@@ -190,7 +190,7 @@ fn datagrams_of_every_size_are_answered_once_in_planned_moves() -> Result<()> {
         let so_far = flood.answers.load(Ordering::Relaxed);
         lab.wait_until(
             "every client to be answered many times",
-            Duration::from_secs(60),
+            Duration::from_mins(1),
             || Ok(flood.answers.load(Ordering::Relaxed) > so_far + 2_000),
         )
     };

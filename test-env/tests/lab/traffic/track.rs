@@ -10,8 +10,8 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::clients::tcp::{ConnectionPool, Load};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
-    Host, Lab, PATIENCE, Plan, Server, addr, client_v4, fetch_tcp, find_warnings, known_code,
-    owned_slices, query_udp,
+    Host, Lab, PATIENCE, Plan, Server, addr, client_v4, connect_from, fetch_tcp, find_warnings,
+    known_code, owned_slices, query_udp,
 };
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
@@ -672,5 +672,68 @@ fn udp_sessions_stay_on_host_when_slice_moves() -> Result<()> {
         open()?.iter().any(|session| session.host == "h1"),
         "a host that is back takes no new sessions"
     );
+    Ok(())
+}
+
+/// The servers keep running, so that a session that stays is told from one that moves. Half of the
+/// clients also have a TCP connection, which keeps their slice on the old host.
+#[test]
+#[ignore = "needs root"]
+fn udp_sessions_leave_a_host_whose_check_fails() -> Result<()> {
+    let mut plan = Plan::hosts(2).lease("3s");
+    plan.config.more = format!(
+        "services:\n  - {{ name: default, follows: web, track: sessions }}\n  \
+         - {{ name: web, ports: [{INSIDE}], check: {{ type: tcp }} }}\n"
+    );
+    let lab = Lab::build(&plan)?;
+    let checked = lab.host(1).start_server(INSIDE)?;
+    let _servers = [
+        lab.host(1).start_server(PUBLIC)?,
+        lab.host(2).start_server(PUBLIC)?,
+        lab.host(2).start_server(INSIDE)?,
+    ];
+    lab.start_agents()?;
+    lab.wait_until("both hosts are healthy", PATIENCE, || {
+        let is_ok = |host: &Host| {
+            anyhow::Ok(
+                host.onemac(&["status", "--check", "--service", "web"])?
+                    .code
+                    == 0,
+            )
+        };
+        Ok(is_ok(lab.host(1))? && is_ok(lab.host(2))?)
+    })?;
+    lab.wait_settled()?;
+
+    let mut sessions = Vec::new();
+    for client in client_v4(40) {
+        sessions.push(Session::open(&lab, client)?);
+    }
+    sessions.retain(|session| session.host == "h1");
+    ensure!(sessions.len() >= 2, "h1 has too few sessions");
+
+    let vip = SocketAddr::from((addr::VIP4, PUBLIC));
+    let mut connections = Vec::new();
+    for session in sessions.iter().step_by(2) {
+        let connect = || connect_from(session.client, vip, PATIENCE);
+        let mut connection = BufReader::new(lab.clients().within(connect)?);
+        let mut greeting = String::new();
+        connection.read_line(&mut greeting)?;
+        ensure!(greeting.trim() == "h1", "connected to {greeting}");
+        connections.push(connection);
+    }
+
+    drop(checked);
+    for session in &sessions {
+        lab.wait_until("the session moves to h2", PATIENCE, || {
+            Ok(session.query()? == "h2")
+        })?;
+    }
+
+    for connection in &mut connections {
+        writeln!(connection.get_mut(), "1")?;
+        let reply = connection.read_exact(&mut [0]);
+        reply.context("a TCP connection broke when the sessions moved")?;
+    }
     Ok(())
 }

@@ -45,7 +45,7 @@ fn start_with_active(link: &str, active: usize) -> Result<Pair> {
 
 /// Returns values that change for good if a host stops serving or a slice moves, however briefly.
 fn history(host: &Host) -> Result<String> {
-    let status = host.agent_status()?;
+    let status = host.status()?;
     let keys = [
         "/incarnation",
         "/counters/slices_acquired",

@@ -61,7 +61,7 @@ fn clients(lab: &Lab) -> Prober {
 }
 
 fn owned(host: &Host) -> u64 {
-    host.agent_status()
+    host.status()
         .and_then(|status| owned_slices(&status))
         .unwrap_or_default()
 }

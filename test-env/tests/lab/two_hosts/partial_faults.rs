@@ -18,7 +18,7 @@ const PROBING: Duration = Duration::from_secs(4);
 fn ensure_h1_keeps(lab: &Lab, slices: u64, period: Duration) -> Result<()> {
     let start = Instant::now();
     while start.elapsed() < period {
-        let owned = owned_slices(&lab.host(1).agent_status()?)?;
+        let owned = owned_slices(&lab.host(1).status()?)?;
         ensure_on_time!(
             owned >= slices,
             "h1 owns {owned} slices after {:?}",

@@ -283,7 +283,7 @@ fn host_behind_blocking_port_does_not_serve() -> Result<()> {
         pair.ensure_harmless(|_| {
             booting.start_agent()?;
             lab.wait_until("h1's agent runs", PATIENCE, || {
-                booting.agent_status().map(|_| true)
+                booting.status().map(|_| true)
             })?;
             // A host that hears no peer starts to serve after a little more than two leases.
             let opens = Instant::now() + Duration::from_secs(9);
@@ -292,7 +292,7 @@ fn host_behind_blocking_port_does_not_serve() -> Result<()> {
                     .iter()
                     .try_for_each(|frame| pair.hypervisor.send_to_host(frame))?;
                 ensure!(
-                    booting.agent_status()?["state"] != "serving",
+                    booting.status()?["state"] != "serving",
                     "h1 serves behind the blocking port"
                 );
                 sleep(Duration::from_millis(250));

@@ -36,7 +36,7 @@ fn wait_until_active(lab: &Lab) -> Result<()> {
 }
 
 fn has_ever_acquired(host: &Host) -> Result<bool> {
-    Ok(host.agent_status()?["counters"]["slices_acquired"] != 0)
+    Ok(host.status()?["counters"]["slices_acquired"] != 0)
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn replace_agent(host: &Host) -> Result<()> {
     host.start_agent()?;
 
     let start = Instant::now();
-    while host.agent_status().is_err() {
+    while host.status().is_err() {
         ensure!(start.elapsed() < PATIENCE, "the agent does not start");
         sleep(Duration::from_millis(5));
     }
@@ -31,7 +31,7 @@ fn replace_agent_without_waiting(host: &Host) -> Result<()> {
     host.start_agent()?;
 
     let start = Instant::now();
-    while count_waits(host) == 0 && host.agent_status().is_err() {
+    while count_waits(host) == 0 && host.status().is_err() {
         ensure!(start.elapsed() < PATIENCE, "the agent does not start");
         sleep(Duration::from_millis(5));
     }

@@ -107,7 +107,7 @@ impl Pair {
 
 pub fn ensure_no_mtu_warning(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
-        let status = host.agent_status()?;
+        let status = host.status()?;
         ensure!(
             !has_warning(&status, "mtu-too-small"),
             "{} warns: {}",

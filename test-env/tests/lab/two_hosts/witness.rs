@@ -47,7 +47,7 @@ fn witnesses_alone_do_not_report_blocked_arp_replies() -> Result<()> {
     // Replies count as blocked after about 3 s.
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(6) {
-        let status = lab.host(3).agent_status()?;
+        let status = lab.host(3).status()?;
         ensure!(
             !has_warning(&status, "arp-replies-blocked"),
             "{}",

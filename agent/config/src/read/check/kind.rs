@@ -19,7 +19,7 @@ use crate::tree::Value;
 
 /// Maximum length in bytes of an expected body, header or DNS answer.
 const TEXT_MAX: usize = 1024;
-/// Maximum length of a user name in bytes, as enforced by `useradd`.
+/// Maximum length of a user or group name in bytes, as enforced by `useradd`.
 const USER_MAX: usize = 32;
 
 /// Reads all type-specific keys. This is done even if the type is invalid, so that errors in those
@@ -439,12 +439,21 @@ fn without_port(text: &str) -> &str {
     }
 }
 
-/// Reads a user name or UID.
+/// Reads `USER` or `USER:GROUP`.
 pub(in crate::read) fn user(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
 
-    // The kernel treats the largest UID as "no user".
-    let is_invalid_uid =
+    if text.splitn(2, ':').all(is_name_or_id) {
+        return Some(text.to_owned());
+    }
+    slot.report_invalid_text(sink, text);
+    None
+}
+
+/// Whether `text` can be the name or the numeric ID of a user or group.
+fn is_name_or_id(text: &str) -> bool {
+    // The kernel treats the largest ID as "none".
+    let is_invalid_id =
         text.bytes().all(|b| b.is_ascii_digit()) && text.parse().unwrap_or(u32::MAX) == u32::MAX;
     let is_well_formed = (1..=USER_MAX).contains(&text.len())
         && text
@@ -452,11 +461,7 @@ pub(in crate::read) fn user(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> 
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'$'))
         && !text.starts_with(['-', '.', '$']);
 
-    if is_well_formed && !is_invalid_uid {
-        return Some(text.to_owned());
-    }
-    slot.report_invalid_text(sink, text);
-    None
+    is_well_formed && !is_invalid_id
 }
 
 #[cfg(test)]

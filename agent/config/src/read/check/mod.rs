@@ -2,7 +2,10 @@
 
 pub(super) mod kind;
 
+use std::time::Duration;
+
 use crate::check_type::CheckType;
+use crate::duration;
 use crate::fields::Fields;
 use crate::keywords::Keyword;
 use crate::model::{Check, CheckKind, CheckRole};
@@ -76,6 +79,9 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
     }
 
     let interval = check.duration_or("interval", DEFAULT.interval, sink);
+    let healthy_interval = check.optional("healthy_interval", |slot| {
+        healthy_interval(slot, interval, sink)
+    });
     // The default timeout is at most the interval.
     let default_timeout = DEFAULT.timeout.min(interval.unwrap_or(DEFAULT.timeout));
     let timeout = check.duration_or("timeout", default_timeout, sink);
@@ -100,6 +106,7 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
         kind: kind?,
         port: port?,
         interval: interval?,
+        healthy_interval: healthy_interval?,
         timeout: timeout?,
         fall: fall?,
         rise: rise?,
@@ -108,6 +115,27 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
         active_only: active_only?,
         start_period: start_period?,
     })
+}
+
+fn healthy_interval(
+    slot: &Slot<'_>,
+    interval: Option<Duration>,
+    sink: &mut Sink,
+) -> Option<Duration> {
+    let healthy_interval = slot.duration(sink)?;
+
+    if let Some(interval) = interval
+        && healthy_interval < interval
+    {
+        let interval = duration::print(interval);
+        slot.conflict(
+            sink,
+            format_args!("is shorter than `interval` ({interval})"),
+        )
+        .hint("raise `healthy_interval`, or lower `interval`");
+        return None;
+    }
+    Some(healthy_interval)
 }
 
 fn feedback(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool> {

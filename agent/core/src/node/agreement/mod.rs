@@ -131,10 +131,8 @@ impl Node {
 
         // A new agent must keep its own markers while it has heard nobody, because its checkpoint
         // has them only in the view.
-        if !self.has_older_member(&members) {
-            self.mark_staying(&mut members);
-            self.mark_barred(&mut members);
-        }
+        self.mark_staying(&mut members);
+        self.mark_barred(&mut members);
         members
     }
 

@@ -7,6 +7,17 @@
 //! drop the same packet (see [`crate::slice_states`]). If the new owner is not ready in time or the
 //! old owner is down, the slice is simply released and then acquired, and packets that arrive in
 //! between are lost.
+//!
+//! A planned move can still affect clients in these cases:
+//!
+//! - The old owner fails while it is relaying. The packets that it would have relayed are lost
+//!   until it is declared down.
+//! - The new owner's link has just come up. Its kernel cannot resolve the router's IPv6 address
+//!   until duplicate address detection of its link-local address has finished, so its IPv6 replies
+//!   are delayed by up to 2 s.
+//! - The old owner has lost a tracked interface, or is a gateway that has lost its uplink. It then
+//!   deletes its conntrack entries, so that the sessions move too. After a failed check, it deletes
+//!   only those of UDP sessions.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

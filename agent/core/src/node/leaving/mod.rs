@@ -4,6 +4,9 @@
 //! A host does not wait for peers that are also leaving, so it exits soon if no other host remains.
 //! It keeps serving until then and lets the kernel's lease run out, as after a crash. An agent that
 //! comes back in time can therefore resume.
+//!
+//! If all agents are stopped and started at once, one that is late can cost the other hosts their
+//! connections too.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

@@ -3,7 +3,25 @@
 //!
 //! A host yields in one of two ways. It hands its slices over by reporting a delivery failure
 //! ([`super::delivery`]), or it leaves the view ([`super::isolation`]). Both only give slices up,
-//! so a wrong grade cannot cause two owners. docs/internals/serving.md describes the rule.
+//! so a wrong grade cannot cause two owners. docs/internals/protocol.md describes the rule.
+//!
+//! If only one of two IP versions fails, the host can only hand over. No host begins to yield while
+//! its latest probe was answered, because the router may just have returned. No host yields to a
+//! witness, or to a peer that is leaving, has another config or receives no VIP traffic.
+//!
+//! # When the better peer is silent
+//!
+//! Suppose that A's probes begin to fail, and at about the same time or later it stops hearing B,
+//! whose probes were last answered. Either A's own link has failed and B is serving, or B and the
+//! router have both failed. A assumes the first, and leaves the view until its probes are answered
+//! again. Meanwhile, the frames that still reach A decide whether it takes over:
+//!
+//! - Nothing arrives from clients or the router. A is cut off and has no clients to serve, so it
+//!   does not take over.
+//! - Clients' frames arrive, but nothing from the router or B. A's link works, so it takes over
+//!   once B has been silent for one expiry.
+//! - Some frames arrive from the router, or clients' frames and a few heartbeats. A's link loses
+//!   most frames and B may still be running, so A takes over only after `LOSSY_PEER_TIMEOUT`.
 
 use core::time::Duration;
 

@@ -3,6 +3,9 @@
 //!
 //! The signal shows whether a server keeps up, but not how much room it has. A host finds that out
 //! by raising its percentage, and waits twice as long after every rise that overloads it again.
+//!
+//! The samples that a step needs let a host shed about every 4 s, and rise about every 6 s. A host
+//! whose signal is missing or invalid returns to 100 % in steps.
 
 mod brake;
 #[cfg(test)]
@@ -45,7 +48,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(320);
 /// The wait is shorter by this factor while this host has room that another one needs.
 const NEEDED_BACKOFF_DIVISOR: u32 = 4;
 /// A rise has failed if the host must shed again within its back-off plus this time.
-const PROBATION: Duration = Duration::from_secs(60);
+const PROBATION: Duration = Duration::from_mins(1);
 
 /// Another host that serves the service, and whose load is known.
 #[derive(Clone, Debug)]

@@ -10,7 +10,7 @@ use crate::replication::kernel::{Edit, Element, Key};
 use crate::replication::record::{Record, TOLERANCE};
 
 /// Interval at which a map is compared although no record has changed, in case it was flushed.
-const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
+const AUDIT_INTERVAL: Duration = Duration::from_mins(1);
 
 impl Table {
     /// Returns the edits for a map with these elements. Removals come first, to make room.

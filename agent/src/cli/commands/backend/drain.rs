@@ -17,7 +17,7 @@ use crate::util::error::Result;
 use crate::util::names::format_age;
 
 /// Interval at which the remaining connections are listed.
-const LIST_INTERVAL: Duration = Duration::from_secs(60);
+const LIST_INTERVAL: Duration = Duration::from_mins(1);
 /// How long after a command the agent's connection counts may still be stale.
 const COUNT_DELAY: Duration = Duration::from_secs(8);
 /// Number of client addresses to print.

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use onemac_config::{ClusterConfig, Service};
+use onemac_config::{Check, ClusterConfig, Service};
 use onemac_director::client_probe::{is_probed, rules};
 
 use super::wait::{POLL, is_called, is_selected};
@@ -152,7 +152,7 @@ fn detection_time(config: &ClusterConfig, service: &Service, address: &str) -> O
     let ports = entries.map(|server| server.port).chain([None]);
     let slowest = ports
         .filter_map(|port| pool::health_check_for(service, (address, port)))
-        .map(|check| time_to_fall(check.interval.max(check.timeout), check.fall))
+        .map(time_to_fail_check)
         .max();
 
     if slowest.is_none() && is_probed(service, backends) && pool::ip(address).is_some() {
@@ -173,6 +173,11 @@ fn probe_timeout(config: &ClusterConfig) -> Duration {
         }
     }
     longest.min(client_probe::MAX_TIMEOUT)
+}
+
+fn time_to_fail_check(check: &Check) -> Duration {
+    let pause = check.healthy_interval.unwrap_or_default();
+    pause.mul_f64(JITTER_FACTOR) + time_to_fall(check.interval.max(check.timeout), check.fall)
 }
 
 fn time_to_fall(interval: Duration, fall: u8) -> Duration {
@@ -201,5 +206,11 @@ mod tests {
         assert_eq!(seconds("", "direct", check), Some(44));
         assert_eq!(seconds("", "direct", ""), Some(6));
         assert_eq!(seconds("", "nat, snat: true", ""), None);
+    }
+
+    #[test]
+    fn waits_for_the_next_run_of_a_passing_check() {
+        let check = "check: { type: tcp, healthy_interval: 1m, fall: 1 },";
+        assert_eq!(seconds(check, "direct", ""), Some(68));
     }
 }

@@ -1,5 +1,9 @@
 //! Captures the headers of incoming packets. A packet socket gets them before the rules drop those
 //! of other hosts' clients.
+//!
+//! Fragments count as traffic without ports. Packets with IP options or extension headers are not
+//! counted reliably: those that look like onemac's own probes are left out, and other IPv6 ones
+//! count as traffic without ports.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

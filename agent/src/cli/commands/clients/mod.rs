@@ -49,7 +49,7 @@ pub struct ClientsArgs {
 }
 
 fn parse_duration(text: &str) -> std::result::Result<Duration, &'static str> {
-    let allowed = Duration::from_secs(1)..=Duration::from_secs(300);
+    let allowed = Duration::from_secs(1)..=Duration::from_mins(5);
     match onemac_config::parse_duration(text) {
         Ok(duration) if allowed.contains(&duration) => Ok(duration),
         _ => Err("expected a duration from 1s to 5m"),

@@ -66,6 +66,8 @@ pub struct InitArgs {
     /// `web` covers ports 80 and 443, and accepts any HTTP status below 500 on port 80. `dns` sends
     /// a query that needs no zone, over UDP and TCP. With exactly one service, all other ports fail
     /// over together with it. Without this option, the hosts share all ports and nothing is checked.
+    ///
+    /// For FTP (port 21 or 990), one host serves at a time, together with all unlisted ports.
     #[arg(long, value_name = "SERVICE")]
     service: Vec<Preset>,
     /// A zone that the hosts serve as authoritative DNS servers. It implies `--service dns`.
@@ -279,7 +281,7 @@ fn print_service_notes(settings: &Settings, config: &ClusterConfig) {
     }
 
     let mut services = settings.services.iter();
-    if services.any(|service| matches!(service, Preset::Tcp(_))) {
+    if services.any(|service| matches!(service, Preset::Tcp(_) | Preset::Ftp(_))) {
         print_paragraph(TCP_CHECK_LIMITS);
     }
 

@@ -2,6 +2,10 @@
 //!
 //! Only `init` and `join` set `ip_nonlocal_bind`, because the operator has to know of it: it
 //! misleads software that finds its own address by binding.
+//!
+//! Software that picks its address from the list of interfaces can be misled by the VIP too. The
+//! agent does not hide the VIP from that list, because servers such as BIND listen only on the
+//! addresses that they find there.
 
 use std::fs;
 use std::io::{self, ErrorKind};

@@ -28,7 +28,12 @@ pub enum Preset {
     Site(String),
     /// A web server for this site on port 443 only.
     HttpsSite(String),
+    /// An FTP server with these control ports.
+    Ftp(Vec<u16>),
 }
+
+/// The control ports of FTP and of FTP over TLS. Active transfers come from the port below.
+const FTP_PORTS: [u16; 2] = [21, 990];
 
 /// The start of a web server's entry, up to its check.
 const WEB_PORTS: &str = concat!(
@@ -69,11 +74,18 @@ impl Preset {
         if let Some(site) = site {
             replace_web_services(&mut requested, site);
         }
+        replace_ftp_ports(&mut requested);
 
         let mut services = Self::without_overlap(&requested);
+        let leader = match &services[..] {
+            [only] => Some(only),
+            // FTP's data connections use ports of `default`.
+            several => several.iter().find(|it| matches!(it, Preset::Ftp(_))),
+        };
+
         // It comes first, so that keys appended to the file belong to the real service.
-        if let [only] = &services[..] {
-            services.insert(0, Preset::DefaultFollows(only.name()));
+        if let Some(leader) = leader.map(Preset::name) {
+            services.insert(0, Preset::DefaultFollows(leader));
         }
         services
     }
@@ -111,6 +123,7 @@ impl Preset {
             Preset::Http | Preset::Web | Preset::Site(_) | Preset::HttpsSite(_) => "web".into(),
             Preset::Dns | Preset::DnsZone(_) => "dns".into(),
             Preset::Tcp(port) => format!("tcp-{port}"),
+            Preset::Ftp(_) => "ftp".into(),
             Preset::DefaultFollows(_) => "default".into(),
             Preset::RetiredHttp | Preset::RetiredDns | Preset::RetiredWeb => String::new(),
         }
@@ -131,6 +144,7 @@ impl Preset {
             ),
             Preset::Site(site) => site_yaml(site, "80, 443") + PORT_80_CHECK,
             Preset::HttpsSite(site) => site_yaml(site, "443"),
+            Preset::Ftp(ports) => ftp_yaml(ports),
             Preset::DefaultFollows(leader) => format!(
                 "  # All other ports and protocols move with {0}, so the whole address fails \
                  over.\n  - {{ name: default, follows: {0} }}\n",
@@ -160,6 +174,36 @@ fn replace_web_services(services: &mut Vec<Preset>, site: String) {
     } else {
         services.push(Preset::Site(site));
     }
+}
+
+/// Replaces the services on FTP's ports with one, because `default` can follow only one.
+fn replace_ftp_ports(services: &mut Vec<Preset>) {
+    let mut ports = FTP_PORTS.to_vec();
+    ports.retain(|port| services.contains(&Preset::Tcp(*port)));
+    if ports.is_empty() {
+        return;
+    }
+
+    // Nothing listens on the data ports, and `default` covers them.
+    for port in &ports {
+        let replaced = [Preset::Tcp(*port), Preset::Tcp(port - 1)];
+        services.retain(|service| !replaced.contains(service));
+    }
+    services.push(Preset::Ftp(ports));
+}
+
+fn ftp_yaml(ports: &[u16]) -> String {
+    let numbers: Vec<String> = ports.iter().map(u16::to_string).collect();
+    let mut text = format!(
+        "  - name: ftp\n    ports: [{}]\n    \
+         # A session's transfers must reach its host, so no client moves when another host \
+         returns.\n    mode: single\n    check:\n",
+        numbers.join(", ")
+    );
+    for port in ports {
+        text += &format!("      - {{ type: tcp, port: {port} }}\n");
+    }
+    text
 }
 
 /// A real front page may need a login, and may take longer than the default timeout.

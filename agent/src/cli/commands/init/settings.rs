@@ -336,6 +336,32 @@ mod tests {
     }
 
     #[test]
+    fn ftp_and_its_data_ports_have_one_active_host() {
+        use onemac_config::{Mode, Protocol};
+        use onemac_decisions::core_config::service_at;
+
+        for (services, checked) in [
+            ("21", &[21][..]),
+            ("990", &[990]),
+            ("20 21 989 990", &[21, 990]),
+            ("web 21 22", &[21]),
+        ] {
+            let config = config_for(services, None, None);
+            let ftp = config.service("ftp").unwrap();
+            assert_eq!((ftp.mode, ftp.preempt), (Mode::Single, false));
+
+            let ports: Vec<u16> = ftp.check.iter().filter_map(|check| check.port).collect();
+            assert_eq!(ports, checked, "{services}");
+            for port in [20, 21, 989, 990, 40_000] {
+                let service = service_at(&config, config.vips[0], Protocol::Tcp, port);
+                assert_eq!(config.leader_name_of(service), "ftp", "{services}: {port}");
+            }
+            assert_eq!(config.notes(), []);
+            assert_eq!(crate::config::combinations::notes(&config), [""; 0]);
+        }
+    }
+
+    #[test]
     fn site_has_port_80_unless_only_443_is_requested() {
         for (services, expected) in [
             ("", &[443, 80][..]),

@@ -2,6 +2,9 @@
 //!
 //! onemac's own messages are masked by their form, which also covers the values of earlier
 //! configurations. Any other text is searched for the values that are known.
+//!
+//! A value that a server's reply repeats is therefore masked only if it is long enough, is in the
+//! current or the previous config file, and is not also the value of a key that is not masked.
 
 use std::cmp::Reverse;
 use std::path::Path;

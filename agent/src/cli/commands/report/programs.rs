@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use crate::config::instance::names;
 use crate::util::error::Result;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs a program, and kills it if it hangs.
 pub fn run(program: &str, arguments: &[&str]) -> Result<Output> {

@@ -1,12 +1,14 @@
 //! `onemac switchover`, which moves an active/standby service to a named host by draining it on the
 //! others.
 
+mod hooks;
 mod plan;
 
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use self::hooks::HookWait;
 use self::plan::{Plan, check_state};
 use super::progress::Progress;
 use super::{admin, inspect};
@@ -54,7 +56,8 @@ pub fn switchover(run_dir: &Path, host: &str, service: Option<&str>) -> Result<(
              --service {service}`"
         );
     }
-    Ok(())
+
+    HookWait::new(&config, &status, &plan).wait(run_dir)
 }
 
 /// Points out the hosts that still have established connections of the service.

@@ -21,6 +21,8 @@ pub struct Plan {
     /// The active host, if it is drained already. It is drained again to make it give way, and is
     /// not resumed.
     pub drained_before: Option<String>,
+    /// The other hosts that are active, or may be.
+    pub stepping_down: Vec<String>,
 }
 
 impl Plan {
@@ -49,10 +51,11 @@ impl Plan {
         }
 
         // A preferred host would win the service when it moves, or at any time with `preempt`.
-        let preempts = preempts(config, status, service);
+        let preempts = preempts(config, service);
         let preferred_would_win = preempts || !is_target_active;
         let is_active_known = status.hosts.iter().any(|host| is_active(host, name));
         let mut in_the_way = Vec::new();
+        let mut stepping_down = Vec::new();
         for host in &status.hosts {
             let is_out_of_the_way = host.drained.contains(name) && !is_active(host, name);
             let could_serve = host.alive && host.name != *target && !is_out_of_the_way;
@@ -60,6 +63,9 @@ impl Plan {
             let may_be_active = is_active(host, name) || (host.unheard && !is_active_known);
             if could_serve && (may_be_active || would_win) {
                 in_the_way.push(host);
+            }
+            if could_serve && may_be_active {
+                stepping_down.push(host.name.clone());
             }
         }
         // The active host is drained last, so that the role moves only once.
@@ -78,26 +84,26 @@ impl Plan {
             is_target_drained: target_status.drained.contains(name),
             bars: barred.map(|service| service.name.clone()).collect(),
             drained_before: drained_before.map(|host| host.name.clone()),
+            stepping_down,
             stay_drained: preempting.map(|host| host.name.clone()).collect(),
             drain: in_the_way.iter().map(|host| host.name.clone()).collect(),
         })
     }
 }
 
-/// `preempt` takes no service from a primary, unless a host runs a release that lacks this rule.
-fn preempts(config: &ClusterConfig, status: &Status, service: &Service) -> bool {
+/// `preempt` takes no service from a primary.
+fn preempts(config: &ClusterConfig, service: &Service) -> bool {
     let has_primary = config
         .group_of(&service.name)
         .any(Service::has_primary_check);
-    let has_older_hosts = !status.protocol.waits_for.is_empty();
-    service.preempt && (!has_primary || has_older_hosts)
+    service.preempt && !has_primary
 }
 
 pub fn check_state(host: &Host, service: &str) -> Option<CheckState> {
     Some(host.services.get(service)?.check)
 }
 
-fn is_active(host: &Host, service: &str) -> bool {
+pub fn is_active(host: &Host, service: &str) -> bool {
     host.slices.get(service).is_some_and(|slices| *slices > 0)
 }
 

@@ -3,6 +3,11 @@
 //! Every such slice gets its turn, even if its handover has ended early, because an idle socket
 //! may have no conntrack entry. A slice has not left while the core keeps its connections without a
 //! time limit.
+//!
+//! A connection that has been idle since a restart that handed over has no conntrack entry. A drain
+//! does not wait for it, but still closes it at `drain_timeout`. Such a socket cannot be reached in
+//! another host's slice, so even a host that keeps its connections closes it, `drain_timeout` after
+//! the slice has stopped moving.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -4,6 +4,10 @@
 //!
 //! Conntrack does not report the time of the last packet. Every packet restarts the entry's timer,
 //! so that time is derived from what is left of the timeout.
+//!
+//! If a server has closed its direction but is still reading, a client that pauses for over a
+//! minute during a drain is reset. A connection that only the client has closed may still await a
+//! reply, so it counts until it has been idle for ten minutes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +19,7 @@ use super::{Endpoints, endpoints};
 use crate::kernel::sysctl;
 
 /// A server may close its direction and go on reading, so the client gets this long to send more.
-const IDLE_LIMIT: Duration = Duration::from_secs(60);
+const IDLE_LIMIT: Duration = Duration::from_mins(1);
 /// Conntrack enters TIME_WAIT at any ACK after the second FIN, even if data is still in flight.
 const TIME_WAIT_IDLE_LIMIT: Duration = Duration::from_secs(5);
 /// The kernel reports whole seconds, and a scan takes time.

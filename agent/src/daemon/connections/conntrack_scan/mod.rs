@@ -1,6 +1,7 @@
 //! Conntrack scans. All tracked connections are listed periodically for as long as handed-over
 //! slices may still have connections on this host.
 
+mod failed_server;
 mod half_closed;
 pub(super) mod replication;
 mod stranded;
@@ -14,9 +15,11 @@ use onemac_core::node::{ConntrackScan, Node};
 use onemac_core::report::{Claims, RemainingConnections};
 use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
+use onemac_decisions::health::SessionMoves;
 use onemac_rules::Protocol;
 use onemac_rules::netlink::{Connection, Error as NetlinkError, Netfilter as Rules};
 
+use self::failed_server::{LeavingSessions, ListedSlices, Steps};
 use self::half_closed::{IdleHalfClosed, Timeouts};
 use self::stranded::Stranded;
 use crate::config::setup;
@@ -88,7 +91,7 @@ type LiveConnectionsBySlice = BTreeMap<(String, u32), LiveConnections>;
 pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 
 /// What a scan has found. Clients are included only if they were requested.
-type Findings = (LiveConnectionsBySlice, Option<(ConfigId, Clients)>);
+type Findings = (LiveConnectionsBySlice, Option<(ConfigId, Clients)>, Steps);
 
 /// The local and the remote endpoint of a connection.
 type Endpoints = ((IpAddr, u16), (IpAddr, u16));
@@ -111,6 +114,7 @@ struct Scan {
     /// Services whose connections are deleted instead of being counted.
     abandoned: BTreeSet<String>,
     stranded: Stranded,
+    leaving: LeavingSessions,
 }
 
 /// Schedules conntrack scans and holds the latest result.
@@ -126,6 +130,9 @@ pub struct ConntrackScanner {
     failed: bool,
     /// The VIPs whose receiver cannot relay to this host.
     stranded_vips: BTreeSet<IpAddr>,
+    /// What the last scan has done about the sessions of failed servers.
+    steps: Steps,
+    listed: ListedSlices,
 }
 
 impl ConntrackScanner {
@@ -138,6 +145,8 @@ impl ConntrackScanner {
             live: None,
             failed: false,
             stranded_vips: BTreeSet::new(),
+            steps: Steps::new(),
+            listed: ListedSlices::default(),
         })
     }
 
@@ -184,8 +193,10 @@ impl ConntrackScanner {
         node: &Node,
         with_clients: bool,
         abandoned: BTreeSet<String>,
+        session_moves: SessionMoves,
     ) {
         self.due = None;
+        self.listed.forget_outdated(node);
 
         let scan = Scan {
             config: context.config.clone(),
@@ -194,6 +205,7 @@ impl ConntrackScanner {
             with_clients,
             abandoned,
             stranded: Stranded::new(&self.stranded_vips, node),
+            leaving: LeavingSessions::new(session_moves, &self.listed),
         };
         self.job.start(move |state| {
             let findings = scan.run(state);
@@ -221,10 +233,16 @@ impl ConntrackScanner {
         }
         self.failed = found.is_none();
 
-        let (live, clients) = found?;
+        let (live, clients, steps) = found?;
         let scan = for_core(run.started_at, &live, node);
         self.live = Some(live);
+        self.steps = steps;
         Some((scan, clients))
+    }
+
+    /// Returns those of the requested slices that are to be listed from the last scan.
+    pub fn admit_to_lists(&mut self, requested: &Claims, scanned_at: Time) -> Claims {
+        self.listed.admit(requested, &self.steps, scanned_at)
     }
 
     /// Schedules the scan after the one that has just finished.
@@ -306,6 +324,11 @@ impl Scan {
         self.stranded
             .reset(rules, &config.vips, &mut connections, slice_of);
 
+        let is_open = |it: &Connection| it.is_live() && !half_closed.contains(it);
+        let steps = self
+            .leaving
+            .delete(rules, &config.vips, &mut connections, slice_of, is_open);
+
         let clients = self.with_clients.then(|| {
             let time_wait = Timeouts::read("time_wait");
             let listed = connections.iter().filter(|it| !time_wait.has_ended(it));
@@ -314,7 +337,7 @@ impl Scan {
 
         half_closed.update(clock::now(), &Timeouts::read("close_wait"), &connections);
         connections.retain(|connection| !half_closed.contains(connection));
-        Ok((live(&connections, slice_of), clients))
+        Ok((live(&connections, slice_of), clients, steps))
     }
 
     /// Deletes the connections of abandoned services from conntrack and from `connections`. With
@@ -539,7 +562,7 @@ mod tests {
         let mut scanner = ConntrackScanner::new().unwrap();
         scanner.job.start(move |_| {
             crate::util::paced::use_cpu_time(cpu_time);
-            Some((LiveConnectionsBySlice::new(), None))
+            Some((LiveConnectionsBySlice::new(), None, Steps::new()))
         });
 
         let cluster = onemac_core::view::Cluster {

@@ -8,6 +8,10 @@
 //!   connection passes it whatever its numbers, but one that does not know it drops it.
 //! - Plain ACKs, which such a firewall picks up, as on the port of a hypervisor. They are sent as
 //!   frames, past this host's conntrack.
+//!
+//! A client answers either kind with an ACK (RFC 5961, section 4). Before Linux 6.0, a machine
+//! sends about 1,000 such answers to SYNs per second, so a client with more connections may need
+//! several passes.
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};

@@ -13,11 +13,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// all the time.
 const SCAN_PAUSE: Duration = Duration::from_secs(10);
 /// Longest time without a scan. A program may give up before its SYN is retransmitted.
-const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_mins(1);
 
 const SIGHTINGS_FOR_WARNING: u32 = 3;
 /// Time without a sighting after which the earlier ones are forgotten, and the warning ends.
-const QUIET_TIME: Duration = Duration::from_secs(120);
+const QUIET_TIME: Duration = Duration::from_mins(2);
 
 pub(super) struct Evidence {
     due: Time,

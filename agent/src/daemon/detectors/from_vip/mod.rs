@@ -1,5 +1,9 @@
 //! Warns about local programs that connect from a VIP, as is usual with keepalived. The replies go
 //! to the host that owns the remote address, so on every other host the handshake never completes.
+//!
+//! The warning usually comes within half a minute. A standby, a drained host, health checks and
+//! active FTP do not raise it. It misses UDP, SNAT to a VIP, and some attempts that give up within
+//! a few seconds.
 
 mod evidence;
 mod scan;

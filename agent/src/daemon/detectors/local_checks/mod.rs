@@ -28,7 +28,7 @@ use crate::observe::conditions::codes::service::CONNECTIONS_FROM_VIP;
 use crate::observe::conditions::{ClientFault, Code};
 use crate::observe::problems::ProblemId;
 
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_mins(1);
 /// Delay before the first check, which gives the other hosts time to start.
 const FIRST: Duration = Duration::from_secs(15);
 /// Minimum interval between checks, because some programs change their rules constantly.

@@ -32,7 +32,6 @@ use onemac_rules::MacAddr;
 
 use self::bypass::BypassTap;
 use self::counters::Counters;
-pub use self::reachability::inherit_router_faults;
 use self::relay::RelayTestIo;
 use self::resolution::ResolutionSockets;
 use self::sockets::{LocalAddresses, Sockets};

@@ -16,8 +16,6 @@ use super::{Probes, tap, targets, version_of};
 use crate::daemon::network::relay::AddressKind;
 use crate::kernel::frames::arp_ndp::{parse_request, request};
 use crate::kernel::{Kernel, PathState};
-use crate::observe::conditions::codes::network::GATEWAY_UNREACHABLE;
-use crate::observe::problems::ProblemId;
 
 impl Probes {
     pub(super) fn pass_on_client_frames(
@@ -98,24 +96,6 @@ impl Probes {
             addresses: routers,
             can_probe: PerVersion { v4, v6 },
             default_routes: default_routes(kernel),
-        }
-    }
-}
-
-/// Tells the agent which faults of routers the previous agent has reported. A router that had
-/// stopped answering has never answered this agent.
-pub fn inherit_router_faults(agent: &mut Agent, inherited: &[ProblemId]) {
-    let unreachable: Vec<IpVersion> = inherited
-        .iter()
-        .filter(|id| id.code == GATEWAY_UNREACHABLE.id)
-        .filter_map(|id| id.subject.as_ref()?.parse().ok())
-        .map(|router| version_of(&router))
-        .collect();
-
-    for version in IpVersion::BOTH {
-        let is_missing = inherited.contains(&ProblemId::missing_gateway(version));
-        if is_missing || unreachable.contains(&version) {
-            agent.inherit_default_router_fault(version);
         }
     }
 }

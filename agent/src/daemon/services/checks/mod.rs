@@ -8,7 +8,6 @@ use std::path::Path;
 
 use onemac_checks::{Job, Outcome, Runner, Target};
 use onemac_config::{Check, CheckKind, ClusterConfig, Service};
-use onemac_core::attempt::Attempt;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::health::{HealthTracker, check_applies_to_host};
@@ -38,20 +37,20 @@ impl Measurement {
     /// Passes the result to the agent.
     pub fn record(self, now: Time, agent: &mut Agent, counts: &mut EventCounts) {
         match self {
-            Self::Check(mut outcome) => {
-                // The agent also knows the results from before a restart or a reload.
-                if !outcome.is_refused {
-                    counts.record_check(&outcome);
-                } else if agent
-                    .healths()
-                    .is_check_passing(&outcome.service, outcome.index)
-                {
-                    outcome.result = Ok(());
-                    outcome.attempt = Attempt::default();
-                }
+            Self::Check(outcome) if outcome.is_refused => {
+                let check = (outcome.service.as_str(), outcome.index);
+                agent.record_refused_check(now, outcome.at, check, outcome.result, outcome.attempt);
+            }
+            Self::Check(outcome) => {
+                counts.record_check(&outcome);
 
                 let check = (outcome.service.as_str(), outcome.index);
-                agent.record_check(now, outcome.at, check, outcome.result, outcome.attempt);
+                let at = outcome.at;
+                if outcome.is_unexamined {
+                    agent.record_unexamined_check(now, at, check, outcome.result, outcome.attempt);
+                } else {
+                    agent.record_check(now, at, check, outcome.result, outcome.attempt);
+                }
             }
             Self::LoadCommand(outcome) => {
                 let percent = match outcome.result {

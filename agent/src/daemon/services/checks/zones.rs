@@ -14,11 +14,9 @@ use crate::gossip::anti_entropy::AntiEntropy;
 use crate::observe::conditions::StaleZone;
 use crate::observe::status::ZoneSerial;
 use crate::observe::zones::{PeerReports, Version, ZoneId, ZoneReport, ZoneTracker};
-use crate::storage::kernel_objects::Persisted;
+use crate::storage::boot_file::BootFile;
+use crate::storage::catalog::ZONES;
 use crate::util::paced::{Pace, PacedJob};
-
-/// The tracker's file in the run directory.
-const FILE: &str = "zones.json";
 
 const SAVE_PACE: Pace = Pace {
     min_pause: Duration::from_secs(5),
@@ -59,8 +57,7 @@ impl Zones {
         self.checks = zone_checks(context);
 
         if self.tracker.is_empty() && !self.checks.is_empty() {
-            let saved = Persisted::load(&context.run_dir, FILE);
-            self.tracker = saved.map(|saved| saved.value).unwrap_or_default();
+            self.tracker = BootFile::open(&context.run_dir, &ZONES).value;
         }
         let ids = self.checks.iter().map(|check| check.id.clone());
         self.tracker.reconfigure(ids);
@@ -165,7 +162,7 @@ fn peer_reports(context: &Context, node: &Node, gossip: &AntiEntropy) -> PeerRep
 }
 
 fn save(run_dir: &Path, tracker: ZoneTracker) {
-    if let Err(error) = Persisted::new(run_dir, FILE, tracker).save() {
+    if let Err(error) = BootFile::new(run_dir, &ZONES, tracker).save() {
         tracing::debug!("cannot save the history of the zones: {error}");
     }
 }

@@ -4,7 +4,7 @@
 
 mod replication;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -70,6 +70,8 @@ pub struct RealServers {
     briefing: Briefing,
     /// For each service, the latest reason from the worker thread why this host cannot forward it.
     failures: BTreeMap<String, Option<String>>,
+    /// See [`ServerUpdate::refused`].
+    refused: BTreeSet<String>,
 }
 
 impl RealServers {
@@ -94,6 +96,7 @@ impl RealServers {
             peer_connections: PeerConnections::default(),
             briefing: Briefing::default(),
             failures: BTreeMap::new(),
+            refused: BTreeSet::new(),
         }
     }
 
@@ -185,6 +188,7 @@ impl RealServers {
         }
         self.reported = update.servers;
         self.failures = update.unhealthy;
+        self.refused = update.refused;
         self.changes.set_in_use(update.removed_in_use);
 
         if clock::now() >= self.shares_sent_at + shares::INTERVAL {
@@ -199,6 +203,12 @@ impl RealServers {
                 self.outbox.push(PeerMessage::OpenConnections(report));
             }
         }
+    }
+
+    /// Returns whether a service is unhealthy only because its servers' checks are refused and have
+    /// never run.
+    pub fn are_checks_refused(&self, service: &str) -> bool {
+        self.refused.contains(service)
     }
 
     /// Returns the real servers of a service, as seen by this host.

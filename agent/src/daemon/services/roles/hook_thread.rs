@@ -6,28 +6,31 @@
 //! at its timeout, and is then [watched](super::lasting_runs) between the other jobs.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::Duration;
 
 use onemac_checks::{LastingHook, run_role_hook};
-use onemac_config::{Role, RoleHook, Service};
+use onemac_config::{Keyword, Role, RoleHook, Service};
 use onemac_decisions::roles::Transition;
 use tokio::sync::Notify;
 
-use super::hook_id::{HookId, parse_role};
-use super::hook_routes::{self, HookRoutes, LostRoute, active_hooks};
+use super::hook_id::HookId;
+use super::hook_routes::{HookRoutes, LostRoute, active_hooks};
 use super::lasting_runs::{LastingRuns, OVERDUE_AFTER};
 use crate::kernel::service_addresses::AddressKeeper;
+use crate::storage::boot_file::BootFile;
+use crate::storage::catalog::{ROLES, RUNNING_HOOKS};
 use crate::util::error::Result;
 use crate::util::runtime::{runtime, thread};
-use crate::util::{clock, files, panics};
+use crate::util::{clock, panics};
 
-const FILE: &str = "roles.json";
 /// The interval at which the hooks' routes, and the hooks that are still running, are checked.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same for hooks that have only just started, because a starting agent may be waiting for them.
+const SHORT_WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why hooks are queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,18 +39,18 @@ pub enum Origin {
     Agent,
     /// A route of theirs has been removed.
     LostRoute,
-    /// The hook was still running when it became due.
-    Deferred,
 }
 
 /// What the thread has to tell.
 pub enum Progress {
     /// The hooks of the oldest job have ended or timed out.
     Finished(Origin),
+    /// The first hook has outlived its timeout, or the last such hook has ended.
+    Background {
+        is_running: bool,
+    },
     /// The failures that are to be shown from now on, one for each service at most.
     Failures(Vec<HookFailure>),
-    /// A hook has ended that became due again while it was running.
-    DueAgain(HookId),
     RouteLost(LostRoute),
 }
 
@@ -81,13 +84,12 @@ pub struct HookThread {
 impl HookThread {
     /// Starts the thread. Unless `continued` is set, it discards the [`completed_roles`].
     pub fn start(run_dir: &Path, addresses: AddressKeeper, continued: bool) -> Result<Self> {
-        let file = run_dir.join(FILE);
         if !continued {
-            let _ = fs::remove_file(&file);
+            ROLES.remove(run_dir);
         }
+        RUNNING_HOOKS.remove(run_dir);
         let completed = Completed {
-            roles: files::read(&file).unwrap_or_default(),
-            file,
+            roles: BootFile::open(run_dir, &ROLES),
         };
 
         let (requests, received) = channel();
@@ -97,9 +99,10 @@ impl HookThread {
             addresses,
             completed,
             routes: HookRoutes::load(run_dir),
-            lasting: LastingRuns::load(run_dir, continued),
+            lasting: LastingRuns::default(),
             failures: Vec::new(),
             reported_failures: Vec::new(),
+            has_reported_background: false,
             report,
             job_ended: job_ended.clone(),
         };
@@ -170,11 +173,15 @@ impl HookThread {
 
 /// Returns the roles whose hooks the previous agent has finished.
 pub fn completed_roles(run_dir: &Path) -> BTreeMap<String, Role> {
-    let words: BTreeMap<String, String> = files::read(&run_dir.join(FILE)).unwrap_or_default();
+    let words: BTreeMap<String, String> = BootFile::open(run_dir, &ROLES).value;
     words
         .into_iter()
         .filter_map(|(service, word)| Some((service, parse_role(&word)?)))
         .collect()
+}
+
+pub(super) fn parse_role(word: &str) -> Option<Role> {
+    Role::ALL.iter().copied().find(|role| role.as_str() == word)
 }
 
 /// The state of the thread.
@@ -186,31 +193,40 @@ struct Worker {
     /// The failures since each service's most recent hooks began, in order.
     failures: Vec<HookFailure>,
     reported_failures: Vec<HookFailure>,
+    has_reported_background: bool,
     report: Sender<Progress>,
     job_ended: Arc<Notify>,
 }
 
 impl Worker {
     fn run(mut self, requests: &Receiver<Request>) {
+        let mut routes_due = clock::now();
         loop {
-            let timeout = if self.routes.is_watching() || !self.lasting.is_empty() {
+            let timeout = if self.lasting.has_recent_run(clock::now()) {
+                SHORT_WATCH_INTERVAL
+            } else if self.routes.is_watching() || !self.lasting.is_empty() {
                 WATCH_INTERVAL
             } else {
                 Duration::MAX
             };
 
             match requests.recv_timeout(timeout) {
-                Ok(Request::Run(job)) => self.run_job(&job),
-                Ok(Request::ForgetFailures(service)) => {
-                    self.failures.retain(|it| it.hook.service != service);
+                Ok(Request::Run(job)) => {
+                    self.run_job(&job);
+                    routes_due = clock::now() + WATCH_INTERVAL;
                 }
+                Ok(Request::ForgetFailures(service)) => self.forget_failures(&service),
                 Err(RecvTimeoutError::Timeout) => {
                     self.check_lasting_runs();
-                    self.check_routes();
+                    if clock::now() >= routes_due {
+                        self.check_routes();
+                        routes_due = clock::now() + WATCH_INTERVAL;
+                    }
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             self.report_failures();
+            self.report_background();
         }
     }
 
@@ -225,73 +241,49 @@ impl Worker {
         panics::inject_if_requested();
         self.addresses.wait_until_settled(service);
 
-        self.supersede_earlier_runs(job);
-
-        if let Some(watched) = &job.watched {
-            self.run_active_hooks(&job.transition, watched);
-        } else {
-            self.routes.stop_watching(service);
-            self.run_hooks(&job.transition);
+        // Earlier failures are reported before this job may mend them.
+        self.check_lasting_runs();
+        self.report_failures();
+        if !hooks.is_empty() {
+            self.forget_failures(service);
         }
+
+        match &job.watched {
+            Some(watched) if hooks.is_empty() => self.routes.watch(watched),
+            Some(watched) => self.routes.expect_changes(watched, clock::now()),
+            None => self.routes.stop_watching(service),
+        }
+        self.run_hooks(&job.transition);
+        self.learn_routes();
 
         // After a failure, the next agent tries again.
         let has_failed = self.has_failed(service, *role);
         self.completed.set(service, (!has_failed).then_some(*role));
-        if !has_failed && !hooks.is_empty() && !self.lasting.has_run_of(service) {
+        if !has_failed && !hooks.is_empty() && !self.lasting.has_current_run(service) {
             tracing::info!("the `{role}` hooks of service {service} have finished");
         }
 
         self.report_failures();
+        self.report_background();
         let _ = self.report.send(Progress::Finished(job.origin));
         self.job_ended.notify_one();
     }
 
-    /// Forgets the failures that a job may mend, and the deferred runs that it replaces.
-    fn supersede_earlier_runs(&mut self, job: &Job) {
-        let Transition { service, role, .. } = &job.transition;
-        let hooks = job.transition.hooks.iter();
-        let ids: Vec<HookId> = hooks.map(|it| HookId::new(service, *role, it)).collect();
-
-        for id in &ids {
-            self.lasting.cancel_deferred(id);
-        }
-        self.check_lasting_runs();
-        self.report_failures();
-
-        for id in &ids {
-            self.failures.retain(|failure| match job.origin {
-                Origin::Deferred => !failure.hook.is_same_command(id),
-                Origin::Agent | Origin::LostRoute => failure.hook.service != *service,
-            });
-        }
+    /// Forgets a service's failures, including those that its running hooks have yet to report.
+    fn forget_failures(&mut self, service: &str) {
+        self.failures.retain(|it| it.hook.service != service);
+        self.lasting.supersede(service);
     }
 
     fn has_failed(&self, service: &str, role: Role) -> bool {
         let mut hooks = self.failures.iter().map(|failure| &failure.hook);
-        hooks.any(|hook| hook.service == service && hook.role() == Some(role))
+        hooks.any(|hook| hook.service == service && hook.role == role)
     }
 
-    /// Like [`Self::run_hooks`], but also notes which routes the hooks add. They have failed if a
-    /// route that they were to restore is still missing.
-    fn run_active_hooks(&mut self, transition: &Transition, service: &Service) {
-        let Some(first_hook) = transition.hooks.first() else {
-            self.routes.watch(service, None);
-            return;
-        };
-
-        let before = hook_routes::list();
-        self.run_hooks(transition);
-        let Some(missing) = self.routes.watch(service, before.as_ref()) else {
-            return;
-        };
-
-        self.failures.push(HookFailure {
-            hook: HookId::new(&service.name, Role::Active, first_hook),
-            error: format!(
-                "the route to {} is still missing; list it in the service's `routes`",
-                hook_routes::destination(&missing)
-            ),
-        });
+    /// Records a failure of hooks that may already count as finished.
+    fn add_late_failure(&mut self, hook: HookId, error: String) {
+        self.completed.revoke(&hook.service, hook.role);
+        self.failures.push(HookFailure { hook, error });
     }
 
     /// Runs all hooks of a transition, even after a failure.
@@ -299,61 +291,67 @@ impl Worker {
         let Transition { service, role, .. } = transition;
 
         for hook in &transition.hooks {
-            if let Err(error) = self.run_hook(hook, service, *role) {
+            if let Err(error) = self.run_hook(hook, transition) {
                 let hook = HookId::new(service, *role, hook);
                 self.failures.push(HookFailure { hook, error });
             }
         }
     }
 
-    /// A hook that is left running, or has to wait for its last run, has not failed yet.
+    /// A hook that is left running has not failed yet.
     fn run_hook(
         &mut self,
         hook: &RoleHook,
-        service: &str,
-        role: Role,
+        transition: &Transition,
     ) -> std::result::Result<(), String> {
-        let id = HookId::new(service, role, hook);
-        let name = format!("the `{role}` hook {} of service {service}", id.program);
-        if self.lasting.defer(&id) {
-            tracing::info!("{name} is still running, and runs again afterwards");
-            return Ok(());
-        }
+        let Transition {
+            ref service,
+            role,
+            previous,
+            ..
+        } = *transition;
 
         if hook.kill {
             let runtime = runtime().map_err(|error| error.to_string())?;
-            return runtime.block_on(run_role_hook(hook, service, role));
+            return runtime.block_on(run_role_hook(hook, service, role, previous));
         }
 
-        let handle = LastingHook::start(hook, service, role)?;
-        let result = self.lasting.wait_for(id, handle, hook.timeout);
-        result.unwrap_or_else(|| {
-            tracing::info!("{name} has reached its timeout, and keeps running");
-            Ok(())
-        })
+        let started = clock::now();
+        let handle = LastingHook::start(hook, service, role, previous)?;
+        if let Some(result) = handle.wait(hook.timeout) {
+            return result;
+        }
+
+        let id = HookId::new(service, role, hook);
+        tracing::info!("{id} continues in the background");
+        self.lasting.add(id, handle, started);
+        Ok(())
     }
 
     fn check_lasting_runs(&mut self) {
         for ended in self.lasting.take_ended() {
-            let hook = &ended.hook;
-            let Some(role) = hook.role() else { continue };
-
+            let hook = ended.hook;
             match ended.result {
-                Ok(()) => tracing::info!(
-                    "the `{role}` hook {} of service {} has ended",
-                    hook.program,
-                    hook.service
-                ),
-                Err(error) => {
-                    self.completed.revoke(&hook.service, role);
-                    let hook = hook.clone();
-                    self.failures.push(HookFailure { hook, error });
+                Ok(()) => tracing::info!("{hook} has ended"),
+                Err(error) if ended.is_superseded => {
+                    tracing::warn!("{hook} has failed after later hooks had started: {error}");
                 }
+                Err(error) => self.add_late_failure(hook, error),
             }
+        }
+    }
 
-            if ended.is_due_again {
-                let _ = self.report.send(Progress::DueAgain(ended.hook));
-            }
+    /// Notes the routes that `active` hooks have added. The hooks have failed if they have ended
+    /// without a route that they were to restore.
+    fn learn_routes(&mut self) {
+        let now = clock::now();
+        let is_running = |service: &str| self.lasting.has_active_run(service, now);
+
+        for (hook, destination) in self.routes.learn(now, is_running) {
+            let error = format!(
+                "the route to {destination} is still missing; list it in the service's `routes`"
+            );
+            self.add_late_failure(hook, error);
         }
     }
 
@@ -362,8 +360,17 @@ impl Worker {
             return;
         }
 
+        self.learn_routes();
         for lost in self.routes.check() {
             let _ = self.report.send(Progress::RouteLost(lost));
+        }
+    }
+
+    fn report_background(&mut self) {
+        let is_running = !self.lasting.is_empty();
+        if is_running != self.has_reported_background {
+            self.has_reported_background = is_running;
+            let _ = self.report.send(Progress::Background { is_running });
         }
     }
 
@@ -397,27 +404,29 @@ impl Worker {
 
 /// For each service, the role whose hooks have all succeeded.
 struct Completed {
-    file: PathBuf,
-    roles: BTreeMap<String, String>,
+    roles: BootFile<BTreeMap<String, String>>,
 }
 
 impl Completed {
     fn set(&mut self, service: &str, role: Option<Role>) {
         match role {
-            Some(role) => self.roles.insert(service.to_owned(), role.to_string()),
-            None => self.roles.remove(service),
+            Some(role) => self
+                .roles
+                .value
+                .insert(service.to_owned(), role.to_string()),
+            None => self.roles.value.remove(service),
         };
 
         // Without the file, the next agent runs the hooks again. With an outdated one, it might
         // skip them.
-        if files::write(&self.file, &self.roles).is_err() {
-            let _ = fs::remove_file(&self.file);
+        if self.roles.write().is_err() {
+            let _ = self.roles.remove();
         }
     }
 
     /// Records that a hook has failed after all, unless the service has another role by now.
     fn revoke(&mut self, service: &str, role: Role) {
-        if self.roles.get(service) == Some(&role.to_string()) {
+        if self.roles.value.get(service) == Some(&role.to_string()) {
             self.set(service, None);
         }
     }

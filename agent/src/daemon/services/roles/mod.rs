@@ -1,23 +1,24 @@
-//! Reports the agent's changes of role as events, and queues their hooks.
+//! Carries out the agent's changes of role: reports them as events, runs their hooks, and keeps the
+//! services' addresses.
 
 mod hook_id;
 mod hook_routes;
 mod hook_thread;
+pub mod last_roles;
 mod lasting_runs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use onemac_config::{Role, RoleHook, Service};
+use onemac_config::Role;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::relay::Refresh;
 use onemac_decisions::roles::Transition;
 
-use self::hook_id::HookId;
 use self::hook_routes::{LostRoute, active_hooks};
 pub use self::hook_thread::completed_roles;
 use self::hook_thread::{HookFailure, HookThread, Origin, Progress};
-pub use self::lasting_runs::running_hook_processes;
+use self::last_roles::LastRoles;
 use crate::daemon::context::Context;
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::observe::conditions::LocalFault;
@@ -26,22 +27,24 @@ use crate::observe::events::{Kind, Level, NewEvent};
 use crate::util::clock;
 use crate::util::error::Result;
 
-/// The state of the role hooks.
-pub struct RoleReporter {
+/// The role hooks, and the addresses that come and go with the roles.
+pub struct RoleRunner {
     hooks: HookThread,
     addresses: AddressKeeper,
+    last_roles: LastRoles,
     /// The host whose hooks each service was last found to be waiting for.
     awaited: BTreeMap<String, String>,
 }
 
-impl RoleReporter {
+impl RoleRunner {
     /// `continued` is true if this agent resumes the previous agent's incarnation, and with it its
     /// roles.
     pub fn new(context: &Context, addresses: AddressKeeper, continued: bool) -> Result<Self> {
         let hooks = HookThread::start(&context.run_dir, addresses.clone(), continued)?;
-        Ok(RoleReporter {
+        Ok(RoleRunner {
             hooks,
             addresses,
+            last_roles: LastRoles::open(&context.run_dir, context.run),
             awaited: BTreeMap::new(),
         })
     }
@@ -85,12 +88,12 @@ impl RoleReporter {
         while let Some(progress) = self.hooks.poll() {
             match progress {
                 Progress::Finished(Origin::Agent) => agent.finish_hooks(clock::now()),
-                Progress::Finished(Origin::LostRoute | Origin::Deferred) => {}
+                Progress::Finished(Origin::LostRoute) => {}
+                Progress::Background { is_running } => agent.set_background_hooks(is_running),
                 Progress::Failures(failures) => {
-                    let faults = failures.into_iter().filter_map(fault);
+                    let faults = failures.into_iter().map(fault);
                     context.warnings.set_all(&ROLE_HOOK_FAILED, faults);
                 }
-                Progress::DueAgain(hook) => self.run_deferred(context, agent, &hook),
                 Progress::RouteLost(lost) => self.restore_route(context, agent, &lost),
             }
         }
@@ -105,28 +108,6 @@ impl RoleReporter {
             }
         }
         self.awaited = awaited;
-    }
-
-    /// Runs a hook that became due while it was running, unless its role or the hook is gone by now.
-    fn run_deferred(&mut self, context: &Context, agent: &Agent, id: &HookId) {
-        let Some(service) = context.config.service(&id.service) else {
-            return;
-        };
-        // Hooks that wait for another host include this one.
-        let role = agent.role(&service.name);
-        let Some(role) = role.filter(|_| !agent.holds_hooks_of(&service.name)) else {
-            return;
-        };
-
-        // Without `repeat`, a hook's roles count as one.
-        let applies = |hook: &&RoleHook| {
-            id.matches(hook)
-                && hook.when.contains(&role)
-                && (id.role() == Some(role) || !hook.repeat)
-        };
-        if let Some(hook) = service.role_hooks.iter().find(applies) {
-            self.run_again(service, role, vec![hook.clone()], Origin::Deferred);
-        }
     }
 
     /// Runs a service's `active` hooks again, unless the role or the hooks are gone by now.
@@ -148,22 +129,22 @@ impl RoleReporter {
         let event = NewEvent::warning(Kind::Repaired, message).service(&service.name);
         context.warnings.events().emit(event);
 
-        self.run_again(service, Role::Active, hooks, Origin::LostRoute);
-    }
-
-    fn run_again(&mut self, service: &Service, role: Role, hooks: Vec<RoleHook>, origin: Origin) {
         let transition = Transition {
             service: service.name.clone(),
-            role,
+            role: Role::Active,
+            previous: Some(Role::Active),
             is_event: false,
             ends_split_brain: false,
             hooks,
         };
-        self.hooks.queue(transition, Some(service), origin);
+        self.hooks
+            .queue(transition, Some(service), Origin::LostRoute);
     }
 
     /// Reports a change of role.
-    pub fn report_transition(&self, context: &Context, transition: &Transition) {
+    pub fn report_transition(&mut self, context: &Context, transition: &Transition) {
+        self.last_roles.record(transition);
+
         if transition.is_event {
             context.warnings.events().emit(event(transition));
         }
@@ -186,20 +167,27 @@ impl RoleReporter {
         }
     }
 
-    /// Queues the hooks of a change of role.
-    pub fn queue_hooks(&mut self, context: &Context, transition: Transition) {
+    /// Stores the reported roles for the next agent, if any has changed.
+    pub fn save_roles(&mut self) {
+        self.last_roles.save();
+    }
+
+    /// Queues the hooks of a change of role that has been reported.
+    pub fn queue_hooks(&mut self, context: &Context, mut transition: Transition) {
+        transition.previous = self.last_roles.previous(&transition);
+
         let service = context.config.service(&transition.service);
         self.hooks.queue(transition, service, Origin::Agent);
     }
 }
 
-fn fault(HookFailure { hook, error }: HookFailure) -> Option<LocalFault> {
-    Some(LocalFault::RoleHookFailed {
-        role: hook.role()?,
+fn fault(HookFailure { hook, error }: HookFailure) -> LocalFault {
+    LocalFault::RoleHookFailed {
+        role: hook.role,
         service: hook.service,
         program: hook.program,
         error,
-    })
+    }
 }
 
 fn event(Transition { service, role, .. }: &Transition) -> NewEvent {

@@ -3,6 +3,9 @@
 //! their requests, even though delivery probes from its neighbours get through.
 //!
 //! Any machine can cause such drops, so they raise a warning but never move clients.
+//!
+//! Counting costs a route lookup for each packet, so the rules do it only on a host whose filter is
+//! strict and whose default route uses another interface.
 
 mod drops;
 

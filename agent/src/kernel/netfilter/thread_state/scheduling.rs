@@ -1,5 +1,15 @@
 //! Decides which ruleset updates are too long for real-time priority. That priority keeps a
 //! failover fast on a busy host, but takes the CPU from the servers.
+//!
+//! An update runs at normal priority if the services have very many slices, or if their first
+//! installation took 2 s of CPU time. Before Linux 6.5 or RHEL 9.3, so does a long step of a
+//! handover, including one after failed health checks. A takeover keeps its priority, because it is
+//! shorter and clients are waiting for it. So do a release without relaying and the updates of
+//! relay mode's routes.
+//!
+//! Busy processes can slow down a step at normal priority, and whatever waits behind it, such as a
+//! takeover, an update of routes or the revocation of the lease. The new owner can then miss the
+//! handover timeout.
 
 use std::collections::BTreeSet;
 
@@ -94,9 +104,9 @@ mod tests {
         let old_owner = [Own, RELAYING, Moving, Foreign];
         let new_owner = [Foreign, Incoming, Taking, Shared, Own];
 
-        for step in old_owner.windows(2).chain(new_owner.windows(2)) {
-            let at_limit = (MANY_MOVING_SLICES, step[0], step[1]);
-            assert!(is_long(&[at_limit, (1, step[0], step[1])]), "{step:?}");
+        for step @ &[from, to] in old_owner.array_windows().chain(new_owner.array_windows()) {
+            let at_limit = (MANY_MOVING_SLICES, from, to);
+            assert!(is_long(&[at_limit, (1, from, to)]), "{step:?}");
             assert!(!is_long(&[at_limit, (1, Own, Own)]), "{step:?}");
         }
     }

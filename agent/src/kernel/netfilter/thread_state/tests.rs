@@ -45,7 +45,7 @@ fn lease_is_renewed_during_large_change() {
     let renewing = std::thread::spawn(move || {
         let mut renewals = 0;
         while ended.try_recv() == Err(mpsc::TryRecvError::Empty) {
-            keeper.set_deadline(Some(clock::now() + Duration::from_secs(60)));
+            keeper.set_deadline(Some(clock::now() + Duration::from_mins(1)));
             keeper.flush().unwrap();
             renewals += u32::from(renewed.swap(0, Ordering::AcqRel) > 0);
             // Sleep so that the higher-priority lease thread does not starve the thread that
@@ -80,7 +80,7 @@ fn retrying_rejected_change_does_not_report_false_success() {
     });
     state
         .lease
-        .set_deadline(Some(clock::now() + Duration::from_secs(60)));
+        .set_deadline(Some(clock::now() + Duration::from_mins(1)));
     assert!(state.change(service(&[1, 2]), BTreeSet::new()));
     // Exceed a kernel limit to provoke a rejection.
     let many: BTreeSet<(IpAddr, u16)> = (0..=MAX_REMOTE_CONNECTIONS as u32)
@@ -101,7 +101,7 @@ fn retrying_rejected_change_does_not_report_false_success() {
 fn lease_that_is_revoked_during_an_installation_stays_revoked() {
     let mut state = opened(wanted());
     let lease = state.lease.clone();
-    lease.set_deadline(Some(clock::now() + Duration::from_secs(60)));
+    lease.set_deadline(Some(clock::now() + Duration::from_mins(1)));
     lease.flush().unwrap();
 
     let is_installed = state.install_with(|rules, ruleset| {
@@ -199,7 +199,7 @@ fn wanted() -> DesiredState {
         gossip: None,
         probes: None,
         lease: None,
-        longest_lease: Duration::from_secs(60),
+        longest_lease: Duration::from_mins(1),
         token: Token::default(),
     }
 }

@@ -23,10 +23,10 @@ use crate::observe::conditions::ClientFault;
 use crate::observe::conditions::codes::service::SERVICE_ROUTE_FAILED;
 use crate::observe::events::{Kind, NewEvent};
 use crate::observe::warnings::Warnings;
-use crate::storage::kernel_objects::Persisted;
+use crate::storage::boot_file::BootFile;
+use crate::storage::catalog::SERVICE_ROUTES;
 use crate::util::error::Result;
 
-const FILE: &str = "service-routes.json";
 /// A failure is not reported at once, because a network manager or a role hook may be about to
 /// set up the interface.
 const WARNING_DELAY: Duration = Duration::from_secs(2);
@@ -83,7 +83,7 @@ pub async fn find_competing(routes: &[Route]) -> Result<BTreeSet<&Route>> {
 /// The routes that this instance is responsible for.
 pub(crate) struct ServiceRoutes {
     /// Every route that the kernel may have.
-    recorded: Persisted<BTreeSet<Route>>,
+    recorded: BootFile<BTreeSet<Route>>,
     /// The routes that the kernel had after the last update.
     installed: BTreeSet<Route>,
     failing_since: BTreeMap<Route, Instant>,
@@ -92,7 +92,7 @@ pub(crate) struct ServiceRoutes {
 impl ServiceRoutes {
     pub(crate) fn load(run_dir: &Path) -> Result<Self> {
         Ok(ServiceRoutes {
-            recorded: Persisted::load(run_dir, FILE)?,
+            recorded: BootFile::load(run_dir, &SERVICE_ROUTES)?,
             installed: BTreeSet::new(),
             failing_since: BTreeMap::new(),
         })

@@ -34,6 +34,16 @@ codes! {
         "Run `onemac check` to validate the file, and `onemac apply` to activate it on all hosts. \
          Otherwise undo the edit.";
 
+    RELOAD_REFUSED "reload-refused" []
+        { delay: None, effect: Harmless, nature: Cause, detection: Fast }
+        "A restart has not put the changed config file into effect"
+        "After `systemctl restart` or a crash, the agent resumes with the active configuration and \
+         then reloads the config file. That reload was refused, so the previous configuration is \
+         still active. After the next reboot, the agent would use the file, or fail to start if \
+         the file is invalid."
+        "Run `onemac reload`, which prints the reason. Fix the cause or undo the edit, and reload \
+         again.";
+
     CONFIG_ADVICE "config-advice" []
         { delay: Never, effect: Note, nature: Cause, detection: Fast }
         "The configuration is valid but risky"
@@ -91,7 +101,8 @@ codes! {
         "A check, hook or load signal would run as root, but a user other than root can change or \
          replace one of its files. The agent does not run it. A check keeps its last result \
          meanwhile, so a server that fails goes unnoticed, and it counts as failed if it has none. \
-         A hook fails when it is due."
+         If no host is healthy, such a host still serves, unless that is a role check. A hook fails \
+         when it is due."
         "Read the script, and run the `chown` or `chmod` that the warning gives, or set the \
          command's `user`. The warning ends within a few seconds.";
 

@@ -192,7 +192,7 @@ codes! {
         { delay: None, effect: Failing, nature: Cause, detection: Fast }
         "The local firewall drops required traffic"
         "A firewall rule on this host drops gossip, all clients of a service, or the replies to \
-         them. A director's input rules count too."
+         them. A director's input rules count too, and with `nat` its forward rules."
         "Add the rule that the warning suggests. `onemac doctor` lists everything that is \
          blocked.";
 

@@ -86,7 +86,7 @@ codes! {
     TWO_PRIMARIES "two-primaries" ["two primaries"]
         { delay: Short, effect: Failing, nature: Cause, detection: Slow }
         "A service has two primaries"
-        "A check with `role: true` has passed on the active host and on another for 30 s, so one \
+        "A check with `role: true` has passed on the active host and on another for over 30 s, so one \
          of them has outdated data. The other host is barred: it gets no clients, even if the \
          active host fails. onemac cannot know which copy is current. If both hosts have booted \
          together, the active one may be the former primary."

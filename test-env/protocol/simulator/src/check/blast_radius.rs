@@ -351,7 +351,7 @@ impl BlastRadiusChecker {
         let mut involved = installed.accepted.or(&installed.incoming);
         for (from, machine) in world.hosts.iter().enumerate() {
             for (to, slices) in &machine.kernel.installed.relaying {
-                debug_assert!(*to != from);
+                assert_ne!(*to, from, "a host relays to itself");
                 if from == faulty || *to == faulty {
                     involved = involved.or(slices);
                 }

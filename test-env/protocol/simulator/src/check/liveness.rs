@@ -3,6 +3,86 @@
 //!
 //! The bound is measured from the last change, which is the start or end of a fault or an operator
 //! action. Hold-downs do not extend it.
+//!
+//! # Known outages
+//!
+//! In these situations the cluster stays safe, but clients wait for longer than the bound, or a
+//! healthy host is affected. The checks that excuse them are in this module, in `check::run_class`,
+//! in `relay::reach` and in `world::router::bystander`. A new one gets a comment on its check.
+//!
+//! ## A faulty host stops a healthy one
+//!
+//! Having a single owner has priority over fault isolation.
+//!
+//! - A host hears its clients and its router, but no peer. It cannot tell this from the failure of
+//!   all its peers, so it takes over. The peers stop if they hear it, even if they are a quorum.
+//!   Behind a port filter that passes only ARP, it can serve nothing.
+//! - A host acknowledges late without a promise. Its peers must expect a takeover, so they lose
+//!   their leases and rejoin. A pause causes this if the host's clock stopped, if it was just
+//!   sending, or if it could not promise. So do frames that are delayed by more than 0.4 leases,
+//!   and timers that are half a heartbeat late. Even a quorum depends on joining and removed hosts
+//!   in this way.
+//! - A host stops receiving before its only peer has reported a first router probe. It knows of no
+//!   better peer to yield to, so it takes all slices although its own probes fail. The fault must
+//!   begin within about 0.2 s of the peer's start, and can keep the peer from serving for 30 s or
+//!   more.
+//! - A host with an old secret serves first after a power cut. The others cannot agree with it, so
+//!   they wait.
+//!
+//! ## Faults on several hosts
+//!
+//! - One host has lost IPv6, and every other host of a service has lost its tracked link or is
+//!   down. The IPv6 clients fail, because a host that serves some clients ranks above one on which
+//!   the service is unhealthy.
+//! - A starting host cannot agree with a peer that has joined but can serve nothing. The peer would
+//!   take all slices as soon as it recovers, without the starting host's consent, so the starting
+//!   host waits.
+//!
+//! ## Lossy links
+//!
+//! - A host yields late or returns early. Router probes that occasionally get through mislead it
+//!   for 2 to 3 s, and its peers may have to rejoin. It also yields late in its agent's first
+//!   seconds, or if it has just used up its four probes of that second. Yielding on less evidence
+//!   would risk stopping the survivor of a power cut.
+//! - A host stays out while its probes fail, even if the better peer is unhealthy or cannot serve
+//!   everything. Yielding compares the hosts' grades, and not the health of their services.
+//!
+//! ## Routers and uplinks
+//!
+//! - The router answers fewer than four ARP or NDP requests per second from each host. A host may
+//!   send that many, so the grades are unreliable.
+//! - No machine answers probes. Every grade is then unknown, so a host keeps its slices until it
+//!   receives nothing at all.
+//! - An uplink fails one way, with hosts and clients on both sides. Only one side's clients are
+//!   served. If the router's frames are lost, that looks like a failed router, and the clients
+//!   behind the uplink are served. Otherwise those on the router's side are.
+//! - Most hosts are behind a failed uplink. They are a quorum, and take over every slice before
+//!   they yield.
+//! - The router and the peer are down, and no client sends anything. The survivor cannot tell this
+//!   from a failure of its own receive path, so it stops.
+//! - The router is briefly down just when the peer fails. The survivor spends that second's four
+//!   probes on detecting this, and has to wait for up to a second before it can confirm that the
+//!   router is back. This exceeds the bound only with a short lease, such as 250 ms.
+//!
+//! ## Relay mode
+//!
+//! - Only the VIP's packets are dropped before they reach the receiver of a pair. Unless the other
+//!   host receives a second VIP of that IP version, it sees no clients either, so nothing shows
+//!   which of the two is at fault. The same holds for a receiver that loses the whole service
+//!   network but not its link, as in the wrong VLAN, if there is no router to probe and heartbeats
+//!   still pass over a gossip network.
+//! - The link from the receiver to one owner is cut, and a third host forwards their reports. Both
+//!   stay in the view, and the others' probes show that both receive traffic, so the owner keeps
+//!   slices whose packets cannot reach it.
+//! - With more than two hosts, the receiver may learn of a new owner only from that host's next
+//!   heartbeat. This delays a failover by a heartbeat and one kernel update.
+//! - The router misses an announcement, and keeps sending to a host that has exited, has a fault or
+//!   is waiting to join. That lasts until the next announcement, or until the router's entry
+//!   expires.
+//! - An uplink passes nothing to a host and its neighbour, but passes their frames. That looks like
+//!   the failure of the router and the peers, so the host takes over and stops the peers. Only the
+//!   clients behind the uplink are served. A very lossy uplink has the same effect if nothing
+//!   passes during its first expiry. The host then yields again, but its peers have to rejoin.
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@
 //! In a planned move, it also checks that no host starts its `active` hooks before those of the old
 //! host have ended.
 //!
-//! The exceptions are those of the manual:
+//! These are the exceptions:
 //! - Those that apply to the owners of slices, which `owners.rs` lists.
 //! - An agent runs no hooks while it is dead, is paused, or waits for its kernel to install a
 //!   config. Its host counts as active only until its lease expires.
@@ -13,7 +13,6 @@
 
 use onemac_config::Role;
 use onemac_core::node::Partition;
-use onemac_core::report::PROTOCOL_VERSION;
 use onemac_core::service::{Mode, Service};
 
 use super::owners::{has_outdated_lease, has_undetectable_lease, pairs};
@@ -93,7 +92,6 @@ fn check_hook_order(world: &World) -> Result<(), Violation> {
 /// Returns whether the host `old` has unfinished hooks that the `active` hooks of `next` had to
 /// wait for.
 fn is_overtaken(world: &World, old: usize, next: usize, active: &HookJob) -> bool {
-    let is_current = |host| world.config.protocol(host) == PROTOCOL_VERSION;
     let Some(agent) = &world.hosts[next].node else {
         return false;
     };
@@ -105,7 +103,7 @@ fn is_overtaken(world: &World, old: usize, next: usize, active: &HookJob) -> boo
             && job.planned_in.is_some()
             && job.queued_at < active.queued_at
     });
-    is_stepping_down && !has_failed && is_current(old) && is_current(next)
+    is_stepping_down && !has_failed
 }
 
 /// Checks that a host that has just become active was chosen for the service. Having its slices is

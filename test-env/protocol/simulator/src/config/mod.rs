@@ -109,6 +109,8 @@ pub struct LocalFeatures {
     pub cuts_connections: bool,
     /// Whether the active/standby services have role hooks, which take a random time.
     pub has_slow_hooks: bool,
+    /// Whether those hooks have `kill: false`, so that a new agent waits for them before it joins.
+    pub has_lasting_hooks: bool,
     /// Whether some of the operator's drains outlast a reboot.
     pub persists_drains: bool,
     /// The value of `timing.stop_timeout`.
@@ -261,7 +263,7 @@ impl Config {
     }
 
     /// Returns the time after the last fault within which every slice must have an owner again. See
-    /// `docs/internals/serving.md`.
+    /// `docs/internals/protocol.md`.
     pub fn recovery_bound(&self) -> SimTime {
         on_slowest_clock(self.timing.expiry() * 4 + self.timing.heartbeat * 6)
     }

@@ -232,6 +232,7 @@ impl Config {
             persists_drains: rng.chance(PERSISTENT_DRAINS_PERMILLE),
             stop_timeout: rng.pick(&stop_timeouts),
             has_slow_hooks: rng.chance(SLOW_HOOKS_PERMILLE) && has_mostly_planned_moves,
+            has_lasting_hooks: false,
         };
         self
     }

@@ -1,6 +1,23 @@
 //! The settings and the packet model of runs with `link: relay`, and a series of single events. Each
 //! of its runs does one thing to one host of a converged cluster and then undoes it, which allows
 //! tighter bounds than random faults do.
+//! No packet may be lost in a planned operation of that series, and a failover may take at most
+//! 100 ms longer than with flooding, plus the time until the router follows.
+//!
+//! In the other runs, a seed has the same hosts, faults and operator actions as with flooding. It
+//! also selects one or two IPv4 VIPs, and in one run of ten a router that ignores gratuitous ARP. A
+//! SYN for each VIP and slice is traced from the router's neighbour cache, and a slice counts as
+//! served only if those packets reach its owner. The bounds are those of flooding, except that a
+//! fault on a receiver may cost its VIP one failover, `stop_timeout` may end the relaying early,
+//! and the known outages of relay mode are excused. The series of edits and of previews run in
+//! relay mode too. The series of overload does not, because it has no network.
+//!
+//! The model assumes that:
+//! - traced packets take no time to travel, and only a link that loses everything drops them;
+//! - the packets of established connections need not be traced;
+//! - without a router, clients keep sending ARP requests while no host answers for a VIP;
+//! - a foreign owner of a VIP answers the hosts' probes, but not the router;
+//! - the bystander, which two runs of three have, uses only IPv4 and never fails.
 
 mod check;
 pub(crate) mod reach;

@@ -100,7 +100,8 @@ impl World {
     }
 
     fn run_health_check(&mut self, host: usize, service: usize) {
-        let (result, ending) = if self.hosts[host].health_failures[service] > 0 {
+        let is_refused = self.hosts[host].are_checks_refused;
+        let (result, ending) = if is_refused || self.hosts[host].health_failures[service] > 0 {
             (Err(CHECK_ERROR.into()), Ending::Failed)
         } else {
             (Ok(()), Ending::Passed)
@@ -112,7 +113,11 @@ impl World {
 
         let name = self.config.services[service].name.clone();
         self.step_if_running(host, |agent, now| {
-            agent.record_check(now, now, (&name, 0), result, attempt);
+            if is_refused {
+                agent.record_refused_check(now, now, (&name, 0), result, attempt);
+            } else {
+                agent.record_check(now, now, (&name, 0), result, attempt);
+            }
         });
     }
 

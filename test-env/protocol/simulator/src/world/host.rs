@@ -10,7 +10,7 @@ use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Checkpoint, Input};
 use onemac_core::report::{HostState, Report, Stamp};
 use onemac_core::time::Time;
-use onemac_decisions::agent::Agent;
+use onemac_decisions::agent::{Agent, Findings};
 use onemac_decisions::arp_budget::ArpBudget;
 use onemac_decisions::configs::{HashedConfig, History, SavedState};
 use onemac_decisions::message::VERSION;
@@ -23,6 +23,7 @@ use onemac_decisions::shares::OwnShares;
 use super::drain_timeouts::DrainTimeouts;
 use super::hooks::Hooks;
 use super::probes::ProbeSockets;
+use super::return_path::ReturnPath;
 use crate::clock::{Clock, MS, SimTime};
 use crate::config::Config;
 use crate::kernel::Kernel;
@@ -39,6 +40,7 @@ pub(super) struct RunFiles {
     pub(super) overrides: OperatorOverrides,
     /// The shares of an agent that has handed over its slices to be restarted.
     pub(super) shares: OwnShares,
+    pub(super) findings: Findings,
 }
 
 /// State of a host. The agent's part of it is lost when the agent crashes.
@@ -125,8 +127,11 @@ pub struct Host {
     pub(super) unknown_peers: Vec<usize>,
     pub(super) run_files: RunFiles,
     pub(super) probes: ProbeSockets,
+    pub(super) return_path: ReturnPath,
     /// Number of active faults that make each service's health check fail.
     pub health_failures: Vec<u32>,
+    /// Whether the agent refuses to run the checks, as if another user could change their scripts.
+    pub are_checks_refused: bool,
     /// Number of active faults that keep the tracked interface down.
     pub(super) tracked_link_faults: u32,
     /// Whether the service interface has no carrier.
@@ -223,6 +228,7 @@ impl Host {
             kernel_continues: true,
             version: VERSION,
             health_failures: vec![0; config.services.len()],
+            are_checks_refused: false,
             ..Host::default()
         }
     }

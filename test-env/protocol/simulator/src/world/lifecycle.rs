@@ -101,6 +101,7 @@ impl World {
             active_config,
             saved_state: agent.configs().saved_state().clone(),
             overrides: agent.overrides(),
+            findings: agent.findings(machine.return_path.losses),
             ..RunFiles::default()
         };
 

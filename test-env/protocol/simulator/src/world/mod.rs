@@ -24,6 +24,7 @@ mod pauses;
 mod probes;
 mod relay;
 mod resolution;
+mod return_path;
 mod roles;
 mod router;
 mod sensors;

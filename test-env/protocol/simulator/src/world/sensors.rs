@@ -16,6 +16,7 @@ use onemac_decisions::resolution::{Interface, Reply};
 use onemac_decisions::sensors::{NoSockets, Sensors};
 
 use super::probes::ProbeSockets;
+use super::return_path::ReturnPath;
 use super::router::bystander::NeighbourWatch;
 use super::{World, resolution, router};
 use crate::config::Config;
@@ -38,6 +39,7 @@ impl World {
             host,
             has_carrier: !machine.unplugged,
             has_return_path: machine.no_return_path == 0,
+            return_path: &mut machine.return_path,
             default_routes: &machine.default_routes,
             tapped_clients,
             bypassing_frames,
@@ -73,6 +75,7 @@ struct HostSensors<'a> {
     host: usize,
     has_carrier: bool,
     has_return_path: bool,
+    return_path: &'a mut ReturnPath,
     default_routes: &'a PerVersion<Option<DefaultRoutes>>,
     tapped_clients: PerVersion<bool>,
     bypassing_frames: PerVersion<bool>,
@@ -103,7 +106,9 @@ impl Sensors for HostSensors<'_> {
         let collector = &mut self.probes.collector;
         let mut evidence =
             collector.collect(now, wanted, self.tapped_clients, self.bypassing_frames);
-        evidence.cannot_serve.v4 = !self.has_return_path;
+
+        self.return_path.check(now, self.has_return_path, wanted);
+        evidence.cannot_serve = self.return_path.losses;
         evidence
     }
 

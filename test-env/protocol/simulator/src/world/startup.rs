@@ -13,6 +13,7 @@ use onemac_decisions::relay::OwnVips;
 
 use super::host::RunFiles;
 use super::probes::ProbeSockets;
+use super::return_path::ReturnPath;
 use super::{Host, World};
 use crate::fault::Incarnation;
 use crate::files::{NO_OP_CHANGE, OLD_SECRET, SECRET};
@@ -62,6 +63,7 @@ impl World {
             persistent_drain: machine.persistent_drain.clone(),
             bars: machine.bars.clone(),
             roles: machine.roles.clone(),
+            findings: run_files.findings,
         };
         self.counts.drained_starts += u64::from(!inherited.persistent_drain.is_empty());
         self.create_agent(host, node, configs, inherited);
@@ -185,6 +187,7 @@ impl World {
         let mut agent = Agent::new(now, node, configs, frames, run_id);
         agent.set_dedicated_network(self.config.own_network);
         agent.emulate_message_version(machine.version);
+        machine.return_path = ReturnPath::new(now, inherited.findings.lost_return_path);
         agent.restore(now, inherited);
         agent.emulate_protocol(self.config.protocol(host));
 

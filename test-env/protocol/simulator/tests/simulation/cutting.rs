@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use onemac_config::Role;
 use onemac_core::node::Partition;
-use onemac_core::report::PREVIOUS_PROTOCOL;
 use onemac_core::service::{Mode, Service};
 use onemac_decisions::defect::Defect;
 use onemac_sim::check::cutting::StaleSockets;
@@ -13,7 +12,7 @@ use onemac_sim::config::{Config, Releases};
 use onemac_sim::fault::{self, AdminCommand, Fault, Incarnation, PlannedFault};
 use onemac_sim::files::{FEWER_HOSTS, NO_OP_CHANGE, file};
 use onemac_sim::name::name;
-use onemac_sim::scenarios::{advance, at, bits, config};
+use onemac_sim::scenarios::{advance, at, config};
 use onemac_sim::world::{Violation, World};
 
 /// By then, the cluster has started.
@@ -252,12 +251,6 @@ fn removal_of_a_peer_that_has_served_cuts() {
         at(START_MS + 5000, removal),
     ];
     assert_eq!(fate(&config, &plan), Ok(Fate::Cut));
-}
-
-#[test]
-fn peer_of_the_previous_release_cuts() {
-    let config = cluster(2).with_releases(Releases::Hosts(bits(&[1]), PREVIOUS_PROTOCOL));
-    assert_eq!(fate(&config, &switch_reboot(2)), Ok(Fate::Cut));
 }
 
 #[test]

@@ -3,16 +3,15 @@
 use onemac_config::ClusterConfig;
 use onemac_config::Role::{self, Active, Standby, Stopped};
 use onemac_core::node::Partition;
-use onemac_core::report::PREVIOUS_PROTOCOL;
 use onemac_core::service::{Mode, Service};
 use onemac_decisions::agent::HOOK_WAIT_MARGIN;
 use onemac_decisions::defect::Defect;
 use onemac_sim::clock::{MS, SimTime, nanos};
 use onemac_sim::config::{Config, Releases, RunKind, ServiceChange};
-use onemac_sim::fault::{AdminCommand, Fault, plan};
+use onemac_sim::fault::{AdminCommand, Fault, Incarnation, plan};
 use onemac_sim::files::hook_timeout;
 use onemac_sim::run::run;
-use onemac_sim::scenarios::{advance, bits, config, converged_cluster, node};
+use onemac_sim::scenarios::{advance, config, converged_cluster, crashed_cluster, node};
 use onemac_sim::world::{HookJob, World};
 
 const DB: &str = "default";
@@ -101,6 +100,64 @@ fn planned_move_runs_the_old_hosts_hooks_first() {
             assert_promotion_follows(&world, old_role);
         }
     }
+}
+
+/// Starts an agent that does not resume, and whose hooks take this long.
+fn start_agent(world: &mut World, host: usize, duration: SimTime) {
+    world.hosts[host].hooks.finished.clear();
+    world.hosts[host].hooks.duration = Some(duration);
+
+    let incarnation = Incarnation::Later;
+    world.inject_fault(Fault::Start { host, incarnation });
+}
+
+#[test]
+fn returning_host_waits_for_its_lasting_hook_for_at_most_a_lease() {
+    for mut config in [pair(), pair().in_relay_mode()] {
+        config.local.has_lasting_hooks = true;
+        let lease = nanos(config.timing.lease);
+
+        // The bounds leave room for joining, and for the clocks' drift.
+        let cases = [
+            (0, 0..lease),
+            (lease * 3 / 4, lease * 2 / 3..lease * 2),
+            (lease * 3, lease * 9 / 10..lease * 2),
+        ];
+        for (duration, expected) in cases {
+            let mut world = start(&config);
+            world.inject_fault(Fault::Leave { host: 0 });
+            advance(&mut world, HOOK_MS * 4);
+
+            let started_at = world.now;
+            start_agent(&mut world, 0, duration);
+            let has_joined = |world: &World| {
+                let agent = world.hosts[0].node.as_ref();
+                agent.is_some_and(|agent| agent.state().is_serving())
+            };
+            assert_eq!(world.run(world.now + 5000 * MS, has_joined), Ok(true));
+
+            let waited = world.now - started_at;
+            assert!(
+                expected.contains(&waited),
+                "with a hook of {duration} ns, the host joined after {waited} ns"
+            );
+        }
+    }
+}
+
+#[test]
+fn peer_with_quicker_hooks_does_not_win_a_cold_start() {
+    let mut config = pair();
+    config.local.has_lasting_hooks = true;
+    let mut world = crashed_cluster(&config);
+
+    start_agent(&mut world, 0, nanos(hook_timeout(&config)));
+    start_agent(&mut world, 1, 0);
+    advance(&mut world, 15_000);
+
+    assert_eq!(world.hosts[0].roles[DB], Active);
+    let mut jobs = world.hosts[1].hooks.finished.iter();
+    assert!(jobs.all(|job| job.role != Active));
 }
 
 #[test]
@@ -289,19 +346,6 @@ fn host_that_loses_the_service_while_it_waits_is_not_promoted() {
     };
     assert_eq!(roles(0), [Standby, Active]);
     assert_eq!(roles(1), [Standby]);
-}
-
-#[test]
-fn host_of_the_previous_release_neither_waits_nor_is_waited_for() {
-    for older in [0, 1] {
-        let releases = Releases::Hosts(bits(&[older]), PREVIOUS_PROTOCOL);
-        let mut world = start(&pair().with_releases(releases));
-        world.inject_fault(command(0, AdminCommand::Drain));
-        let moved_at = until_moved(&mut world);
-
-        advance(&mut world, HOOK_MS * 2);
-        assert!(job(&world, 1, DB, Active).queued_at <= moved_at);
-    }
 }
 
 /// Returns the random runs that have slow hooks.

@@ -7,7 +7,7 @@ use onemac_decisions::overload::SocketReading;
 use onemac_decisions::reachability::default_router::DefaultRoutes;
 use onemac_sim::check::Checks;
 use onemac_sim::config::Config;
-use onemac_sim::fault::Fault;
+use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::files;
 use onemac_sim::scenarios::{advance, config, converged_cluster, node, owned};
 use onemac_sim::world::World;
@@ -101,16 +101,19 @@ fn peers_learn_the_output_of_the_load_command() {
     assert_eq!(load.overload_per_mille, Some(700));
 }
 
+fn through_router() -> DefaultRoutes {
+    DefaultRoutes {
+        routers: vec![[10, 0, 255, 1].into()],
+        has_untested: false,
+    }
+}
+
 #[test]
 fn missing_default_route_is_reported_and_moves_no_clients() {
     let mut world = converged_cluster(&config(2, Partition::Serve));
     let before = owned(&world);
-    let through_router = DefaultRoutes {
-        routers: vec![[10, 0, 255, 1].into()],
-        has_untested: false,
-    };
 
-    world.hosts[0].default_routes.v4 = Some(through_router);
+    world.hosts[0].default_routes.v4 = Some(through_router());
     world.hosts[1].default_routes.v4 = Some(DefaultRoutes::default());
 
     // A host has a minute to configure its network.
@@ -119,4 +122,34 @@ fn missing_default_route_is_reported_and_moves_no_clients() {
     let reported = &node(&world, 0).details_of("ns1").default_routers;
     assert_eq!(reported.v4, DefaultRouter::Missing);
     assert_eq!(owned(&world), before);
+
+    // The next agent does not wait for that minute again.
+    world.kill(1);
+    world.start(1, Incarnation::Same);
+    advance(&mut world, 2000);
+
+    let agent = world.hosts[1].node.as_ref().unwrap();
+    let reported = agent.default_routers_of("ns1");
+    assert_eq!(reported.v4, DefaultRouter::Missing);
+}
+
+/// The second pause outlasts the lease, so that agent cannot resume.
+#[test]
+fn lost_route_outlasts_crashes_of_the_agent() {
+    let mut world = converged_cluster(&config(2, Partition::Serve));
+    world.hosts[0].default_routes.v4 = Some(through_router());
+    world.inject_fault(Fault::NoReturnPath {
+        host: 1,
+        ms: 600_000,
+    });
+    advance(&mut world, 3000);
+
+    for pause_ms in [0, 5000] {
+        world.kill(1);
+        advance(&mut world, pause_ms);
+        world.start(1, Incarnation::Same);
+
+        advance(&mut world, 20_000);
+        assert_eq!(owned(&world), [16, 0], "after a pause of {pause_ms} ms");
+    }
 }

@@ -1,5 +1,5 @@
 //! Tests the daily routine of director mode with nftables: draining and resuming real servers, and
-//! what becomes of UDP clients. The IPVS equivalents are in test-env/vm.d/deploys.
+//! what becomes of UDP clients. The IPVS equivalents are in `ipvs::deploys`.
 
 mod drains;
 mod gateway_udp;

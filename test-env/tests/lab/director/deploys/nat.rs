@@ -124,7 +124,7 @@ fn closed_connections_free_their_snat_ports_or_raise_the_warning() -> Result<()>
         || {
             let mut has_warned = false;
             for host in lab.hosts() {
-                has_warned |= has_warning(&host.agent_status()?, "snat-ports-exhausted");
+                has_warned |= has_warning(&host.status()?, "snat-ports-exhausted");
             }
             Ok(has_warned == expects_warning)
         },

@@ -108,14 +108,14 @@ impl<'a> Pair<'a> {
         for host in self.lab.hosts() {
             self.lab
                 .wait_until("the relay test's result", PATIENCE, || {
-                    let hosts = host.agent_status()?["hosts"].to_string();
+                    let hosts = host.status()?["hosts"].to_string();
                     Ok(hosts.contains("source-filter"))
                 })?;
         }
         thread::sleep(WARNING_DELAY);
 
         for host in self.lab.hosts() {
-            let status = host.agent_status()?;
+            let status = host.status()?;
             ensure!(
                 !has_warning(&status, "relayed-packets-dropped"),
                 "{}",

@@ -91,14 +91,14 @@ fn apply(lab: &Lab, text: &str) -> Result<CommandOutput> {
 pub(super) fn send_command(host: &Host, command: &Value) -> Result<UnixStream> {
     let body = json!({ "order": command }).to_string();
     let mut stream = UnixStream::connect(host.run_dir().join("control.sock"))?;
-    stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+    stream.set_read_timeout(Some(Duration::from_mins(1)))?;
     let headers = format!(
         "host: localhost\r\ncontent-type: application/json\r\ncontent-length: {}",
         body.len()
     );
     stream.write_all(format!("POST /order HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
     // A round trip through the event loop keeps the next command from overtaking this one.
-    host.agent_status()?;
+    host.status()?;
     Ok(stream)
 }
 

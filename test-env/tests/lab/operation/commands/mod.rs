@@ -240,12 +240,14 @@ fn drain_and_weight_survive_agent_restart() -> Result<()> {
         Ok(row(&here.status()?, "h3")?["alive"] == false)
     })?;
     three.start_agent()?;
+
+    // Until it has heard its peers, a new agent reports the slices of its checkpoint.
+    wait_for(&lab, "h2 and h3 to rejoin", || {
+        let status = here.status()?;
+        Ok(row(&status, "h2")?["state"] == "draining" && row(&status, "h3")?["state"] == "serving")
+    })?;
     wait_for(&lab, "both to be as before", as_decided)?;
-    ensure!(
-        row(&here.status()?, "h2")?["state"] == "draining",
-        "{}",
-        here.status()?
-    );
+
     ensure_output(two, 0, &["resume"], &["h2"])?;
     ensure!(two.stop_agent()?.success());
     two.start_agent()?;

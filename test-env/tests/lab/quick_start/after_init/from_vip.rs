@@ -113,9 +113,9 @@ fn start_connecting(host: &Host, from: (IpAddr, u16), to: IpAddr) -> Result<Sock
 }
 
 fn warns(host: &Host) -> Result<bool> {
-    Ok(has_warning(&host.agent_status()?, CODE))
+    Ok(has_warning(&host.status()?, CODE))
 }
 
 fn warns_of(host: &Host, peer: &str) -> Result<bool> {
-    Ok(warning_says(&host.agent_status()?, CODE, peer))
+    Ok(warning_says(&host.status()?, CODE, peer))
 }

@@ -11,7 +11,7 @@ use super::{PATIENCE, Site, listen, owned_by, run, vip_for};
 
 /// It belongs to the service, but gets no health checks.
 const PORT: u16 = 443;
-const IDLE_LIMIT: Duration = Duration::from_secs(60);
+const IDLE_LIMIT: Duration = Duration::from_mins(1);
 
 #[test]
 #[ignore = "needs root"]
@@ -92,7 +92,7 @@ fn fill_window(stream: &mut TcpStream) -> Result<usize> {
 
 /// Returns the number of connections that the drain is waiting for.
 fn remaining(host: &Host) -> Result<u64> {
-    let status = host.agent_status()?;
+    let status = host.status()?;
     let moving = status["moving"].as_array().context("no list of moves")?;
     Ok(moving
         .iter()

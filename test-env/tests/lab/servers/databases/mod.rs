@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, Lab, Netns, Plan, addr};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 const CONFIGURATION: &str = "listen_addresses = '*'\nfsync = off\nshared_buffers = 16MB\nmax_connections = 20\n\
     wal_receiver_timeout = 5s\nwal_retrieve_retry_interval = 500ms\n";
 
@@ -80,6 +80,11 @@ impl Database<'_> {
         ]
         .map(str::to_owned);
         self.run("pg_basebackup", &from.each_ref().map(String::as_str))?;
+        self.use_own_socket()
+    }
+
+    /// A base backup has the socket directory of its source, and the hosts share a file system.
+    fn use_own_socket(&self) -> Result<()> {
         let mut more = fs::OpenOptions::new()
             .append(true)
             .open(format!("{}/postgresql.auto.conf", self.data))?;

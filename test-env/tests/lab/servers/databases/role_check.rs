@@ -1,5 +1,7 @@
 //! Runs the PostgreSQL configuration of docs/how-to/active-standby.md.
 
+use std::fs;
+
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Lab, Plan};
 
@@ -85,5 +87,29 @@ fn replica_is_a_standby_and_gets_no_clients_until_promoted() -> Result<()> {
         write(client, "second")
     })?;
     ensure!(replica.has("first")? && replica.has("second")?);
+
+    rebuild_as_documented(&primary, &replica)?;
+    lab.wait_until("the old primary to replicate", PATIENCE, || {
+        Ok(write(client, "third")? && primary.query("select max(what) from said")? == "third")
+    })?;
+    ensure!(primary.query("select pg_is_in_recovery()")? == "t");
     Ok(())
+}
+
+/// Runs the guide's `pg_basebackup` command for a stopped server, and starts that server.
+fn rebuild_as_documented(old: &Database, new: &Database) -> Result<()> {
+    let (_, arguments) = PAGE
+        .lines()
+        .find_map(|line| line.split_once("-- pg_basebackup "))
+        .context("the guide does not rebuild the old primary")?;
+    let arguments = arguments
+        .replace("192.0.2.12", &new.host.v4().to_string())
+        .replace("/var/lib/postgresql/15/main", &old.data);
+
+    fs::rename(&old.data, format!("{}.old", old.data))?;
+    let words = arguments.split(' ').chain(["--no-sync"]);
+    old.run("pg_basebackup", &Vec::from_iter(words))?;
+
+    old.use_own_socket()?;
+    old.start()
 }

@@ -2,8 +2,11 @@
 //! nameservers runs on three hosts with the configuration from that page, and is queried both
 //! through the VIPs and on the hosts' own addresses.
 
+mod drop_in;
 mod generated_check;
 mod guide;
+mod many_zones;
+mod missed_change;
 mod notified_vip;
 mod page;
 mod primary;

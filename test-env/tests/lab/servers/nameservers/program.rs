@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{Host, PATIENCE, Process, command_with_mounts, poll_until};
 
+use super::drop_in::DropIn;
 use super::page;
 
 /// A nameserver implementation.
@@ -20,6 +21,8 @@ pub struct Nameserver {
     state: &'static str,
     /// Commands that start the server as its systemd unit does, but in the foreground and as root.
     script: &'static str,
+    /// The guide's addition to that unit.
+    drop_in: Option<&'static str>,
     /// Kernel settings that the server needs on its host.
     pub sysctls: &'static [(&'static str, &'static str)],
     /// Whether the server obtains the zone by zone transfer. If not, it is a resolver.
@@ -34,6 +37,7 @@ pub const KNOT: Nameserver = Nameserver {
     files: &["knot.conf"],
     state: "/var/lib/knot",
     script: "install -d -o knot -g knot /run/knot /var/lib/knot; knotd",
+    drop_in: Some("/etc/systemd/system/knot.service.d/refresh.conf"),
     sysctls: &[],
     transfers: true,
     tls: false,
@@ -49,6 +53,7 @@ pub const NSD: Nameserver = Nameserver {
     // hosts.
     script: "mkdir -p /run/nsd /run/tmp; nsd=$(realpath $(command -v nsd)); mount --bind /run/tmp \
              /tmp; $nsd -d -P '' -u ''",
+    drop_in: Some("/etc/systemd/system/nsd.service.d/refresh.conf"),
     // NSD 4.6 never finishes a TCP response that does not fit into the send buffer at once. With
     // Linux 6.1's default, it stops after 46 KB, also without onemac.
     sysctls: &[("net.ipv4.tcp_wmem", "4096 262144 4194304")],
@@ -63,6 +68,7 @@ pub const BIND: Nameserver = Nameserver {
     files: &["named.conf"],
     state: "/var/cache/bind",
     script: "mkdir /run/named; named -g",
+    drop_in: None,
     sysctls: &[],
     transfers: true,
     tls: true,
@@ -78,6 +84,7 @@ pub const POWERDNS: Nameserver = Nameserver {
         base=/var/lib/powerdns/dnssec.sqlite3
         test -e $base || pdnsutil create-bind-db $base
         pdns_server --guardian=no --daemon=no --disable-syslog --write-pid=no",
+    drop_in: None,
     sysctls: &[],
     transfers: true,
     tls: false,
@@ -90,6 +97,7 @@ pub const UNBOUND: Nameserver = Nameserver {
     files: &["unbound.conf.d/cluster.conf"],
     state: "/var/lib/unbound",
     script: "unbound -d -d -p -c /etc/unbound/unbound.conf.d/cluster.conf",
+    drop_in: None,
     sysctls: &[],
     transfers: false,
     tls: true,
@@ -101,7 +109,7 @@ impl Nameserver {
     /// EDNS buffer size of 1232.
     pub fn start(&self, host: &Host, tls: &Path, size: &str) -> Result<Process> {
         let dir = host.dir().join(self.name);
-        let command =
+        let mut command =
             command_with_mounts(host.netns(), &dir, &[self.etc, self.state], self.script)?;
         let etc = dir.join(self.etc.trim_start_matches('/'));
         for file in self.files {
@@ -114,7 +122,18 @@ impl Nameserver {
         for file in ["tls.key", "tls.pem"] {
             fs::copy(tls.join(file), etc.join(file))?;
         }
+
+        let drop_in = self
+            .drop_in
+            .map(|file| DropIn::attach(file, host, &mut command))
+            .transpose()?;
         let mut process = Process::start(command, self.name, &dir.join("log"), false)?;
+        if let Some(drop_in) = drop_in {
+            drop_in
+                .run_when_ready(&process)
+                .with_context(|| process.log_tail(30))?;
+        }
+
         // Wait only for the host's own addresses, because the VIPs do not exist until the agent
         // starts.
         let own = [format!("{}:53", host.v4()), format!("[{}]:53", host.v6())];

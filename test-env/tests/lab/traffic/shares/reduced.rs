@@ -10,7 +10,7 @@ use onemac_test_env::clients::tcp::{self, ConnectionPool};
 use onemac_test_env::{AgentOptions, Host, Lab, Plan};
 use serde_json::{Value, json};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_mins(2);
 /// The hosts share their files, so a harmless sysctl whose default is 0 holds the load signal.
 const SIGNAL: &str = "net/ipv4/tcp_orphan_retries";
 
@@ -128,7 +128,7 @@ fn succeed(host: &Host, arguments: &[&str]) -> Result<String> {
 
 /// Returns the status of h2, as h1 sees it.
 fn second_host(lab: &Lab) -> Result<Value> {
-    Ok(lab.host(1).agent_status()?["hosts"][1].take())
+    Ok(lab.host(1).status()?["hosts"][1].take())
 }
 
 fn wait_for_reason(lab: &Lab, reason: &Value) -> Result<()> {

@@ -89,8 +89,8 @@ impl HookText {
     /// Returns the word in the place of the destination, for each command that may add a route.
     fn added_destinations(&self) -> Vec<&str> {
         let mut destinations = Vec::new();
-        for (index, pair) in self.words.windows(2).enumerate() {
-            if adds_route(&pair[0], &pair[1]) {
+        for (index, [word, next]) in self.words.array_windows().enumerate() {
+            if adds_route(word, next) {
                 let mut arguments = self.words[index + 2..].iter().map(String::as_str);
                 let destination = arguments.find(|word| !QUALIFIERS.contains(word));
                 destinations.push(destination.unwrap_or_default());

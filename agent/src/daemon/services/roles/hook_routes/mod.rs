@@ -1,27 +1,43 @@
 //! Notices when a route that an `active` hook has added disappears, as it does when
 //! systemd-networkd restarts. The route is not the agent's, so only the hooks can restore it.
+//! They run again after about two seconds.
+//!
+//! A route counts as a hook's if it appears while the hook runs, and an `ip route` command for it
+//! is in the hook, or in a script that the hook names by its full path. Routes that a binary or a
+//! systemd unit adds do not count, and neither do those with an explicit `proto`. If the script
+//! computes the destination, every route that appears meanwhile is watched, but one that stays
+//! missing raises no warning.
+//!
+//! A hook with `kill: false` may add its routes long after its timeout, so they are learnt until it
+//! has ended or is overdue.
 
 mod hook_text;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use onemac_config::{Role, RoleHook, Service};
+use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
 use self::hook_text::{HookText, Origin};
+use super::hook_id::HookId;
+use super::lasting_runs::OVERDUE_AFTER;
 use crate::doctor::find_program;
 use crate::kernel::routing::service_routes::manual::{ManualRoute, ManualRoutes};
-use crate::util::files;
+use crate::storage::boot_file::BootFile;
+use crate::storage::catalog::HOOK_ROUTES;
 use crate::util::runtime::runtime;
 
-const FILE: &str = "hook-routes.json";
+/// How long hooks that keep running may remove routes, as one does that restarts the network. After
+/// that, a missing route counts as lost, because the hooks may be hanging.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
 
 /// The routes of each service's `active` hooks. They are saved, because a restart runs no hooks.
 pub(super) struct HookRoutes {
-    file: PathBuf,
-    services: BTreeMap<String, Record>,
+    services: BootFile<BTreeMap<String, Record>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -32,14 +48,34 @@ struct Record {
     /// Those of `routes` that the hooks name. The rest may be another program's.
     #[serde(default)]
     named: BTreeSet<ManualRoute>,
+    #[serde(default)]
+    learning: Option<Learning>,
+    /// `None` until this agent has been active for the service.
+    #[serde(skip)]
+    service: Option<Service>,
     #[serde(skip)]
     state: State,
+}
+
+/// A run of the hooks that may still add routes.
+#[derive(Serialize, Deserialize)]
+struct Learning {
+    started: Time,
+    /// The routes at the last listing. Any other is new.
+    seen: BTreeSet<ManualRoute>,
+    /// The lost routes that the hooks name.
+    to_restore: BTreeSet<ManualRoute>,
+    /// Whether this agent has started the hooks, and so can tell when they have ended.
+    #[serde(skip)]
+    is_own: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
     #[default]
     Inactive,
+    /// The hooks are at work, and may remove routes.
+    Settling,
     Complete,
     /// A route was missing at the last check. Whatever removed it may still be at work.
     Suspect,
@@ -49,35 +85,110 @@ enum State {
 
 impl HookRoutes {
     pub(super) fn load(run_dir: &Path) -> Self {
-        let file = run_dir.join(FILE);
-        let services = files::read(&file).unwrap_or_default();
-        HookRoutes { file, services }
+        let services = BootFile::open(run_dir, &HOOK_ROUTES);
+        HookRoutes { services }
     }
 
     pub(super) fn is_watching(&self) -> bool {
-        self.services.values().any(Record::is_watched)
+        let mut records = self.services.value.values();
+        records.any(|record| record.is_watched() || record.is_learning())
     }
 
     /// Keeps the record, because a route that outlives the role will not be new the next time.
     pub(super) fn stop_watching(&mut self, service: &str) {
-        if let Some(record) = self.services.get_mut(service) {
+        if let Some(record) = self.services.value.get_mut(service) {
             record.state = State::Inactive;
         }
     }
 
-    /// Works out and saves which routes belong to the hooks of a service for which this host is
-    /// active, and starts watching them. Does nothing if the routes cannot be listed.
+    /// Starts watching the routes of a service for which this host is active, and no hooks are due.
+    /// Does nothing if the routes cannot be listed.
+    pub(super) fn watch(&mut self, service: &Service) {
+        let Some(current) = list() else {
+            return;
+        };
+
+        let record = self.record_of(service);
+        record.attribute_routes(service, &current);
+        record.state = match record.state {
+            State::Inactive if record.is_learning() => State::Settling,
+            State::Settling => State::Settling,
+            _ => State::Complete,
+        };
+        self.save();
+    }
+
+    /// Prepares for a run of a service's `active` hooks, whose routes [`Self::learn`] then finds.
+    /// Does nothing if the routes cannot be listed.
+    pub(super) fn expect_changes(&mut self, service: &Service, now: Time) {
+        let Some(current) = list() else {
+            return;
+        };
+
+        let record = self.record_of(service);
+        let mut to_restore = record.named.clone();
+        to_restore.retain(|route| record.state == State::Lost && current.is_missing(route));
+
+        // An earlier run may have added routes that have not been learnt yet.
+        let seen = match record.learning.take() {
+            Some(earlier) if earlier.is_own => &earlier.seen & &current.routes,
+            _ => current.routes,
+        };
+        record.learning = Some(Learning {
+            started: now,
+            seen,
+            to_restore,
+            is_own: true,
+        });
+        record.state = State::Settling;
+        self.save();
+    }
+
+    /// Works out and saves which new routes belong to the hooks, and starts watching them.
+    /// `is_running` tells whether a service's `active` hooks are still running.
     ///
-    /// `before` is the listing from before the hooks, if any have just run. Returns a lost route
-    /// that they name but have failed to restore, which is then no longer watched.
-    pub(super) fn watch(
+    /// Returns the hooks that have failed to restore a route, each with its destination. That route
+    /// is no longer watched.
+    pub(super) fn learn(
         &mut self,
-        service: &Service,
-        before: Option<&ManualRoutes>,
-    ) -> Option<ManualRoute> {
-        let current = list()?;
+        now: Time,
+        is_running: impl Fn(&str) -> bool,
+    ) -> Vec<(HookId, String)> {
+        if !self.services.value.values().any(Record::is_learning) {
+            return Vec::new();
+        }
+        let Some(current) = list() else {
+            return Vec::new();
+        };
+
+        let mut failures = Vec::new();
+        let mut has_changed = false;
+        for (name, record) in &mut self.services.value {
+            let Some(learning) = record.learning.as_ref().filter(|_| record.is_learning()) else {
+                continue;
+            };
+
+            let age = now.since(learning.started);
+            let has_ended = age >= OVERDUE_AFTER || (learning.is_own && !is_running(name));
+            if has_ended || age >= SETTLING_TIME {
+                has_changed |= record.add_new_routes(&current);
+            }
+            if has_ended {
+                failures.extend(record.finish_learning(&current));
+                has_changed = true;
+            }
+        }
+
+        if has_changed {
+            self.save();
+        }
+        failures
+    }
+
+    /// Returns the record of a service, brought up to date with its config.
+    fn record_of(&mut self, service: &Service) -> &mut Record {
         let hooks: BTreeSet<String> = active_hooks(service).map(digest).collect();
-        let record = self.services.entry(service.name.clone()).or_default();
+        let record = self.services.value.entry(service.name.clone()).or_default();
 
         // A hook that a reload has removed may have added any of the routes.
         if !record.hooks.is_subset(&hooks) {
@@ -85,35 +196,14 @@ impl HookRoutes {
             record.named.clear();
         }
         record.hooks = hooks;
+        record.service = Some(service.clone());
+        record
+    }
 
-        let mut not_restored = None;
-        if let Some(before) = before {
-            if record.state == State::Lost {
-                not_restored = record
-                    .named
-                    .iter()
-                    .find(|route| current.is_missing(route))
-                    .cloned();
-            }
-            record.routes.retain(|route| current.routes.contains(route));
-            record.named.retain(|route| current.routes.contains(route));
-            record.routes.extend(&current.routes - &before.routes);
-        }
-        record.attribute_routes(service);
-
-        // A route that a hook names counts even if it existed before.
-        for route in current.routes {
-            if active_hooks(service).any(|hook| names_route(&hook.command, &route)) {
-                record.named.insert(route.clone());
-                record.routes.insert(route);
-            }
-        }
-
-        record.state = State::Complete;
-        if let Err(error) = files::write(&self.file, &self.services) {
+    fn save(&self) {
+        if let Err(error) = self.services.save() {
             tracing::warn!("{error}; after a restart, the hooks' routes may no longer be watched");
         }
-        not_restored
     }
 
     /// Returns the services that have lost a route since the last check but one.
@@ -123,7 +213,7 @@ impl HookRoutes {
         };
 
         let mut lost = Vec::new();
-        for (service, record) in &mut self.services {
+        for (service, record) in &mut self.services.value {
             if !record.is_watched() {
                 continue;
             }
@@ -151,8 +241,57 @@ pub struct LostRoute {
 }
 
 impl Record {
+    /// Adds the routes that have appeared since the last listing. Returns whether the record may have
+    /// changed.
+    fn add_new_routes(&mut self, current: &ManualRoutes) -> bool {
+        let (Some(learning), Some(service)) = (&mut self.learning, self.service.clone()) else {
+            return false;
+        };
+
+        if self.state == State::Settling {
+            self.routes.retain(|route| current.routes.contains(route));
+            self.named.retain(|route| current.routes.contains(route));
+            self.state = State::Complete;
+        } else if learning.seen == current.routes {
+            return false;
+        }
+
+        self.routes.extend(&current.routes - &learning.seen);
+        learning.seen.clone_from(&current.routes);
+        self.attribute_routes(&service, current);
+        true
+    }
+
+    /// Returns the first hook and a route's destination, if the hooks have failed to restore it.
+    fn finish_learning(&mut self, current: &ManualRoutes) -> Option<(HookId, String)> {
+        let learning = self.learning.take()?;
+        if self.state == State::Inactive {
+            return None;
+        }
+
+        let mut to_restore = learning.to_restore.iter();
+        let missing = to_restore.find(|route| current.is_missing(route))?;
+
+        let service = self.service.as_ref()?;
+        let hook = HookId::new(&service.name, Role::Active, active_hooks(service).next()?);
+        Some((hook, destination(missing)))
+    }
+
+    /// Decides which routes are the hooks'.
+    fn attribute_routes(&mut self, service: &Service, current: &ManualRoutes) {
+        self.attribute_by_scripts(service);
+
+        // A route that a hook's command line names counts even if it existed before.
+        for route in &current.routes {
+            if active_hooks(service).any(|hook| names_route(&hook.command, route)) {
+                self.named.insert(route.clone());
+                self.routes.insert(route.clone());
+            }
+        }
+    }
+
     /// Forgets the routes that other programs have added, and notes those that the hooks name.
-    fn attribute_routes(&mut self, service: &Service) {
+    fn attribute_by_scripts(&mut self, service: &Service) {
         let unattributed = &self.routes - &self.named;
         if unattributed.is_empty() {
             return;
@@ -177,13 +316,17 @@ impl Record {
         }
     }
 
+    fn is_learning(&self) -> bool {
+        self.learning.is_some() && self.service.is_some()
+    }
+
     fn is_watched(&self) -> bool {
         matches!(self.state, State::Complete | State::Suspect) && !self.routes.is_empty()
     }
 }
 
 /// Lists the routes. This blocks.
-pub(super) fn list() -> Option<ManualRoutes> {
+fn list() -> Option<ManualRoutes> {
     let listing = runtime().and_then(|runtime| runtime.block_on(ManualRoutes::read()));
     listing.inspect_err(|error| tracing::debug!("{error}")).ok()
 }
@@ -195,7 +338,7 @@ pub(super) fn active_hooks(service: &Service) -> impl Iterator<Item = &RoleHook>
         .filter(|hook| hook.when.contains(&Role::Active))
 }
 
-pub(super) fn destination(route: &ManualRoute) -> String {
+fn destination(route: &ManualRoute) -> String {
     format!("{}/{}", route.to, route.prefix_length)
 }
 

@@ -1,12 +1,11 @@
 //! A cluster with a database, whose health checks the test controls.
 
-use onemac_config::CheckRole;
+use onemac_config::{AllFailed, CheckRole};
 use onemac_core::attempt::{Attempt, Ending};
 use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_decisions::commands::AdminCommand;
 use onemac_sim::check::Checks;
-use onemac_sim::config::Releases;
 use onemac_sim::files::HEALTH_CHECK_INTERVAL;
 use onemac_sim::name::name;
 use onemac_sim::scenarios::{advance, config};
@@ -26,7 +25,6 @@ pub struct Setup {
     pub hosts: usize,
     pub preempt: bool,
     pub role: Option<CheckRole>,
-    pub releases: Releases,
 }
 
 pub struct Cluster {
@@ -36,7 +34,20 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster in which ns0 is preferred, and only its check passes.
     pub fn start(setup: Setup) -> Self {
-        let mut config = config(setup.hosts, Partition::Serve).with_releases(setup.releases);
+        let all_failed = match setup.role {
+            Some(_) => AllFailed::Silent,
+            None => AllFailed::Serve,
+        };
+        Self::start_with(setup, all_failed)
+    }
+
+    /// Like [`Self::start`], but the database has `all_failed: silent` even without a role check.
+    pub fn start_silent(setup: Setup) -> Self {
+        Self::start_with(setup, AllFailed::Silent)
+    }
+
+    fn start_with(setup: Setup, all_failed: AllFailed) -> Self {
+        let mut config = config(setup.hosts, Partition::Serve);
         config.seed = setup.seed;
         config.local.has_checks = true;
         config.services[0].mode = Mode::Follows(DATABASE.into());
@@ -46,7 +57,7 @@ impl Cluster {
                 preempt: setup.preempt,
             },
             hosts: (0..setup.hosts).map(|host| (name(host), None)).collect(),
-            serve_when_all_unhealthy: setup.role.is_none(),
+            serve_when_all_unhealthy: all_failed == AllFailed::Serve,
         };
         config.services.insert(0, database);
 

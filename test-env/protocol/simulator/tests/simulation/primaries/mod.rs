@@ -3,26 +3,26 @@
 
 mod cluster;
 mod random;
+mod refused;
+
+use std::time::Duration;
 
 use onemac_config::{CheckRole, ClusterConfig};
 use onemac_core::attempt::Ending::{Failed, Passed};
-use onemac_core::report::PREVIOUS_PROTOCOL;
 use onemac_decisions::commands::AdminCommand;
-use onemac_decisions::health::BAR_DELAY;
-use onemac_sim::config::Releases;
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::scenarios::{advance, node};
 
-use self::cluster::{Cluster, DATABASE, FOLLOWER, SETTLING_MS, Setup, lift_bar};
+use self::cluster::{Cluster, DATABASE, FOLLOWER, SETTLING_MS, STEP_MS, Setup, lift_bar};
 
-const BAR_MS: u64 = BAR_DELAY.as_millis() as u64;
+/// The time until a second primary is barred. The check runs once per step, and one failure counts.
+const BAR_MS: u64 = 30_000 + STEP_MS;
 
 const PAIR: Setup = Setup {
     seed: 1,
     hosts: 2,
     preempt: false,
     role: Some(CheckRole::Primary),
-    releases: Releases::Current,
 };
 
 /// Returns a pair in which the check has passed on both hosts for this long, and then fails on ns0.
@@ -45,15 +45,38 @@ fn second_primary_takes_over_until_it_is_barred() {
     assert_eq!(late.active(), None);
 }
 
+/// The old primary's check counts its failures while the new one's already passes.
 #[test]
-fn neither_a_replica_nor_the_peer_of_an_older_host_is_barred() {
-    let role = Some(CheckRole::Replica);
-    let releases = Releases::Hosts(1, PREVIOUS_PROTOCOL);
+fn promoted_host_is_not_barred_while_a_slow_check_may_still_fail() {
+    const SLOW_BAR_MS: u64 = 30_000 + 5 * 10_000;
 
-    for setup in [Setup { role, ..PAIR }, Setup { releases, ..PAIR }] {
-        let cluster = failure_after_two_primaries(setup, BAR_MS + SETTLING_MS);
-        assert_eq!(cluster.active(), Some(1), "{setup:?}");
+    for (overlap_ms, expected) in [
+        (SLOW_BAR_MS - 2 * SETTLING_MS, Some(1)),
+        (SLOW_BAR_MS + SETTLING_MS, None),
+    ] {
+        let mut cluster = Cluster::start(PAIR);
+        let mut file = ClusterConfig::clone(&cluster.world.file(0).config);
+        file.services[0].check[0].timeout = Duration::from_secs(10);
+        file.services[0].check[0].fall = 5;
+        for host in 0..2 {
+            let force = true;
+            cluster.world.reload(host, &file, force);
+        }
+        cluster.run(SETTLING_MS);
+
+        cluster.set_check(1, Passed);
+        cluster.run(overlap_ms);
+        cluster.set_check(0, Failed);
+        cluster.run(SETTLING_MS);
+        assert_eq!(cluster.active(), expected, "after {overlap_ms} ms");
     }
+}
+
+#[test]
+fn replica_is_not_barred() {
+    let role = Some(CheckRole::Replica);
+    let cluster = failure_after_two_primaries(Setup { role, ..PAIR }, BAR_MS + SETTLING_MS);
+    assert_eq!(cluster.active(), Some(1));
 }
 
 #[test]
@@ -97,6 +120,24 @@ fn bar_ends_when_the_host_becomes_a_replica() {
         cluster.run(SETTLING_MS);
     }
     assert_eq!(cluster.active(), Some(1));
+}
+
+/// For an agent that does not resume, the check has no result that it could keep.
+#[test]
+fn refused_check_does_not_end_a_bar() {
+    let mut cluster = Cluster::start(PAIR);
+    cluster.set_check(1, Passed);
+    cluster.run(BAR_MS + SETTLING_MS);
+
+    cluster.world.kill(1);
+    cluster.run(SETTLING_MS);
+    cluster.world.hosts[1].are_checks_refused = true;
+    cluster.world.start(1, Incarnation::Later);
+    cluster.run(SETTLING_MS);
+
+    let healths = cluster.world.hosts[1].node.as_ref().unwrap().healths();
+    assert!(!healths.is_check_passing(DATABASE, 0));
+    assert!(healths.bars().contains(DATABASE));
 }
 
 #[test]

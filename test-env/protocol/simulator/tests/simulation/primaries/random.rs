@@ -2,12 +2,11 @@
 //! outdated. The checker knows only what was drawn, and which kernel accepts the clients.
 
 use std::collections::BTreeSet;
+use std::convert::identity;
 
 use onemac_config::CheckRole;
 use onemac_core::attempt::Ending;
-use onemac_core::report::PREVIOUS_PROTOCOL;
 use onemac_decisions::commands::AdminCommand;
-use onemac_sim::config::Releases;
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::rng::SimRng;
 
@@ -56,7 +55,8 @@ struct Run {
 }
 
 impl Run {
-    fn complete(seed: u64, releases: Releases) -> Self {
+    /// `configure` turns the setup that the checker expects into the one that the cluster gets.
+    fn complete(seed: u64, configure: fn(Setup) -> Setup) -> Self {
         let mut rng = SimRng::new(seed, 0);
         let primary = Some(CheckRole::Primary);
         let setup = Setup {
@@ -64,11 +64,10 @@ impl Run {
             hosts: rng.pick(&[2, 2, 3]),
             preempt: rng.chance(400),
             role: rng.pick(&[None, primary, primary, Some(CheckRole::Replica)]),
-            releases,
         };
         let mut run = Run {
             setup,
-            cluster: Cluster::start(setup),
+            cluster: Cluster::start(configure(setup)),
             expected: vec![Expected::default(); setup.hosts],
             violations: BTreeSet::new(),
         };
@@ -199,14 +198,19 @@ impl Run {
 #[test]
 fn clients_never_return_to_a_copy_that_may_be_outdated() {
     for seed in seeds(SEEDS) {
-        let run = Run::complete(seed, Releases::Current);
+        let run = Run::complete(seed, identity);
         assert_eq!(run.violations, BTreeSet::new(), "{:?}", run.setup);
     }
 }
 
-/// The rules are off in a mixed cluster, whose other invariants the world checks meanwhile.
+/// The rules are off in a service that has `preempt` and no check for the primary.
 #[test]
-fn each_check_fails_beside_the_previous_release() {
+fn each_check_fails_without_the_rules() {
+    let without_rules = |setup| Setup {
+        preempt: true,
+        role: None,
+        ..setup
+    };
     let mut missing = BTreeSet::from([
         Violation::BarredHostIsActive,
         Violation::PrimaryIsPreempted,
@@ -214,8 +218,7 @@ fn each_check_fails_beside_the_previous_release() {
     ]);
 
     for seed in 0..4 * SEEDS {
-        let old_host = 1 << (seed % 2);
-        let run = Run::complete(seed, Releases::Hosts(old_host, PREVIOUS_PROTOCOL));
+        let run = Run::complete(seed, without_rules);
         assert!(!run.violations.contains(&Violation::DrainIsIgnored));
 
         missing.retain(|violation| !run.violations.contains(violation));

@@ -69,8 +69,8 @@ pub fn steady_departures(record: &Record) -> [usize; 2] {
 
     [early, late].map(|seconds| {
         let steps = seconds
-            .windows(2)
-            .flat_map(|pair| pair[0].iter().zip(&pair[1]));
+            .array_windows()
+            .flat_map(|[before, now]| before.iter().zip(now));
         steps
             .filter(|(before, now)| before.serves && !now.serves)
             .count()

@@ -2,6 +2,24 @@
 //!
 //! `OVERLOAD_SEEDS=1000..2000` selects other seeds. `--nocapture` shows the results by kind of
 //! incident, and the timelines of a single seed.
+//!
+//! Each seed runs two to four agents for three simulated minutes, and then again as a control
+//! without the comparison. The invariants are:
+//!
+//! - A working host does not stay out for long while the queue of an equally slow or slower one
+//!   grows. That does not apply to a host that is held down for errors or too slow for its retry,
+//!   or while a serving host is quick enough for its check.
+//! - A broken host returns beside a working one no more often than in the control.
+//! - Under steady conditions, there are no more moves in the last minute than in the control.
+//!
+//! The last two are totals over all seeds, with an allowance for chance. Many incidents exceed the
+//! servers' capacity, so the lost requests are only meaningful beside those of the control. The
+//! published results take about two minutes of CPU time:
+//!
+//! ```sh
+//! OVERLOAD_SEEDS=20000..20270 cargo test -p onemac-sim --test simulation overload::random \
+//!     -- --ignored --nocapture
+//! ```
 
 mod checker;
 mod incident;

@@ -1,0 +1,254 @@
+//! A value beside the config file, which outlasts a reboot.
+//!
+//! It is written on another thread, so that a slow disk cannot delay lease renewal. The reply to a
+//! command waits until the change is on disk.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use futures_util::FutureExt;
+use onemac_decisions::agent::Requester;
+use onemac_decisions::refusal::{CommandResult, Refusal};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::boot_file::BootFile;
+use super::catalog::DurableEntry;
+use crate::util::{durable, files};
+
+/// The result of a command, and who is waiting for it.
+pub type Reply = (Requester, CommandResult);
+
+/// What a [`DurableFile`] holds.
+pub trait Contents:
+    Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + 'static
+{
+    const ENTRY: DurableEntry;
+
+    /// Whether there is nothing to store, so that the file is removed.
+    fn is_empty(&self) -> bool;
+
+    /// Whether a command can have caused the change from `before`. Only then do the waiting
+    /// replies fail with the write.
+    fn can_come_from_command(&self, _before: &Self) -> bool {
+        true
+    }
+}
+
+pub struct DurableFile<T> {
+    path: PathBuf,
+    copy: Option<BootFile<Option<T>>>,
+    wanted: T,
+    /// The contents of the latest write. One that has failed is not repeated.
+    attempted: T,
+    on_disk: T,
+    writing: Option<JoinHandle<io::Result<()>>>,
+    /// The replies that wait for the write.
+    replies: Vec<(Requester, String)>,
+}
+
+impl<T: Contents> DurableFile<T> {
+    /// Reads the file that belongs to a config file, and its copy in the run directory.
+    pub fn open(config: &Path, run_dir: &Path) -> Self {
+        let path = config.with_added_extension(T::ENTRY.extension);
+        let stored: Option<T> = files::read(&path);
+        if stored.is_none() && path.exists() {
+            tracing::warn!(
+                "{} is unreadable or damaged, so {} is lost",
+                path.display(),
+                T::ENTRY.subject
+            );
+        }
+
+        let on_disk = stored.unwrap_or_default();
+        let copy: Option<BootFile<Option<T>>> =
+            T::ENTRY.copy.map(|entry| BootFile::open(run_dir, entry));
+        let copied = copy.as_ref().and_then(|copy| copy.value.clone());
+
+        DurableFile {
+            path,
+            copy,
+            wanted: copied.unwrap_or_else(|| on_disk.clone()),
+            attempted: on_disk.clone(),
+            on_disk,
+            writing: None,
+            replies: Vec::new(),
+        }
+    }
+
+    /// Returns the latest contents, which at first are those of an earlier agent.
+    pub fn get(&self) -> &T {
+        &self.wanted
+    }
+
+    /// Begins to store the contents, if they have changed.
+    pub fn set(&mut self, contents: T) {
+        if !is_same(&contents, &self.wanted) {
+            self.wanted = contents;
+            self.update_copy();
+        }
+        self.start_write();
+    }
+
+    /// Returns what a reboot would bring back, if the latest contents could not be written.
+    pub fn contents_after_failure(&self) -> Option<&T> {
+        let has_failed = self.writing.is_none() && !is_same(&self.wanted, &self.on_disk);
+        has_failed.then_some(&self.on_disk)
+    }
+
+    /// Returns the reply if it can be sent now. Otherwise [`Self::poll`] returns it later. Call
+    /// [`Self::set`] first.
+    pub fn hold(&mut self, reply: Reply) -> Option<Reply> {
+        match reply {
+            (to, Ok(message)) if self.writing.is_some() => {
+                self.replies.push((to, message));
+                None
+            }
+            reply => Some(reply),
+        }
+    }
+
+    /// Collects a write that has ended, and returns the replies that are due. Never blocks.
+    pub fn poll(&mut self) -> Vec<Reply> {
+        let Some(joined) = self.writing.as_mut().and_then(FutureExt::now_or_never) else {
+            return Vec::new();
+        };
+        self.writing = None;
+
+        let mut failure = None;
+        match joined.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            Ok(()) => self.on_disk.clone_from(&self.attempted),
+            Err(error) if is_same(&self.attempted, &self.wanted) => failure = self.report(&error),
+            // The write of the newer contents decides.
+            Err(_) => {}
+        }
+
+        self.start_write();
+        if self.writing.is_some() {
+            return Vec::new();
+        }
+
+        let complete = |(to, message)| match &failure {
+            Some(why) => (to, Err(Refusal::Failed(format!("{message}, but {why}")))),
+            None => (to, Ok(message)),
+        };
+        self.replies.drain(..).map(complete).collect()
+    }
+
+    fn update_copy(&mut self) {
+        let Some(copy) = &mut self.copy else { return };
+
+        copy.value = Some(self.wanted.clone());
+        if let Err(error) = copy.save() {
+            tracing::warn!("{error}");
+        }
+    }
+
+    fn start_write(&mut self) {
+        if self.writing.is_some() || is_same(&self.wanted, &self.attempted) {
+            return;
+        }
+
+        self.attempted.clone_from(&self.wanted);
+        if !is_same(&self.wanted, &self.on_disk) {
+            let path = self.path.clone();
+            let contents = self.wanted.clone();
+            self.writing = Some(spawn_blocking(move || write(&path, &contents)));
+        }
+    }
+
+    /// Logs a failed write, and returns what the waiting operators must be told.
+    fn report(&self, error: &io::Error) -> Option<String> {
+        let why = format!(
+            "a reboot will undo this, because {} cannot be changed: {error}; fix that and {}",
+            self.path.display(),
+            T::ENTRY.remedy
+        );
+        tracing::warn!("{} has changed, but {why}", T::ENTRY.subject);
+
+        let concerns_commands = self.wanted.can_come_from_command(&self.on_disk);
+        concerns_commands.then_some(why)
+    }
+}
+
+fn is_same<T: Contents>(a: &T, b: &T) -> bool {
+    a == b || (a.is_empty() && b.is_empty())
+}
+
+fn write(path: &Path, contents: &impl Contents) -> io::Result<()> {
+    if !contents.is_empty() {
+        return durable::replace(path, &serde_json::to_vec(contents)?).map(drop);
+    }
+
+    match durable::remove(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::storage::restrictions::Bars;
+
+    fn bars(services: &[&str]) -> Bars {
+        let json = serde_json::json!({ "cluster": "c", "host": "a", "services": services });
+        serde_json::from_value(json).unwrap()
+    }
+
+    fn open(dir: &Path) -> DurableFile<Bars> {
+        DurableFile::open(&dir.join("cluster.yaml"), &dir.join("run"))
+    }
+
+    /// Makes these changes in a row, and returns the reply to a command that follows them.
+    async fn reply_after(file: &mut DurableFile<Bars>, changes: &[&[&str]]) -> CommandResult {
+        for services in changes {
+            file.set(bars(services));
+        }
+        let reply = (Requester::Operator(1), Ok("done".into()));
+        assert!(file.hold(reply).is_none(), "the reply did not wait");
+
+        for _ in 0..10_000 {
+            if let Some((_, result)) = file.poll().pop() {
+                return result;
+            }
+            tokio::time::sleep(Duration::from_millis(3)).await;
+        }
+        panic!("the reply never came");
+    }
+
+    #[tokio::test]
+    async fn reply_waits_for_the_latest_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.yaml.bars.json");
+        let mut file = open(dir.path());
+
+        reply_after(&mut file, &[&["a"], &["b"]]).await.unwrap();
+        assert_eq!(files::read(&path), Some(bars(&["b"])));
+
+        reply_after(&mut file, &[&[]]).await.unwrap();
+        assert!(!path.exists());
+    }
+
+    #[tokio::test]
+    async fn failed_write_fails_only_a_reply_that_can_depend_on_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.yaml.bars.json");
+        let mut file = open(dir.path());
+        reply_after(&mut file, &[&["a"]]).await.unwrap();
+        assert_eq!(file.contents_after_failure(), None);
+
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        reply_after(&mut file, &[&["a", "b"]]).await.unwrap();
+        let refusal = reply_after(&mut file, &[&["b"]]).await.unwrap_err();
+
+        assert!(refusal.to_string().contains("a reboot will undo this"));
+        assert_eq!(file.contents_after_failure(), Some(&bars(&["a"])));
+        assert_eq!(*open(dir.path()).get(), bars(&["b"]), "the copy");
+    }
+}
