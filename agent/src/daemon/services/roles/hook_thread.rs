@@ -44,7 +44,11 @@ pub enum Origin {
 /// What the thread has to tell.
 pub enum Progress {
     /// The hooks of the oldest job have ended or timed out.
-    Finished(Origin),
+    Finished {
+        origin: Origin,
+        /// The service and the role, if they had hooks and all of those have succeeded.
+        succeeded: Option<(String, Role)>,
+    },
     /// The first hook has outlived its timeout, or the last such hook has ended.
     Background {
         is_running: bool,
@@ -148,7 +152,7 @@ impl HookThread {
     pub fn poll(&mut self) -> Option<Progress> {
         match self.progress.try_recv() {
             Ok(progress) => {
-                if matches!(progress, Progress::Finished(_)) {
+                if matches!(progress, Progress::Finished { .. }) {
                     self.pending.pop_front();
                 }
                 Some(progress)
@@ -259,13 +263,15 @@ impl Worker {
         // After a failure, the next agent tries again.
         let has_failed = self.has_failed(service, *role);
         self.completed.set(service, (!has_failed).then_some(*role));
-        if !has_failed && !hooks.is_empty() && !self.lasting.has_current_run(service) {
-            tracing::info!("the `{role}` hooks of service {service} have finished");
-        }
+        let has_succeeded =
+            !has_failed && !hooks.is_empty() && !self.lasting.has_current_run(service);
 
         self.report_failures();
         self.report_background();
-        let _ = self.report.send(Progress::Finished(job.origin));
+        let _ = self.report.send(Progress::Finished {
+            origin: job.origin,
+            succeeded: has_succeeded.then(|| (service.clone(), *role)),
+        });
         self.job_ended.notify_one();
     }
 

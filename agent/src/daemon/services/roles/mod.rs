@@ -87,8 +87,15 @@ impl RoleRunner {
     pub fn poll_hooks(&mut self, context: &Context, agent: &mut Agent) {
         while let Some(progress) = self.hooks.poll() {
             match progress {
-                Progress::Finished(Origin::Agent) => agent.finish_hooks(clock::now()),
-                Progress::Finished(Origin::LostRoute) => {}
+                Progress::Finished { origin, succeeded } => {
+                    // If the hooks' thread logged this, a restart could still be refused after it.
+                    if let Some((service, role)) = succeeded {
+                        tracing::info!("the `{role}` hooks of service {service} have finished");
+                    }
+                    if origin == Origin::Agent {
+                        agent.finish_hooks(clock::now());
+                    }
+                }
                 Progress::Background { is_running } => agent.set_background_hooks(is_running),
                 Progress::Failures(failures) => {
                     let faults = failures.into_iter().map(fault);
