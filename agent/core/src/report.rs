@@ -205,7 +205,7 @@ impl Report {
 }
 
 /// The protocol version that this binary implements.
-pub const PROTOCOL_VERSION: u8 = 16;
+pub const PROTOCOL_VERSION: u8 = 17;
 
 /// The protocol version of the previous release. A peer with an older one is treated like a host
 /// with an older wire format, so the core never gets its reports.
