@@ -18,7 +18,7 @@ use crate::network::netns::Netns;
 use crate::network::topology::{self, SupportNodes};
 use crate::processes::file_limit::raise_file_limit;
 use crate::processes::janitor::{self, Janitor};
-use crate::wait::{FatalError, poll_until};
+use crate::wait::{FatalError, PATIENCE, poll_until};
 
 /// Timeout for a cluster to converge. It is generous because other work may be using both cores.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -358,6 +358,9 @@ impl Lab {
 
     /// Waits until all running agents have the same view and every slice has exactly one owner.
     ///
+    /// First check results and role hooks may still be outstanding. See [`Self::wait_passing`] and
+    /// [`Self::wait_active_hooks`].
+    ///
     /// # Errors
     /// Returns an error if that does not happen within a minute.
     pub fn wait_settled(&self) -> Result<Duration> {
@@ -366,6 +369,41 @@ impl Lab {
             SETTLE_TIMEOUT,
             || self.is_settled(),
         )
+    }
+
+    /// Waits until every host knows that a service's check passes on all hosts, and the cluster has
+    /// settled. While only some have a first result, those serve all clients.
+    ///
+    /// # Errors
+    /// Returns an error if either does not happen in time.
+    pub fn wait_passing(&self, service: &str) -> Result<()> {
+        self.wait_until(&format!("the checks of {service}"), PATIENCE, || {
+            for host in &self.hosts {
+                let status = host.status()?;
+                for member in status["hosts"].as_array().context("no hosts")? {
+                    let (name, check) = (&member["name"], &member["services"][service]["check"]);
+                    ensure!(check == "passing", "{}: {name} is {check}", host.name());
+                }
+            }
+            Ok(true)
+        })?;
+        self.wait_settled().map(drop)
+    }
+
+    /// Waits until a host is active for a service, and its agent has seen the hooks end. That is
+    /// later than their effects appear, and `onemac restart` is refused until then.
+    ///
+    /// # Errors
+    /// Returns an error if that does not happen in time.
+    pub fn wait_active_hooks(&self, host: &Host, service: &str) -> Result<()> {
+        self.wait_until(&format!("the hooks of {service}"), PATIENCE, || {
+            let status = host.status()?;
+            let own = own_entry(&status).context("the host does not list itself")?;
+            let hooks = &own["services"][service]["hooks"];
+            ensure!(hooks["pending_s"] == 0, "{}: {hooks}", host.name());
+            Ok(true)
+        })
+        .map(drop)
     }
 
     /// Like [`Self::wait_settled`], but prints nothing on failure. Use it for a cluster that might
@@ -437,20 +475,12 @@ impl Lab {
                     .map(|host| host["name"].to_string())
                     .unwrap_or_default()
             );
-            let services = status["services"].as_array().into_iter().flatten();
-            let unsettled: u64 = services
-                .filter_map(|service| service["unsettled"].as_u64())
-                .sum();
-            ensure!(
-                unsettled == 0,
-                "{unsettled} slices are being handed over on {name}"
-            );
+            owned += settled_slices(&status)?;
             ensure!(
                 !is_starting_director(&status),
                 "{name} is not ready to forward"
             );
             views.insert(status["view"]["id"].to_string());
-            owned += owned_slices(&status)?;
         }
         ensure!(views.len() == 1, "different views: {views:?}");
         let all = u64::from(self.config.slices);
@@ -476,22 +506,45 @@ impl Lab {
     }
 }
 
+/// Returns what a host's status says about that host in its list of hosts.
+fn own_entry(status: &Value) -> Option<&Value> {
+    let mut hosts = status["hosts"].as_array()?.iter();
+    hosts.find(|host| host["name"] == status["host"])
+}
+
 /// Returns whether a host still waits for its real servers' first checks, or for the other
 /// directors' connections. It then has yet to take its slices.
 fn is_starting_director(status: &Value) -> bool {
-    let list = |key: &str| status[key].as_array().into_iter().flatten();
-    let Some(own) = list("hosts").find(|host| host["name"] == status["host"]) else {
+    let Some(own) = own_entry(status) else {
         return false;
     };
 
-    list("services")
+    let services = status["services"].as_array().into_iter().flatten();
+    services
         .filter(|service| service["backends"].get(0).is_some())
         .filter_map(|service| service["name"].as_str())
         .any(|name| own["services"][name]["check"] == "pending")
 }
 
-/// Returns the number of slices of the first service that a host's kernel accepts, according to the
-/// host's own status.
+/// Like [`owned_slices`], for a wait after which the kernel must accept the slices.
+///
+/// # Errors
+/// Returns an error while slices of any service are being handed over.
+pub fn settled_slices(status: &Value) -> Result<u64> {
+    let services = status["services"].as_array().into_iter().flatten();
+    let unsettled: u64 = services
+        .filter_map(|service| service["unsettled"].as_u64())
+        .sum();
+    ensure!(
+        unsettled == 0,
+        "{unsettled} slices are being handed over on {}",
+        status["host"].as_str().unwrap_or_default()
+    );
+    owned_slices(status)
+}
+
+/// Returns the number of slices of the first service that a host owns, according to its own status.
+/// A slice counts a moment before the kernel accepts it.
 ///
 /// # Errors
 /// Returns an error if the status does not contain that number.

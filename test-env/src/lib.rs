@@ -43,7 +43,7 @@ pub use faults::paused_thread::PausedThread;
 pub use faults::slow_link::{Delay, SlowLink};
 pub use host::{AgentOptions, CommandOutput, Host};
 pub use incident::{Incident, Verdict};
-pub use lab::{Lab, Plan, owned_slices};
+pub use lab::{Lab, Plan, owned_slices, settled_slices};
 pub use measure::arrivals::ArrivalCounters;
 pub use measure::generation::generation;
 pub use measure::median::{median, median_difference, median_ratio};
