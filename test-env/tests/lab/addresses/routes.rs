@@ -110,6 +110,7 @@ fn hook_restores_its_lost_route_or_is_reported() -> Result<()> {
     pair.lab.start_agents()?;
     pair.lab.wait_settled()?;
     wait_for_hook_route(&pair)?;
+    pair.lab.wait_active_hooks(h1, "default")?;
 
     // The next agent has not seen the hook run.
     run(h1, &["restart"])?;

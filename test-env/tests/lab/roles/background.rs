@@ -63,6 +63,7 @@ services:
         Ok(())
     };
     ensure_working("start", &["check", "hook", "event"])?;
+    lab.wait_active_hooks(host, "default")?;
     run(host, &["restart"])?;
     ensure_working("restart", &["check", "hook", "event"])?;
     host.signal_agent(Signal::SIGTERM)?;

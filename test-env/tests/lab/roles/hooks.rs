@@ -151,6 +151,13 @@ fn slow_hooks_run_in_order_before_the_agent_exits() -> Result<()> {
         wait_for_role(&lab, 2, "active")?;
         run(first, &["resume", "--service", "app"])?;
         wait_for_role(&lab, 1, "active")?;
+
+        // Until then, h1 holds its `active` hook back, and the next change would cancel it.
+        lab.wait_until("h1 to see h2's hook end", PATIENCE, || {
+            let status = first.status()?;
+            let pending_s = status.pointer("/hosts/1/services/app/hooks/pending_s");
+            Ok(pending_s.context("no state of h2's hooks")?.is_null())
+        })?;
     }
     let refused = first.onemac(&["restart"])?;
     ensure!(
