@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::network::frames::{Injector, mac};
-use onemac_test_env::{Host, Lab, PATIENCE, PausedThread, Plan, addr, generation, owned_slices};
+use onemac_test_env::{
+    Host, Lab, PATIENCE, PausedThread, Plan, addr, generation, owned_slices, settled_slices,
+};
 
 use crate::recorded::Recorded;
 
@@ -122,7 +124,7 @@ fn reports_only_foreign_frames_once_per_heartbeat() -> Result<()> {
 fn owned_by(lab: &Lab, hosts: &[usize]) -> Result<u64> {
     hosts
         .iter()
-        .map(|host| owned_slices(&lab.host(*host).status()?))
+        .map(|host| settled_slices(&lab.host(*host).status()?))
         .sum()
 }
 

@@ -12,7 +12,7 @@ use onemac_test_env::clients::tcp::{ConnectionPool, Load};
 use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
     AgentOptions, ClusterConfig, Host, LAB_LEASE, Lab, PATIENCE, Plan, ensure_on_time,
-    owned_slices, run,
+    owned_slices, run, settled_slices,
 };
 use serde_json::Value;
 
@@ -215,7 +215,8 @@ fn cluster_recovers_when_stale_host_boots_first() -> Result<()> {
     lab.host(1).start_agent()?;
     lab.host(2).start_agent()?;
     wait_for(&lab, "the right file to win", || {
-        Ok(owns(lab.host(1)) + owns(lab.host(2)) == 1024 && owns(lab.host(3)) == 0)
+        let serves = |host| settled_slices(&lab.host(host).status()?);
+        Ok(serves(1)? + serves(2)? == 1024 && owns(lab.host(3)) == 0)
     })?;
     Prober::new(lab.clients(), 40, 40)
         .udp()?

@@ -8,6 +8,7 @@ use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::inventory::without_transient_chains;
 use onemac_test_env::{
     Host, Lab, PATIENCE, Plan, Snapshot, addr, binary, has_warning, known_phrase, owned_slices,
+    settled_slices,
 };
 use serde_json::Value;
 
@@ -354,7 +355,7 @@ fn ensure_excluded(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
         let mut owned = 0;
         for host in lab.hosts().iter().filter(|host| host.name() != name) {
             let status = host.status()?;
-            owned += owned_slices(&status)?;
+            owned += settled_slices(&status)?;
             let told = problems(&status);
             ensure!(
                 told.contains(reason) && told.contains(&name),

@@ -113,6 +113,7 @@ fn udp_only_services_bypass_conntrack() -> Result<()> {
     lab.wait_until("both to serve", PATIENCE, || {
         Ok(owned(lab.host(1))?["dns"] == 512 && owned(lab.host(2))?["dns"] == 512)
     })?;
+    lab.wait_settled()?;
     let prober = Prober::new(lab.clients(), 40, 40);
     prober.udp()?.ensure_answered_once("before")?;
     for host in lab.hosts() {
@@ -149,6 +150,7 @@ fn with_affinity(affinity: &str) -> Result<Lab> {
         );
         Ok(true)
     })?;
+    lab.wait_settled()?;
     Ok(lab)
 }
 
