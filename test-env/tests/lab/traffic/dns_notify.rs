@@ -46,7 +46,7 @@ pub fn with_dns_service(mut plan: Plan) -> Plan {
 pub fn every_host_gets_a_notify(lab: &Lab) -> Result<()> {
     lab.start_nameservers()?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("dns")?;
 
     let drained = lab.host(3);
     let output = drained.onemac(&["drain"])?;

@@ -693,17 +693,7 @@ fn udp_sessions_leave_a_host_whose_check_fails() -> Result<()> {
         lab.host(2).start_server(INSIDE)?,
     ];
     lab.start_agents()?;
-    lab.wait_until("both hosts are healthy", PATIENCE, || {
-        let is_ok = |host: &Host| {
-            anyhow::Ok(
-                host.onemac(&["status", "--check", "--service", "web"])?
-                    .code
-                    == 0,
-            )
-        };
-        Ok(is_ok(lab.host(1))? && is_ok(lab.host(2))?)
-    })?;
-    lab.wait_settled()?;
+    lab.wait_passing("web")?;
 
     let mut sessions = Vec::new();
     for client in client_v4(40) {

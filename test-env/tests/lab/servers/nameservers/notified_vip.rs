@@ -42,7 +42,7 @@ fn all_clients_get_a_new_record(setting: &str) -> Result<()> {
     let _secondaries = secondaries.collect::<Result<Vec<_>>>()?;
     wait_for_hosts(&lab, 1)?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("dns")?;
     if setting.starts_with("xdp") {
         for host in lab.hosts() {
             ensure!(host.status()?["xdp"] == "native", "XDP is not in use");
