@@ -6,6 +6,7 @@
 
 use std::net::IpAddr;
 
+use onemac_core::connection_lists;
 use onemac_core::report::{Claims, Stamp};
 use onemac_core::slices::SliceSet;
 use onemac_decisions::commands::AdminCommand;
@@ -35,6 +36,9 @@ pub struct ConnectionList {
     pub clients: Vec<(IpAddr, u16)>,
 }
 
+/// A part of the clients, with their ports, that the sending host has in one slice.
+pub type ConnectionPage = connection_lists::Page<(IpAddr, u16)>;
+
 /// A message from one agent to another. Each may arrive more than once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerMessage {
@@ -60,7 +64,7 @@ pub enum PeerMessage {
         /// The slices to list, grouped by service.
         slices: Claims,
     },
-    /// One part of a requested connection list.
+    /// The requested connections of some slices.
     Connections(ConnectionList),
     /// All runtime changes that operators have made to real servers.
     RealServers(Changes),
@@ -95,6 +99,8 @@ pub enum PeerMessage {
         /// The counts.
         tally: Tally,
     },
+    /// A page of the requested connections of a slice that has many. Protocol 16 lacks it.
+    ConnectionPage(ConnectionPage),
 }
 
 impl PeerMessage {
@@ -168,6 +174,21 @@ mod tests {
         assert!(group.is_cut);
         assert_eq!(group.server.to_string(), "192.0.2.53:80");
         assert_eq!(group.clients[0].to_string(), "198.51.100.7:99");
+    }
+
+    #[test]
+    fn connection_page_keeps_its_encoding() {
+        let list = [3, 7, 1, b'w', 9, 1, 2, 3, 4, 5, 6, 7, 8];
+        let one_client = [1, 0, 198, 51, 100, 7, 99];
+        let bytes = [&[VERSION, 18][..], &list, &[4, 5], &one_client].concat();
+
+        let Some(PeerMessage::ConnectionPage(page)) = PeerMessage::decode(&bytes) else {
+            panic!("the page was not decoded");
+        };
+        assert_eq!((page.list.round.incarnation, page.list.round.seq), (3, 7));
+        assert_eq!((page.list.service.as_str(), page.list.slice), ("w", 9));
+        assert_eq!((page.index, page.count), (4, 5));
+        assert_eq!(page.connections, [([198, 51, 100, 7].into(), 99)]);
     }
 
     #[test]

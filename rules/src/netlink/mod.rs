@@ -67,6 +67,8 @@ pub struct Netfilter {
     pub(crate) frames: Frames,
     /// Name of our tables.
     table: &'static str,
+    /// The sets that count as empty when our tables are read back.
+    pub(crate) unread_sets: &'static [&'static str],
 }
 
 impl Netfilter {
@@ -83,6 +85,7 @@ impl Netfilter {
             commits,
             frames: Frames::default(),
             table: TABLE,
+            unread_sets: &[],
         })
     }
 
@@ -136,7 +139,8 @@ impl Netfilter {
         ensure_interfaces_exist(ruleset)?;
 
         let superfluous = self.existing_tables(Some(ruleset))?;
-        let found = match self.read_consistent(|socket| read_tables(socket, ruleset)) {
+        let unread_sets = self.unread_sets;
+        let found = match self.read_consistent(|socket| read_tables(socket, ruleset, unread_sets)) {
             Ok((found, _)) => found,
             // Tables that cannot be read cannot be repaired, so recreate them.
             Err(Error::ConcurrentModification { .. }) => Vec::new(),
@@ -215,7 +219,8 @@ impl Netfilter {
     pub fn verify(&mut self, ruleset: &Ruleset) -> Result<Vec<Difference>, Error> {
         for _ in 0..READ_ATTEMPTS {
             let before = self.commits.now(&mut self.socket)?;
-            let Some(found) = none_if_interrupted(read_tables(&mut self.socket, ruleset))? else {
+            let listing = read_tables(&mut self.socket, ruleset, self.unread_sets);
+            let Some(found) = none_if_interrupted(listing)? else {
                 continue;
             };
 
@@ -467,11 +472,12 @@ pub(crate) fn none_if_interrupted<T>(read: Result<T, Error>) -> Result<Option<T>
 fn read_tables(
     socket: &mut Socket,
     ruleset: &Ruleset,
+    unread_sets: &[&str],
 ) -> Result<Vec<Option<read::FoundTable>>, Error> {
     ruleset
         .tables
         .iter()
-        .map(|table| read::table(socket, TableId::from(table)))
+        .map(|table| read::table(socket, TableId::from(table), unread_sets))
         .collect()
 }
 

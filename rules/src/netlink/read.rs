@@ -82,6 +82,7 @@ const DUMP: i32 = libc::NLM_F_DUMP;
 pub(crate) fn table(
     socket: &mut Socket,
     table_id: TableId<'_>,
+    unread_sets: &[&str],
 ) -> Result<Option<FoundTable>, Error> {
     let Some(userdata) = table_userdata(socket, table_id)? else {
         return Ok(None);
@@ -97,7 +98,7 @@ pub(crate) fn table(
         let is_dynamic = set.flags & libc::NFT_SET_EVAL as u32 != 0;
         if set.flags & libc::NFT_SET_INTERVAL as u32 != 0 {
             set.elements = intervals::read(socket, table_id, &set.name)?;
-        } else if !is_dynamic {
+        } else if !is_dynamic && !unread_sets.contains(&set.name.as_str()) {
             set.elements = elements(socket, table_id, &set.name)?;
         }
     }
@@ -265,6 +266,22 @@ pub(crate) fn changing_elements(
         Some(false) => Err(Error::SetNotInstalled { name: set.into() }),
         Some(true) | None => Ok(found),
     }
+}
+
+/// Calls `each` for every key of a set, if that exists. A long listing would rarely succeed if any
+/// concurrent transaction failed it, so the caller must check for those that concern this set.
+pub(crate) fn each_key(
+    socket: &mut Socket,
+    table_id: TableId<'_>,
+    set: &str,
+    each: &mut dyn FnMut(&[u8]),
+) -> Result<(), Error> {
+    let listing = each_element(socket, table_id, set, &mut |element| {
+        // SAFETY: the element is valid until this returns; strings and data are copied.
+        let (key, _) = unsafe { copy_element(element) };
+        each(&key);
+    });
+    super::none_if_interrupted(listing).map(drop)
 }
 
 /// An element of a map that packets fill with marks.

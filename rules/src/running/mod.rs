@@ -16,6 +16,7 @@ mod counters;
 mod director_connections;
 mod probes;
 mod readback;
+mod remote_connections;
 mod renewal;
 mod reset_guard;
 mod server_lookup;

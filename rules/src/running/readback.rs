@@ -1,19 +1,16 @@
 //! Reads the slice states and the lease back from the kernel.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::renewal;
 use crate::{
     desired::{
         CHAINS, CONNECTIONS, EGRESS, HOLDERS, HOSTS, INHERITED4, INHERITED6, LEASE, Lease,
-        MORE_CONNECTIONS4, MORE_CONNECTIONS6, RELAYING_HOSTS, RELAYS, REMOTE_CONNECTIONS4,
-        REMOTE_CONNECTIONS6, Route, Service, SliceState, Token, former_name, kind_and_service,
+        MORE_CONNECTIONS4, MORE_CONNECTIONS6, RELAYING_HOSTS, RELAYS, Route, Service, SliceState,
+        Token, former_name, kind_and_service,
     },
     model::{Family, MacAddr, Ruleset},
-    netlink::{Error, Netfilter, Socket, TableId, keys, read},
+    netlink::{Error, Netfilter, Socket, TableId, read},
 };
 
 /// State of the slices and the lease in the kernel.
@@ -23,9 +20,6 @@ pub struct ReadBack {
     pub services: BTreeMap<String, BTreeMap<u32, SliceState>>,
     /// In relay mode, the routes of the slices, by service name.
     pub routes: BTreeMap<String, BTreeMap<u32, Route>>,
-    /// Clients whose connections are on other hosts, as in
-    /// [`DesiredState::remote_connections`](crate::DesiredState::remote_connections).
-    pub elsewhere: BTreeSet<(IpAddr, u16)>,
     /// The hosts whose delivery probes are let through.
     pub hosts: BTreeSet<MacAddr>,
     /// The hosts that relay misdirected packets.
@@ -42,8 +36,8 @@ pub struct ReadBack {
 }
 
 impl Netfilter {
-    /// Reads the state of each slice, the connections on other hosts, and the remaining lease.
-    /// Returns `None` if our rules are not installed.
+    /// Reads the state of each slice and the remaining lease. Returns `None` if our rules are not
+    /// installed.
     pub fn read_back(&mut self) -> Result<Option<ReadBack>, Error> {
         let table = self.table_id(Family::Netdev);
         let (found, moment) = self.read_consistent(|socket| read_back(socket, table))?;
@@ -86,7 +80,6 @@ fn read_back(socket: &mut Socket, table: TableId<'_>) -> Result<Option<ReadBack>
     let mut found = ReadBack {
         services: BTreeMap::new(),
         routes: BTreeMap::new(),
-        elsewhere: BTreeSet::new(),
         hosts: BTreeSet::new(),
         relaying: BTreeSet::new(),
         connections: connection_capacity(&sets),
@@ -134,11 +127,6 @@ impl ReadBack {
         set: &str,
     ) -> Result<(), Error> {
         match set {
-            REMOTE_CONNECTIONS4 | REMOTE_CONNECTIONS6 => {
-                let elements = read::elements(socket, table, set)?;
-                let clients = elements.keys().filter_map(|key| keys::client(key));
-                self.elsewhere.extend(clients);
-            }
             HOSTS => self.hosts.extend(mac_set(socket, table, set)?),
             RELAYING_HOSTS => self.relaying.extend(mac_set(socket, table, set)?),
             _ => {}

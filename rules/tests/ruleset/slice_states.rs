@@ -470,7 +470,10 @@ fn slice_states_are_read_back() {
         let mut known = service.slices;
         known.retain(|_, state| *state != SliceState::Foreign);
         assert_eq!(found.services, [("default".to_owned(), known)].into());
-        assert_eq!(found.elsewhere, remote_connections());
+        assert_eq!(
+            installed_remote_connections(&mut netfilter),
+            remote_connections()
+        );
         let left = found.lease.unwrap();
         let given = wanted.lease.unwrap();
         assert!(left.deadline_unix_ns <= given.deadline_unix_ns, "{left:?}");

@@ -207,10 +207,11 @@ fn slice_state_and_connections_change_atomically() {
             );
             let found = netfilter.read_back().unwrap().unwrap();
             assert_eq!(found.services["default"], to.services[0].slices);
+            let elsewhere = installed_remote_connections(&mut netfilter);
             assert!(
-                found.elsewhere == to.remote_connections,
+                elsewhere == to.remote_connections,
                 "{} others",
-                found.elsewhere.len()
+                elsewhere.len()
             );
             let to = DesiredState {
                 lease: dual_stack().lease,
@@ -311,7 +312,7 @@ fn omits_irrelevant_list_entries() {
             );
             netfilter.install(&ruleset(&empty)).unwrap();
             netfilter.change(&empty, &listed).unwrap();
-            assert_eq!(netfilter.read_back().unwrap().unwrap().elsewhere, kept);
+            assert_eq!(installed_remote_connections(&mut netfilter), kept);
             assert_eq!(netfilter.verify(&ruleset(&listed)).unwrap(), []);
             netfilter.change(&listed, &empty).unwrap();
             assert_eq!(netfilter.verify(&ruleset(&empty)).unwrap(), []);

@@ -17,8 +17,8 @@
 //!
 //! - The new owner started after the failure or no longer marks the slice as orphaned, and the
 //!   service's connections always have a time limit.
-//! - The lists would have more than 3,000 connections for one slice on one host, or more than
-//!   65,536 in total.
+//! - The lists would have more than 65,536 connections in total.
+//! - A list changes from scan to scan, and the network loses one of its pages every time.
 //! - The third host cannot read its conntrack table.
 //! - A client used the same source port for a connection to the third host, because the lists do
 //!   not include the destination port.
@@ -596,7 +596,7 @@ mod tests {
         assert_eq!(*node.orphans.slices(), claims());
     }
 
-    /// A host that cannot list a slice (more than 3,000 connections) still receives requests.
+    /// A host that cannot list a slice (too many connections) still receives requests.
     #[test]
     fn unanswered_list_requests_back_off() {
         let mut orphans = Orphans {

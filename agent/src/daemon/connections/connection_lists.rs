@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Once;
 
-use onemac_core::connection_lists::{ConnectionLists, List, StoreOutcome};
+use onemac_core::connection_lists::{ConnectionLists, List, ListId, PAGE_LEN, Page, StoreOutcome};
 use onemac_core::node::{ConntrackScan, Input, Node};
 use onemac_core::report::{Claims, Stamp};
 use onemac_core::view::ConfigId;
@@ -15,16 +15,39 @@ use onemac_rules::MAX_REMOTE_CONNECTIONS;
 use super::closing::Closer;
 use super::conntrack_scan::{Clients, ConntrackScanner};
 use crate::daemon::context::Context;
-use crate::gossip::peer_message::{ConnectionList, PeerMessage};
+use crate::gossip::peer_message::{ConnectionList, ConnectionPage, PeerMessage};
 use crate::util::clock;
 use crate::util::error::Result;
+use crate::util::hash::short_hash;
 
-/// Maximum number of clients per message, unless a single slice has more. At up to 20 bytes per
-/// client, a message needs only a few IP fragments.
-const CLIENTS: usize = 500;
-/// Maximum number of clients in one slice that fit in a datagram. A slice with more is not listed,
-/// and its new owner does not respond to unknown connections.
-const CLIENTS_MAX: usize = 3000;
+/// Maximum number of clients in one slice that fit in a datagram.
+const UNPAGED_MAX: usize = 3000;
+
+/// How a slice with more than [`PAGE_LEN`] clients is sent. If it cannot be, its owner does not
+/// respond to unknown connections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LongLists {
+    InPages,
+    /// For the previous release, which knows no pages.
+    InOneMessage,
+}
+
+impl LongLists {
+    fn for_peer(node: &Node, peer: &str) -> Self {
+        if node.has_current_protocol(peer) {
+            LongLists::InPages
+        } else {
+            LongLists::InOneMessage
+        }
+    }
+
+    fn max_clients(self) -> usize {
+        match self {
+            LongLists::InPages => MAX_REMOTE_CONNECTIONS,
+            LongLists::InOneMessage => UNPAGED_MAX,
+        }
+    }
+}
 
 /// This host's connections, and the connection lists received from other hosts.
 pub struct Connections {
@@ -67,7 +90,8 @@ impl Connections {
             Some((config, clients)) if config == node.config() => {
                 for (host, round, slices) in self.lists.take_requests(node, scan.at) {
                     let slices = self.scanner.admit_to_lists(&slices, scan.at);
-                    for message in messages(round, &slices, &clients) {
+                    let long_lists = LongLists::for_peer(node, &host);
+                    for message in messages(round, &slices, &clients, long_lists) {
                         replies.push((host.clone(), message));
                     }
                 }
@@ -92,7 +116,26 @@ impl Connections {
         let list = by_slice(listing, |service, client, port| {
             context.slice_of(service, client, Some(port))
         });
+        self.store(node, from, list)
+    }
 
+    /// Like [`Self::handle_list`], for a page. Only the one that completes a list yields an input.
+    pub fn handle_page(
+        &mut self,
+        context: &Context,
+        node: &Node,
+        from: String,
+        page: ConnectionPage,
+    ) -> Option<Input> {
+        if page.list.slice >= context.config.slices {
+            return None;
+        }
+
+        let list = self.lists.add_page(&from, page)?;
+        self.store(node, from, list)
+    }
+
+    fn store(&mut self, node: &Node, from: String, list: List<(IpAddr, u16)>) -> Option<Input> {
         match self.lists.handle_list(node, from, list) {
             StoreOutcome::Stored(input) => Some(input),
             StoreOutcome::Late => None,
@@ -139,7 +182,12 @@ fn by_slice(
 }
 
 /// Builds the replies to a request for `slices`. `clients` holds all connections on this host.
-fn messages(round: Stamp, slices: &Claims, clients: &Clients) -> Vec<PeerMessage> {
+fn messages(
+    round: Stamp,
+    slices: &Claims,
+    clients: &Clients,
+    long_lists: LongLists,
+) -> Vec<PeerMessage> {
     let mut messages = Vec::new();
     for (service, slices) in slices {
         let empty = ConnectionList {
@@ -153,11 +201,16 @@ fn messages(round: Stamp, slices: &Claims, clients: &Clients) -> Vec<PeerMessage
             let slice_clients = clients
                 .get(&(service.clone(), slice))
                 .map_or(&[][..], Vec::as_slice);
-            if slice_clients.len() > CLIENTS_MAX {
+            if slice_clients.len() > long_lists.max_clients() {
+                continue;
+            }
+            if slice_clients.len() > PAGE_LEN && long_lists == LongLists::InPages {
+                let pages = pages(round, service, slice, slice_clients.to_vec());
+                messages.extend(pages.into_iter().map(PeerMessage::ConnectionPage));
                 continue;
             }
 
-            if !next.slices.is_empty() && next.clients.len() + slice_clients.len() > CLIENTS {
+            if !next.slices.is_empty() && next.clients.len() + slice_clients.len() > PAGE_LEN {
                 messages.push(PeerMessage::Connections(next));
                 next = empty.clone();
             }
@@ -170,6 +223,27 @@ fn messages(round: Stamp, slices: &Claims, clients: &Clients) -> Vec<PeerMessage
         }
     }
     messages
+}
+
+fn pages(
+    round: Stamp,
+    service: &str,
+    slice: u32,
+    mut clients: Vec<(IpAddr, u16)>,
+) -> Vec<ConnectionPage> {
+    // Conntrack may list the same connections in another order next time.
+    clients.sort_unstable();
+    let Ok(bytes) = postcard::to_vec(&clients) else {
+        return Vec::new();
+    };
+
+    let list = ListId {
+        round,
+        service: service.into(),
+        slice,
+        hash: short_hash(&bytes),
+    };
+    Page::split(&list, &clients)
 }
 
 #[cfg(test)]
@@ -196,7 +270,7 @@ mod tests {
 
     /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in
     /// each slice.
-    fn replies(slices: &[u32], of: &[(u32, u32)]) -> Vec<PeerMessage> {
+    fn replies(slices: &[u32], of: &[(u32, u32)], long_lists: LongLists) -> Vec<PeerMessage> {
         let requested = [("dns".into(), slices.iter().copied().collect())].into();
         let list = |&(slice, many)| {
             (
@@ -204,7 +278,12 @@ mod tests {
                 (0..many).map(|n| client(slice, n)).collect(),
             )
         };
-        messages(ROUND, &requested, &of.iter().map(list).collect())
+        messages(
+            ROUND,
+            &requested,
+            &of.iter().map(list).collect(),
+            long_lists,
+        )
     }
 
     #[test]
@@ -212,6 +291,7 @@ mod tests {
         let messages = replies(
             &[1, 2, 3, 4, 5],
             &[(1, 3), (2, 499), (3, 0), (4, 2999), (9, 5)],
+            LongLists::InOneMessage,
         );
         assert_eq!(messages.len(), 4);
         let (mut listed, mut slices) = (BTreeMap::new(), SliceSet::new());
@@ -236,6 +316,34 @@ mod tests {
 
     #[test]
     fn omits_slice_with_too_many_connections() {
-        assert_eq!(replies(&[1], &[(1, 3001)]), []);
+        assert_eq!(replies(&[1], &[(1, 3001)], LongLists::InOneMessage), []);
+        assert_eq!(replies(&[1], &[(1, 65_537)], LongLists::InPages), []);
+    }
+
+    #[test]
+    fn longest_list_arrives_in_pages() {
+        let messages = replies(&[1], &[(1, 65_536)], LongLists::InPages);
+
+        let mut lists = ConnectionLists::new(MAX_REMOTE_CONNECTIONS);
+        let mut complete = Vec::new();
+        for message in &messages {
+            let bytes = message.encode();
+            assert!(bytes.len() < 10_100, "{} bytes", bytes.len());
+            let Some(PeerMessage::ConnectionPage(page)) = PeerMessage::decode(&bytes) else {
+                panic!("{message:?}")
+            };
+            complete.extend(lists.add_page("b", page));
+        }
+
+        let [list] = complete.try_into().unwrap();
+        let expected = (0..65_536).map(|n| client(1, n));
+        assert!(list.connections[&1].iter().copied().eq(expected));
+    }
+
+    #[test]
+    fn scans_share_pages_only_if_they_find_the_same_clients() {
+        let scan = |numbers: [u32; 2]| pages(ROUND, "dns", 1, numbers.map(|n| client(1, n)).into());
+        assert_eq!(scan([1, 2]), scan([2, 1]));
+        assert_ne!(scan([1, 2])[0].list, scan([1, 3])[0].list);
     }
 }

@@ -255,15 +255,8 @@ impl Driver {
         let services = slice_states::services(&self.context.config, &change.slices, &|host| {
             self.agent.peer_mac(host)
         });
-        let remote_connections = self
-            .connections
-            .lists
-            .remote_connections(&change.slices)
-            .copied()
-            .collect();
-        self.kernel
-            .netfilter
-            .change(change.id, services, remote_connections);
+        let lists = self.connections.lists.for_successors(&change.slices);
+        self.kernel.netfilter.change(change.id, services, lists);
     }
 
     /// Notifies systemd and runs housekeeping when they are due. No separate timer is needed,

@@ -267,6 +267,14 @@ impl Driver {
                     self.handle(input);
                 }
             }
+            PeerMessage::ConnectionPage(page) => {
+                let input = self
+                    .connections
+                    .handle_page(&self.context, &self.agent, from, page);
+                if let Some(input) = input {
+                    self.handle(input);
+                }
+            }
         }
     }
 

@@ -49,6 +49,10 @@ use crate::util::error::{Failure, Result};
 /// How long a cold start waits for the host's firewall to be read.
 const FIREWALL_PATIENCE: Duration = Duration::from_secs(5);
 
+/// The addresses and ports of the clients whose connections are on other hosts, by service and
+/// slice.
+pub type SuccessorLists = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
+
 /// A handle to the netfilter thread. Dropping it stops the thread and leaves the rules in place.
 pub struct Netfilter {
     requests: mpsc::Sender<Request>,
@@ -135,7 +139,7 @@ enum Request {
     Change {
         change: u64,
         services: Vec<Service>,
-        elsewhere: BTreeSet<(IpAddr, u16)>,
+        lists: SuccessorLists,
     },
     /// Destroy the sockets of some services.
     Cut(Cut),
@@ -263,14 +267,15 @@ impl Netfilter {
         Ok((netfilter, leftover, commits))
     }
 
-    /// Sets the kernel's slice states to exactly these. For slices that this host holds as a
-    /// successor, packets from the clients in `elsewhere` are silently dropped. The result is
-    /// reported as [`Committed`].
-    pub fn change(&self, change: u64, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) {
+    /// Sets the kernel's slice states to these, and reports the result as [`Committed`].
+    ///
+    /// A successor slice is shared instead until the kernel has its entry in `lists`, and for good if
+    /// it has none. The report does not wait for long lists.
+    pub fn change(&self, change: u64, services: Vec<Service>, lists: SuccessorLists) {
         let _ = self.requests.send(Request::Change {
             change,
             services,
-            elsewhere,
+            lists,
         });
     }
 

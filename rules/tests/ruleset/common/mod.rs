@@ -643,6 +643,18 @@ pub fn states_with_single_ports() -> Vec<(&'static str, DesiredState)> {
                 ..by_address()
             },
         ),
+        (
+            "forwarded",
+            DesiredState {
+                lease: Some(fixed_lease()),
+                slices: 16,
+                services: vec![Service {
+                    forwarded: true,
+                    ..Service::catch_all("default", true)
+                }],
+                ..wanted(&["192.0.2.53", "192.0.2.54"])
+            },
+        ),
         // A multicast cluster MAC, which no interface can have.
         (
             "igmp",
@@ -816,4 +828,14 @@ pub fn forwarding_guard() -> ForwardingGuard {
         has_other_instances: false,
         has_ipvs: true,
     }
+}
+
+/// Reads the connections on other hosts from the kernel.
+pub fn installed_remote_connections(
+    netfilter: &mut onemac_rules::netlink::Netfilter,
+) -> BTreeSet<(IpAddr, u16)> {
+    let mut found = BTreeSet::new();
+    let mut insert = |client| assert!(found.insert(client));
+    netfilter.visit_remote_connections(&mut insert).unwrap();
+    found
 }

@@ -132,7 +132,7 @@ fn transfers_start_after_a_peers_return(services: &str, data_port: u16) -> Resul
     let (lab, sessions) = start_with_late_peer(&plan(2, "unicast", "", services))?;
     let (h1, h2) = (lab.host(1).netns(), lab.host(2).netns());
 
-    // The set has elements only for slices in the state *successor*.
+    // A short list enters the set together with the state *successor*.
     lab.wait_until("h2 to use h1's list", PATIENCE, || {
         let listed = h2.run("nft", &["list set netdev onemac elsewhere4"])?;
         Ok(listed.contains("elements"))

@@ -3,6 +3,7 @@
 mod cut_off;
 mod drains;
 mod panics;
+mod proxies;
 mod real_servers;
 mod stops;
 mod waking;

@@ -1,10 +1,11 @@
 //! The netfilter thread's record of the installed rules, and its request handling.
 
+mod list_steps;
+mod lists;
 mod repair;
 mod scheduling;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -14,17 +15,18 @@ use onemac_core::time::Time;
 use onemac_decisions::agent::Cut;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{
-    ComparedPort, DesiredState, Forwarding, Lease, MAX_REMOTE_CONNECTIONS, MacAddr, ReadBack,
-    Service, SliceState, Token, ruleset,
+    ComparedPort, DesiredState, Forwarding, Lease, MacAddr, ReadBack, Service, SliceState, Token,
+    ruleset,
 };
 use tokio::sync::{mpsc as async_mpsc, oneshot};
 
+use self::list_steps::ListSteps;
 use super::inheritance::{inherit_routes, inherited, merge_forwards};
 use super::lease::{self, LeaseHandle};
 use super::local_dnat::LocalDnat;
 use super::misdirected::MisdirectedTraffic;
 use super::watch::{Watch, unwatched};
-use super::{Committed, Leftover, Request, Routes, RulesState, Shared, Traces};
+use super::{Committed, Leftover, Request, Routes, RulesState, Shared, SuccessorLists, Traces};
 use crate::kernel::connection_reset;
 use crate::kernel::reset_guard::Guard;
 use crate::kernel::service_addresses::{Fenced, look_up_interfaces};
@@ -43,10 +45,9 @@ pub(super) struct State {
     rules: Rules,
     guard: Guard,
     wanted: DesiredState,
-    /// The subset of [`DesiredState::remote_connections`] to keep after the next lease renewal. The
-    /// other entries must remain until then, for packets that the kernel is already processing in
-    /// the successor state.
-    connections_after_renewal: Option<BTreeSet<(IpAddr, u16)>>,
+    lists: ListSteps,
+    /// The earliest time for the next step of `lists`.
+    next_step_at: Time,
     trace: Option<ProbeTrace>,
     pub(super) lease: LeaseHandle,
     pub(super) watch: Option<Watch>,
@@ -86,7 +87,9 @@ impl State {
         mut xdp_filter: XdpFilter,
         requests: mpsc::Sender<Request>,
     ) -> std::result::Result<(Self, Leftover), Error> {
-        let mut rules = Rules::open()?.with_table_name(wanted.table);
+        let mut rules = Rules::open()?
+            .with_table_name(wanted.table)
+            .ignoring_remote_connections();
         let mut local_dnat = LocalDnat::default();
         wanted.has_local_dnat = local_dnat.exists(&mut rules);
         look_up_interfaces(&mut wanted.addresses);
@@ -130,12 +133,12 @@ impl State {
         let mut guard = Guard::inherit(rules.commits());
         guard.ensure(&wanted);
 
-        let has_remote_connections = !wanted.remote_connections.is_empty();
         let state = State {
             rules,
             guard,
             wanted,
-            connections_after_renewal: has_remote_connections.then(BTreeSet::new),
+            lists: ListSteps::default(),
+            next_step_at: Time::default(),
             trace: None,
             lease,
             watch: None,
@@ -170,7 +173,7 @@ impl State {
 
         let mut queue = VecDeque::new();
         let mut cut_after_change = BTreeSet::new();
-        while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
+        while let Some(request) = queue.pop_front().or_else(|| self.next_request(inbox)) {
             // Read ahead, because a later request may supersede this one.
             queue.extend(inbox.try_iter());
             if self.is_obsolete(&request, &queue) {
@@ -181,9 +184,9 @@ impl State {
                 Request::Change {
                     change,
                     services,
-                    elsewhere,
+                    lists,
                 } => {
-                    let ok = self.change_at_safe_priority(services, elsewhere);
+                    let ok = self.change_at_safe_priority(services, lists);
 
                     // Other hosts start accepting only after the change is reported, so reset the
                     // connections first.
@@ -259,17 +262,13 @@ impl State {
     }
 
     /// Changes the slice states, at normal priority if the change could otherwise cost the lease.
-    fn change_at_safe_priority(
-        &mut self,
-        services: Vec<Service>,
-        elsewhere: BTreeSet<(IpAddr, u16)>,
-    ) -> bool {
+    fn change_at_safe_priority(&mut self, services: Vec<Service>, lists: SuccessorLists) -> bool {
         if !scheduling::would_delay_heartbeats(&self.wanted.services, &services) {
-            return self.change(services, elsewhere);
+            return self.change(services, lists);
         }
 
         let _ = onemac_linux::sys::drop_realtime_priority();
-        let ok = self.change(services, elsewhere);
+        let ok = self.change(services, lists);
         self.set_thread_priority(&self.wanted);
         ok
     }
@@ -384,7 +383,6 @@ impl State {
             inherit_routes(&self.wanted.services, service, sources.get(&service.name));
         }
 
-        wanted.remote_connections = std::mem::take(&mut self.wanted.remote_connections);
         wanted.watched = std::mem::take(&mut self.wanted.watched);
         wanted.token = self.wanted.token;
         wanted.just_moved = self.wanted.just_moved;
@@ -429,18 +427,17 @@ impl State {
         }
     }
 
-    /// Applies new slice states, and returns whether that succeeded. `elsewhere` replaces
-    /// [`DesiredState::remote_connections`].
-    fn change(&mut self, mut services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) -> bool {
+    /// Applies new slice states with the first step of their lists, and returns whether that
+    /// succeeded.
+    fn change(&mut self, mut services: Vec<Service>, lists: SuccessorLists) -> bool {
         let from = self.wanted.clone();
         for service in &mut services {
             inherit_routes(&from.services, service, None);
         }
         self.wanted.services = services;
-        self.wanted.remote_connections = elsewhere;
         self.wanted.just_moved =
             !self.wanted.moves_connections() && (from.just_moved || from.moves_connections());
-        self.connections_after_renewal = None;
+        self.lists.set_lists(lists);
 
         // If the lease is being revoked, apply that first, since it stops this host from accepting
         // anything.
@@ -451,18 +448,8 @@ impl State {
             return self.repair(&error);
         }
 
-        self.keep_remote_connections_until_renewal(&from);
-        self.write(&from)
-    }
-
-    /// Postpones the removal of remote connections, provided that the set has room for them.
-    fn keep_remote_connections_until_renewal(&mut self, from: &DesiredState) {
-        let wanted = &mut self.wanted.remote_connections;
-        let combined: BTreeSet<_> = wanted.union(&from.remote_connections).copied().collect();
-
-        if combined.len() > wanted.len() && combined.len() <= MAX_REMOTE_CONNECTIONS {
-            self.connections_after_renewal = Some(std::mem::replace(wanted, combined));
-        }
+        let step = self.lists.take_additions();
+        self.write_with_step(from, step)
     }
 
     fn probe_counters(&mut self, trace: bool) -> Option<Traces> {
@@ -557,23 +544,18 @@ impl State {
 
     /// Requests a notification of the next renewal if there will be work to do after it.
     fn request_renewal_notification(&self) {
-        if self.has_change_after_renewal() || self.xdp_filter.is_loaded() {
+        if self.lists.awaits_renewal() || self.wanted.just_moved || self.xdp_filter.is_loaded() {
             self.lease.notify_on_next_renewal();
         }
-    }
-
-    fn has_change_after_renewal(&self) -> bool {
-        self.connections_after_renewal.is_some() || self.wanted.just_moved
     }
 
     fn handle_renewal(&mut self) {
         self.xdp_filter.renew(self.wanted.longest_lease);
 
-        if self.has_change_after_renewal() {
+        self.continue_lists_after_renewal();
+
+        if self.wanted.just_moved {
             let from = self.wanted.clone();
-            if let Some(connections) = self.connections_after_renewal.take() {
-                self.wanted.remote_connections = connections;
-            }
             self.wanted.just_moved = false;
             self.write(&from);
         }
@@ -663,7 +645,6 @@ fn adopt_previous_state(wanted: &mut DesiredState, previous: &ReadBack) -> Lefto
         lease_until: previous.lease.and_then(lease_expiry),
     };
 
-    wanted.remote_connections = previous.elsewhere.clone();
     wanted.connections = previous.connections.unwrap_or(wanted.connections);
     if let Some(probes) = &mut wanted.probes {
         probes.hosts = previous.hosts.clone();

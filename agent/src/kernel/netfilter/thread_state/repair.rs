@@ -114,13 +114,13 @@ impl State {
     }
 
     fn restore_changed_rules(&mut self) {
-        let outcome = self.rules.verify(&ruleset(&self.wanted));
+        let outcome = self.first_difference();
         self.comparison_due = clock::now() + COMPARISON_INTERVAL;
 
         match outcome {
-            Ok(differences) => {
+            Ok(difference) => {
                 self.must_compare = false;
-                if let Some(difference) = differences.first() {
+                if let Some(difference) = difference {
                     self.report_repair(format!(
                         "another program changed onemac's nftables rules ({difference}); the \
                          agent restores them"
@@ -135,6 +135,17 @@ impl State {
                 self.repair(&error);
             }
         }
+    }
+
+    /// Compares the kernel's rules with ours, and describes the first difference.
+    fn first_difference(&mut self) -> std::result::Result<Option<String>, Error> {
+        let differences = self.rules.verify(&ruleset(&self.wanted))?;
+        if let Some(difference) = differences.first() {
+            return Ok(Some(difference.to_string()));
+        }
+
+        let has_changed = self.have_entries_changed()?;
+        Ok(has_changed.then(|| "the list of connections on other hosts".to_owned()))
     }
 
     fn report_repair(&self, what: impl Into<String>) {
@@ -191,6 +202,10 @@ impl State {
         &mut self,
         install: impl FnOnce(&mut Rules, &Ruleset) -> std::result::Result<(), Error>,
     ) -> bool {
+        self.lists.forget_installed(&self.wanted.services);
+        self.lists.set_successors(&mut self.wanted.services);
+        self.request_renewal_notification();
+
         look_up_interfaces(&mut self.wanted.addresses);
         let wanted = DesiredState {
             lease: self.lease.lease(),

@@ -1,5 +1,7 @@
 use std::collections::BTreeMap;
 
+use super::list_steps::STEP_LEN;
+use super::list_steps::tests::{entries, lists, services};
 use super::*;
 use onemac_rules::MacAddr;
 
@@ -12,7 +14,7 @@ fn later_real_server_update_supersedes_earlier_one() {
     let change = || Request::Change {
         change: 1,
         services: Vec::new(),
-        elsewhere: BTreeSet::new(),
+        lists: SuccessorLists::new(),
     };
     assert!(is_forward_superseded(&[renewed(), forward()].into()));
     assert!(!is_forward_superseded(&[renewed()].into()));
@@ -58,7 +60,7 @@ fn lease_is_renewed_during_large_change() {
         .map(|n| service(n, slices()))
         .chain([rest()])
         .collect();
-    assert!(state.change(all, BTreeSet::new()));
+    assert!(state.change(all, SuccessorLists::new()));
     drop(done);
     let renewals = renewing.join().unwrap();
     assert!(renewals > 3, "{renewals} renewals");
@@ -81,13 +83,13 @@ fn retrying_rejected_change_does_not_report_false_success() {
     state
         .lease
         .set_deadline(Some(clock::now() + Duration::from_mins(1)));
-    assert!(state.change(service(&[1, 2]), BTreeSet::new()));
-    // Exceed a kernel limit to provoke a rejection.
-    let many: BTreeSet<(IpAddr, u16)> = (0..=MAX_REMOTE_CONNECTIONS as u32)
-        .map(|n| (IpAddr::from((0x0a00_0000 + n).to_be_bytes()), 4000))
-        .collect();
-    assert!(!state.change(service(&[1]), many.clone()));
-    let again = state.change(service(&[1]), many);
+    assert!(state.change(service(&[1, 2]), SuccessorLists::new()));
+    // Another kind of service needs an installation, which fails without the interface.
+    let mut untracked = service(&[1]);
+    untracked[0].tracked = false;
+    state.wanted.interface = "missing0".into();
+    assert!(!state.change(untracked.clone(), SuccessorLists::new()));
+    let again = state.change(untracked, SuccessorLists::new());
     let held = state.rules.read_back().unwrap().unwrap().services["default"].clone();
     assert!(
         !again || held.len() == 1,
@@ -141,6 +143,120 @@ fn retry_of_a_refused_installation_commits_nothing() {
     assert_eq!(state.rules.generation().unwrap(), generation);
 }
 
+/// The number of entries in the first slice's list.
+const LONG_LIST: u32 = 3 * STEP_LEN as u32 + 1;
+
+#[test]
+#[ignore = "needs root"]
+fn long_list_enters_and_leaves_the_kernel_in_steps() {
+    let mut state = opened_with_lease();
+    assert!(state.change(services(), lists([0..LONG_LIST, 0..0])));
+    for step in 1..=3 {
+        assert_eq!(state.read_entries().unwrap().len(), step * STEP_LEN);
+        assert_eq!(first_slice(&mut state), SliceState::Shared);
+        state.take_step();
+    }
+    assert_eq!(state.read_entries().unwrap(), entries(0..LONG_LIST));
+    assert_eq!(first_slice(&mut state), SliceState::Successor);
+
+    assert!(state.change(services(), SuccessorLists::new()));
+    assert_eq!(first_slice(&mut state), SliceState::Shared);
+    state.handle_renewal();
+    for step in 0..=3 {
+        let left = LONG_LIST as usize - step * STEP_LEN;
+        assert_eq!(state.read_entries().unwrap().len(), left);
+        state.take_step();
+    }
+    assert_eq!(state.read_entries().unwrap(), entries(0..0));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn start_leaves_the_previous_lists_until_after_a_renewal() {
+    let previous = opened_with_long_list();
+    let mut state = started(previous.wanted.clone(), Start::TakeOver);
+    assert_eq!(first_slice(&mut state), SliceState::Shared);
+    assert_eq!(state.lists.installed(), None);
+    assert_eq!(state.read_entries().unwrap(), entries(0..LONG_LIST));
+
+    // The first renewal leads to the reading, and the second to the removal.
+    state.handle_renewal();
+    state.handle_renewal();
+    assert_eq!(finish_steps(&mut state), 4);
+    assert_eq!(state.read_entries().unwrap(), entries(0..0));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn list_is_restored_before_its_slice_resets_again() {
+    for command in ["flush ruleset", "flush set netdev onemac elsewhere4"] {
+        let mut state = opened_with_long_list();
+        let status = std::process::Command::new("nft").arg(command).status();
+        assert!(status.unwrap().success());
+
+        state.check();
+        assert_eq!(state.repairs, 1, "{command}");
+        assert_eq!(first_slice(&mut state), SliceState::Shared);
+
+        state.handle_renewal();
+        assert_eq!(finish_steps(&mut state), 3);
+        assert_eq!(state.read_entries().unwrap(), entries(0..LONG_LIST));
+        assert_eq!(first_slice(&mut state), SliceState::Successor);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn intact_list_needs_no_repair() {
+    let mut state = opened_with_long_list();
+    let status = std::process::Command::new("nft")
+        .arg("add table other")
+        .status();
+    assert!(status.unwrap().success());
+
+    state.check();
+    assert_ne!(
+        state.comparison_due,
+        Time::default(),
+        "nothing was compared"
+    );
+    assert_eq!(state.repairs, 0);
+}
+
+fn opened_with_lease() -> State {
+    let mut state = opened(DesiredState {
+        services: vec![Service::catch_all("default", true)],
+        ..wanted()
+    });
+    let until = clock::now() + Duration::from_mins(1);
+    state.lease.set_deadline(Some(until));
+    state.lease.flush().unwrap();
+    state.handle_renewal();
+    state
+}
+
+fn opened_with_long_list() -> State {
+    let mut state = opened_with_lease();
+    assert!(state.change(services(), lists([0..LONG_LIST, 0..0])));
+    finish_steps(&mut state);
+    state
+}
+
+/// Takes the remaining steps, and returns their number.
+fn finish_steps(state: &mut State) -> u32 {
+    let mut count = 0;
+    while state.lists.has_step() {
+        state.take_step();
+        count += 1;
+    }
+    count
+}
+
+/// Reads the state of the first slice from the kernel.
+fn first_slice(state: &mut State) -> SliceState {
+    state.rules.read_back().unwrap().unwrap().services["default"][&0]
+}
+
 /// Creates the thread's state in a new network namespace.
 fn opened(wanted: DesiredState) -> State {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
@@ -150,11 +266,21 @@ fn opened(wanted: DesiredState) -> State {
             .status();
         assert!(done.unwrap().success(), "ip {command}");
     }
+    started(wanted, Start::Cold)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    Cold,
+    TakeOver,
+}
+
+fn started(wanted: DesiredState, start: Start) -> State {
     // The requests that the thread sends to itself are not needed here.
     let (requests, _) = mpsc::channel();
     State::open(
         wanted,
-        false,
+        start == Start::TakeOver,
         Shared::default(),
         XdpFilter::default(),
         requests,

@@ -29,11 +29,15 @@ impl World {
         host: usize,
         slices: &SliceStates,
     ) -> RemoteConnections {
-        self.hosts[host]
-            .lists
-            .remote_connections(slices)
-            .copied()
-            .collect()
+        let lists = &self.hosts[host].lists;
+        let mut connections = RemoteConnections::new();
+        for (service, held) in slices {
+            for (peer, listed) in &held.listed {
+                let known = listed.iter().filter_map(|it| lists.list(peer, service, it));
+                connections.extend(known.flatten().copied());
+            }
+        }
+        connections
     }
 
     /// Sends an agent's request for a connection list to another host.

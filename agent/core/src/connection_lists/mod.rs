@@ -5,10 +5,14 @@
 //! and lists received from other hosts. The caller chooses the connection type: an address and port
 //! in production, or a number in a simulator.
 
+mod pages;
+
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use self::pages::IncompleteLists;
+pub use self::pages::{ListId, PAGE_LEN, Page};
 use crate::node::{Input, Node};
 use crate::report::{Claims, Stamp};
 use crate::slice_states::SliceStates;
@@ -24,6 +28,7 @@ pub struct ConnectionLists<C> {
     known: BTreeMap<(String, String, u32), Vec<C>>,
     /// Maximum number of connections in `known`.
     capacity: usize,
+    incomplete: IncompleteLists<C>,
 }
 
 /// Creates an empty store with no size limit.
@@ -33,6 +38,7 @@ impl<C> Default for ConnectionLists<C> {
             requests: BTreeMap::new(),
             known: BTreeMap::new(),
             capacity: usize::MAX,
+            incomplete: IncompleteLists::new(usize::MAX),
         }
     }
 }
@@ -69,6 +75,7 @@ impl<C: Clone> ConnectionLists<C> {
             requests: BTreeMap::new(),
             known: BTreeMap::new(),
             capacity,
+            incomplete: IncompleteLists::new(capacity),
         }
     }
 
@@ -127,13 +134,35 @@ impl<C: Clone> ConnectionLists<C> {
         })
     }
 
-    /// Returns the connections handled by other hosts, to be installed in the kernel.
-    pub fn remote_connections(&self, slices: &SliceStates) -> impl Iterator<Item = &C> {
-        let lists = self.known.iter().filter(|((host, service, slice), _)| {
-            let listed = slices.get(service).and_then(|held| held.listed.get(host));
-            listed.is_some_and(|listed| listed.contains(*slice))
-        });
-        lists.flat_map(|(_, connections)| connections)
+    /// Stores a page from another host. Once its list is complete, returns that for
+    /// [`Self::handle_list`].
+    pub fn add_page(&mut self, from: &str, page: Page<C>) -> Option<List<C>> {
+        self.incomplete.add(from, page)
+    }
+
+    /// Returns the connections that a host has listed for a slice.
+    pub fn list(&self, host: &str, service: &str, slice: u32) -> Option<&[C]> {
+        let key = (host.into(), service.into(), slice);
+        self.known.get(&key).map(Vec::as_slice)
+    }
+
+    /// Returns the connections that other hosts have in each successor slice, by service and slice.
+    ///
+    /// A slice is left out if one of its lists has been dropped since the node chose these states.
+    /// The kernel must then treat it as shared.
+    pub fn for_successors(&self, states: &SliceStates) -> BTreeMap<(String, u32), Vec<C>> {
+        let mut by_slice = BTreeMap::new();
+        for (service, held) in states {
+            for slice in held.successor.iter() {
+                let hosts = held.listed.iter().filter(|(_, it)| it.contains(slice));
+                let lists = hosts.map(|(host, _)| self.list(host, service, slice));
+
+                if let Some(lists) = lists.collect::<Option<Vec<_>>>() {
+                    by_slice.insert((service.clone(), slice), lists.concat());
+                }
+            }
+        }
+        by_slice
     }
 
     /// Stores a host's list if it fits within the size limit, and returns whether it did. Otherwise
@@ -187,12 +216,31 @@ mod tests {
         let successor = [(
             "dns".into(),
             ServiceSlices {
+                successor: slices.iter().copied().collect(),
                 listed,
                 ..ServiceSlices::default()
             },
         )]
         .into();
-        lists.remote_connections(&successor).count()
+        lists.for_successors(&successor).values().flatten().count()
+    }
+
+    #[test]
+    fn successor_needs_the_list_of_every_host() {
+        let mut lists = ConnectionLists::new(100);
+        assert!(lists.keep("b", &list(&[(1, 2), (2, 2)])));
+        assert!(lists.keep("c", &list(&[(1, 1)])));
+
+        let both = SliceSet::from_iter([1, 2]);
+        let held = ServiceSlices {
+            successor: SliceSet::from_iter([1, 2, 3]),
+            listed: [("b".into(), both.clone()), ("c".into(), both)].into(),
+            ..ServiceSlices::default()
+        };
+
+        let found = lists.for_successors(&[("dns".into(), held)].into());
+        let lengths = found.iter().map(|((_, slice), list)| (*slice, list.len()));
+        assert_eq!(Vec::from_iter(lengths), [(1, 3), (3, 0)]);
     }
 
     #[test]
