@@ -53,6 +53,7 @@ impl Plan<'_> {
         sets.extend(self.local_client_sets());
         sets.extend(self.single_writer_sets());
         sets.extend(self.guest_reply_sets());
+        sets.extend(self.forwarded_reply_set());
         sets.extend(self.served_sets());
         sets
     }
@@ -101,6 +102,7 @@ impl Plan<'_> {
         chains.extend(self.local_client_chains());
         chains.extend(self.single_writer_chains());
         chains.extend(self.guest_chains());
+        chains.extend(self.forwarded_reply_chain());
         chains.extend(self.early_pass());
         chains.extend(self.served_chains());
         chains.extend(self.inet_mask_mark_chain());

@@ -12,6 +12,8 @@ const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 11);
 const CLIENT_PORT: u16 = 40_000;
 const SYN_FLAG: u8 = 0x02;
 const SYN_ACK_FLAGS: u8 = 0x12;
+const ACK_FLAG: u8 = 0x10;
+const UNREACHABLE: u8 = 3;
 /// Values of the IPv4 flags and fragment offset.
 const FIRST_FRAGMENT: [u8; 2] = [0x20, 0];
 const LAST_FRAGMENT: [u8; 2] = [0, 1];
@@ -61,6 +63,15 @@ fn datagram(source_port: u16) -> Vec<u8> {
 fn segment(source_port: u16, flags: u8) -> Vec<u8> {
     let (from, to) = endpoints(source_port);
     let packet = tcp_packet(from, to, flags, &[]);
+    ethernet_ip(INTERFACE_MAC.0, PROBE_MAC, &packet)
+}
+
+/// Builds a "port unreachable" from the VIP, about a datagram of this host to `destination`.
+fn error_about(destination: Ipv4Addr) -> Vec<u8> {
+    let from = (OWN_ADDRESS, CLIENT_PORT).into();
+    let quoted = udp_packet(from, (destination, 53).into(), &[0; 32]);
+
+    let packet = icmp_packet(VIP4.into(), OWN_ADDRESS.into(), UNREACHABLE, &quoted);
     ethernet_ip(INTERFACE_MAC.0, PROBE_MAC, &packet)
 }
 
@@ -129,6 +140,24 @@ fn first_fragment_enters_only_if_it_is_expected() {
 
 #[test]
 #[ignore = "needs root"]
+fn unknown_sender_can_continue_an_exchange_but_not_begin_one() {
+    for vips in [&["192.0.2.53"][..], &["192.0.2.53", "192.0.2.54"]] {
+        in_namespace(|| {
+            let mut link = install(&wanted(vips));
+            for (frame, expected) in [
+                (segment(53, ACK_FLAG), Entry::Macvlan),
+                (segment(53, SYN_FLAG), Entry::ServiceInterface),
+                (error_about(VIP4), Entry::Macvlan),
+                (error_about([192, 0, 2, 1].into()), Entry::ServiceInterface),
+            ] {
+                assert_eq!(entry(&mut link, &frame), expected, "{frame:02x?}");
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn direct_routing_accepts_the_macs_of_its_real_servers() {
     for (mac, expected) in [
         (PROBE_MAC, Entry::Macvlan),
@@ -155,7 +184,6 @@ fn ipvs_accepts_replies_from_the_ports_of_its_services() {
             (segment(53, SYN_ACK_FLAGS), Entry::Macvlan),
             (segment(53, SYN_FLAG), Entry::ServiceInterface),
             (datagram(54), Entry::ServiceInterface),
-            (segment(54, SYN_ACK_FLAGS), Entry::ServiceInterface),
         ] {
             assert_eq!(entry(&mut link, &frame), expected, "{frame:02x?}");
         }

@@ -224,6 +224,7 @@ impl Plan<'_> {
                 vec![version.match_from_vip(), self.vip_source_verdict()],
             ));
         }
+        rules.extend(self.expect_forwarded_reply());
         for is_check in health_checks() {
             rules.push(rule(
                 "A health check.",

@@ -36,7 +36,7 @@ const BEFORE_DNAT: i32 = -110;
 /// Before the forward chains of other software.
 const FIRST: i32 = -450;
 /// After the chains of other software.
-const LAST: i32 = i32::MAX;
+pub(super) const LAST: i32 = i32::MAX;
 /// The lowest priority that a NAT chain can have. Priorities order NAT chains only among
 /// themselves, so no filter chain runs between this one and the last.
 const FIRST_NAT: i32 = -199;
@@ -244,11 +244,15 @@ impl Plan<'_> {
 
     /// Builds the chain for both kinds of tagged packets, so that all others pass only one rule.
     fn tagged_chain(&self) -> Chain {
+        let mut rules = vec![self.hide_vip_rule()];
+        rules.extend(self.accept_forwarded_reply());
+        rules.push(self.refuse_reply_to_host());
+
         chain(
             TAGGED,
             "keeps tagged packets away from this host's sockets",
             "Requests from guests to another host, and packets from a VIP that may be the replies.",
-            vec![self.hide_vip_rule(), self.refuse_reply_to_host()],
+            rules,
         )
     }
 

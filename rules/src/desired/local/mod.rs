@@ -2,6 +2,7 @@
 
 pub(super) mod bridge;
 pub(crate) mod clients;
+pub(super) mod forwarded_replies;
 pub(super) mod guest_replies;
 pub(super) mod guests;
 pub(super) mod hairpin;

@@ -6,12 +6,16 @@
 //!
 //! - Those from a peer's MAC address, and all of them in a routed network, which hides that address.
 //! - The fragments of a reply that a local client expects. A peer may send it through a router.
+//! - TCP segments other than a SYN, and ICMP errors about a packet to a VIP. They open nothing, so
+//!   the kernel gives them only to a socket that is already talking to that VIP.
 //! - The replies of real servers that have the VIP themselves.
-//! - Replies to guests. Conntrack has yet to undo their masquerading, so all other packets are
-//!   moved with a tag, and `guest_replies` drops them later.
+//! - Replies to guests, and to the local clients of a forwarded service. Only the inet table can
+//!   recognise them, so all other packets are moved with a tag. `guest_replies` and
+//!   `forwarded_replies` drop them later.
 //!
-//! The rest stays on the service interface, as all IPv6 packets do. That includes the ICMP errors
-//! and the late replies that a peer sends to a local client through a router.
+//! The rest stays on the service interface, as all IPv6 packets do. That includes a datagram that a
+//! peer sends through a router when `hairpin` no longer expects a reply, because nothing tells it
+//! from a forged one.
 
 use std::collections::BTreeSet;
 
@@ -20,18 +24,19 @@ use super::hairpin::expected_replies;
 use crate::desired::director::forward::SERVERS;
 use crate::desired::ranges::union;
 use crate::desired::relay::chains::{back, from_peer};
-use crate::desired::terms::ip::V4;
+use crate::desired::slices::ports::has;
+use crate::desired::terms::fields::QUOTED_DADDR;
+use crate::desired::terms::ip::{TCP, V4};
 use crate::desired::terms::sets::fixed;
 use crate::desired::{
-    Forward, Forwarding, Plan, ServerLocation, accept, chain, drop, goto, is, is_in, is_not, join,
-    jump, rule,
+    Forward, Forwarding, Plan, ServerLocation, VIPS4_RAW, accept, chain, drop, goto, is_in, is_not,
+    join, rule,
 };
 use crate::model::*;
 
 /// Chain for the IPv4 packets from a VIP that are not put on `lo`.
 pub(super) const VIP_SOURCE: &str = "vip_source";
 const TO_MACVLAN: &str = "to_macvlan";
-const IPVS_REPLY: &str = "ipvs_reply";
 /// Set of the MAC addresses of the real servers with direct routing.
 const SERVER_MACS: &str = "server_macs";
 /// Set of the ports of the IPVS services.
@@ -61,7 +66,7 @@ impl Plan<'_> {
         ];
         let why = "The interface's tc filter passes this source MAC address.";
 
-        let mut chains = vec![
+        vec![
             chain(
                 VIP_SOURCE,
                 "keeps packets with a forged VIP as their source from bypassing the firewall",
@@ -74,9 +79,7 @@ impl Plan<'_> {
                 "IPv4 packets from a VIP that may enter.",
                 vec![rule(why, "", enter)],
             ),
-        ];
-        chains.extend(self.ipvs_reply_chain());
-        chains
+        ]
     }
 
     fn vip_source_rules(&self) -> Vec<Rule> {
@@ -99,9 +102,25 @@ impl Plan<'_> {
             rules.push(admit(why, [is_expected]));
         }
 
+        rules.push(admit(
+            "It can only continue a connection, however long that has been idle.",
+            [Statement::TcpNotSyn],
+        ));
+        rules.push(admit(
+            "An ICMP error about a packet to a VIP.",
+            [V4.match_icmp_error(), self.quotes_packet_to_vip()],
+        ));
+
         rules.extend(self.real_server_rules());
         rules.extend(self.unknown_sender_rules());
         rules
+    }
+
+    fn quotes_packet_to_vip(&self) -> Statement {
+        match self.only_vip(&self.vips4) {
+            Some(vip) => has(QUOTED_DADDR, &vip.octets()),
+            None => is_in(QUOTED_DADDR, VIPS4_RAW),
+        }
     }
 
     fn real_server_rules(&self) -> Vec<Rule> {
@@ -116,37 +135,18 @@ impl Plan<'_> {
         if self.ipvs_forwards().next().is_some() {
             let from_service_port =
                 (!self.ipvs_has_all_ports()).then(|| is_in(Expr::ProtocolSourcePort, IPVS_PORTS));
-            rules.push(rule(
-                "It may be a real server's reply to a local client of IPVS.",
-                "",
-                join(from_service_port, [jump(IPVS_REPLY)]),
+            rules.push(admit(
+                "It may be a real server's reply to a local client of IPVS. A SYN is not.",
+                join([is_not(Expr::L4Proto, TCP)], from_service_port),
             ));
-
-            let is_error = is(Field::IcmpType, Value::Named(3, "destination-unreachable"));
-            rules.push(admit("The same for an ICMP error.", [is_error]));
         }
         rules
     }
 
-    fn ipvs_reply_chain(&self) -> Option<Chain> {
-        self.ipvs_forwards().next()?;
-
-        let opens_connection = vec![Statement::TcpSyn, back()];
-        Some(chain(
-            IPVS_REPLY,
-            "lets the replies of the real servers of IPVS enter",
-            "Packets from a VIP and a port of an IPVS service.",
-            vec![
-                rule("A SYN is not a reply.", "", opens_connection),
-                admit("Anything else may be one.", []),
-            ],
-        ))
-    }
-
     fn unknown_sender_rules(&self) -> Vec<Rule> {
-        if self.forwards_guests() {
+        if self.forwards_guests() || self.expects_forwarded_replies() {
             return vec![admit(
-                "It may be a reply to a guest. The tag keeps it from this host's own sockets.",
+                "It may be a reply. The tag makes table inet check that.",
                 [Statement::SetPriority(REMOTE)],
             )];
         }
