@@ -18,8 +18,8 @@ use super::site::{own_address, untranslated_address};
 /// What a firewall does that can cause a difference.
 #[derive(Debug, Default)]
 pub struct Causes {
-    /// The clients that the forward chain refuses.
-    pub not_forwarded: Option<Group>,
+    /// The clients that the forward chain refuses, by a rule or by its policy.
+    pub not_forwarded: Vec<Group>,
     /// The ports that have a NOTRACK rule.
     pub untracked: BTreeMap<Protocol, Vec<u16>>,
     /// The ports that have a DNAT or REDIRECT rule.
@@ -61,7 +61,7 @@ pub fn is_right(flow: &Flow, causes: &Causes, own: &Outcome, vip: &Outcome) -> b
         }
 
         // A translated flow is routed, so it must pass the forward rules as well.
-        if own.is_served() && causes.not_forwarded == Some(flow.group) {
+        if own.is_served() && causes.not_forwarded.contains(&flow.group) {
             return vip.is_refused();
         }
     }

@@ -5,7 +5,7 @@ use onemac_test_env::Rng;
 
 use super::differences::Causes;
 use super::flow::{Group, Protocol, service_ports};
-use super::ruleset::{Chain, Policy, Ruleset, Text, Tool, text};
+use super::ruleset::{Chain, Ingress, Policy, Ruleset, Text, Tool, text};
 use super::site::TRANSLATED_PORT;
 
 pub struct Firewall {
@@ -27,6 +27,7 @@ impl Firewall {
         draft.add_if(90, Draft::input);
         draft.add_if(40, Draft::forward);
         draft.add_if(40, Draft::output);
+        draft.add_if(35, Draft::ingress_ban);
         draft.finish()
     }
 
@@ -38,6 +39,8 @@ impl Firewall {
             Draft::second_input_chain,
             Draft::output,
             Draft::ban_on_new_flows,
+            Draft::ingress_ban,
+            Draft::forward,
         ];
 
         let mut draft = Draft::new(seed);
@@ -75,6 +78,7 @@ struct Draft {
     rng: Rng,
     tool: Tool,
     chains: Vec<Chain>,
+    ingress: Option<Ingress>,
     causes: Causes,
     has_marks: bool,
 }
@@ -92,6 +96,7 @@ impl Draft {
             rng: Rng::new(seed),
             tool: tools[seed as usize % tools.len()],
             chains: Vec::new(),
+            ingress: None,
             causes: Causes::default(),
             has_marks: false,
         }
@@ -102,9 +107,20 @@ impl Draft {
             ruleset: Ruleset {
                 tool: self.tool,
                 chains: self.chains,
+                ingress: self.ingress,
             },
             causes: self.causes,
         }
+    }
+
+    /// A blocklist before or after the agent's own ingress chain, whose priority is -500.
+    fn ingress_ban(&mut self) {
+        let group = self.one_of(&Group::ALL);
+        self.ingress = Some(Ingress {
+            family: self.one_of(&["netdev", "inet"]),
+            priority: self.one_of(&[-600, -450, -150, 0]),
+            rule: source(group) + self.some_ports() + discard(),
+        });
     }
 
     fn raw_ban(&mut self) {
@@ -314,11 +330,18 @@ impl Draft {
         if self.chance(60) {
             let group = self.one_of(&Group::ALL);
             rules.push(source(group) + self.refusal());
-            self.causes.not_forwarded = Some(group);
+            self.causes.not_forwarded.push(group);
         }
 
-        rules.push(translated() + accept());
-        self.append("filter", "FORWARD", rules).policy = Some(Policy::Drop);
+        let policy = self.one_of(&[Policy::Drop, Policy::Drop, Policy::Drop, Policy::Accept]);
+        if self.chance(70) {
+            rules.push(translated() + accept());
+        } else if policy == Policy::Drop {
+            // As with ufw before `ufw route allow`.
+            rules.push(established() + accept());
+            self.causes.not_forwarded = Group::ALL.into();
+        }
+        self.append("filter", "FORWARD", rules).policy = Some(policy);
     }
 
     fn output(&mut self) {

@@ -7,6 +7,7 @@ mod comparison;
 mod differences;
 mod draw;
 mod flow;
+mod forged;
 mod programs;
 mod ruleset;
 mod seeded;

@@ -125,6 +125,36 @@ impl Chain {
 pub struct Ruleset {
     pub tool: Tool,
     pub chains: Vec<Chain>,
+    /// A chain at the ingress hook of eth0, which nft adds beside any tool.
+    pub ingress: Option<Ingress>,
+}
+
+#[derive(Debug)]
+pub struct Ingress {
+    /// `netdev` or `inet`.
+    pub family: &'static str,
+    pub priority: i32,
+    pub rule: Text,
+}
+
+impl Ingress {
+    fn load_script(&self, lab: &Lab) -> Script {
+        let Self {
+            family, priority, ..
+        } = self;
+        let rules = Family::ALL.map(|version| for_family(&self.rule.nft, version, lab));
+
+        nft(format!(
+            "table {family} blocklist {{\n  chain ingress {{\n    \
+             type filter hook ingress device eth0 priority {priority};\n    {}\n  }}\n}}\n",
+            rules.join("\n    ")
+        ))
+    }
+
+    fn removal_script(&self) -> Script {
+        let table = format!("table {} blocklist", self.family);
+        nft(format!("{table}\ndelete {table}\n"))
+    }
 }
 
 /// The input of a program that loads rules.
@@ -148,6 +178,18 @@ impl Script {
 
 impl Ruleset {
     pub fn load_scripts(&self, lab: &Lab) -> Vec<Script> {
+        let mut scripts = self.load_chains(lab);
+        scripts.extend(self.ingress.iter().map(|it| it.load_script(lab)));
+        scripts
+    }
+
+    pub fn removal_scripts(&self) -> Vec<Script> {
+        let mut scripts = self.remove_chains();
+        scripts.extend(self.ingress.iter().map(Ingress::removal_script));
+        scripts
+    }
+
+    fn load_chains(&self, lab: &Lab) -> Vec<Script> {
         match self.tool {
             Tool::Nft => vec![nft(self.nft_table("inet", &Family::ALL, lab))],
             Tool::NftByFamily => vec![nft(self.nft_table("ip", &[Family::V4], lab)
@@ -159,13 +201,14 @@ impl Ruleset {
     }
 
     /// A legacy table cannot be removed, so it is emptied, and its policies are reset.
-    pub fn removal_scripts(&self) -> Vec<Script> {
+    fn remove_chains(&self) -> Vec<Script> {
         if self.tool == Tool::IptablesLegacy {
             let base_chains = self.chains.iter().filter(|chain| chain.policy.is_some());
             let emptied = |chain: &Chain| Chain::base(chain.table, chain.name, Vec::new());
             let empty = Self {
                 tool: self.tool,
                 chains: base_chains.map(emptied).collect(),
+                ingress: None,
             };
             return Family::ALL
                 .map(|family| self.restore(family, empty.iptables()))

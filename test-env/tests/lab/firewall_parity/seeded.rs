@@ -6,28 +6,17 @@
 use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::Rng;
+use onemac_test_env::{Rng, seeds_from_env};
 
 use super::comparison::{
     ADAPTATION, Pair, compare, compare_within, ensure_both_outcomes, wait_until_all_are_served,
 };
 use super::draw::Firewall;
+use super::forged::{self, Forged};
 use super::ruleset::{Script, Tool};
 use super::site::{Services, Setup, Site};
 
 const SEEDS: &str = "ONEMAC_FIREWALL_SEEDS";
-
-fn seeds(default: RangeInclusive<u64>) -> Result<RangeInclusive<u64>> {
-    let Ok(value) = std::env::var(SEEDS) else {
-        return Ok(default);
-    };
-
-    let (first, last) = value.split_once('-').unwrap_or((&value, &value));
-    let parse = |seed: &str| seed.parse().with_context(|| format!("bad {SEEDS}"));
-    let range = parse(first)?..=parse(last)?;
-    ensure!(!range.is_empty(), "{SEEDS} has no seed");
-    Ok(range)
-}
 
 pub fn run_on_all_hosts(site: &Site, scripts: &[Script]) -> Result<()> {
     for host in site.lab.hosts() {
@@ -73,9 +62,10 @@ fn try_seeds(
 }
 
 fn compare_firewalls(setup: Setup, default_seeds: RangeInclusive<u64>) -> Result<()> {
-    let seeds = seeds(default_seeds.clone())?;
+    let seeds = seeds_from_env(SEEDS, default_seeds.clone())?;
     let site = Site::start(setup)?;
     wait_until_all_are_served(&site)?;
+    forged::wait_until_one_arrives(&site)?;
 
     // An agent stays adapted once it has seen a firewall, so the others must apply at once.
     let first = Firewall::banning_new_flows();
@@ -86,9 +76,13 @@ fn compare_firewalls(setup: Setup, default_seeds: RangeInclusive<u64>) -> Result
 
     let pairs = try_seeds(seeds.clone(), |seed| {
         let firewall = Firewall::complex(seed);
-        let flows = site.flows(&mut Rng::new(seed));
+        let mut rng = Rng::new(seed);
+        let flows = site.flows(&mut rng);
         behind(&site, &firewall, || {
-            compare(&site, &flows, &firewall.causes)
+            let forged = Forged::send(&site, &mut rng)?;
+            let pairs = compare(&site, &flows, &firewall.causes)?;
+            forged.ensure_no_bypass(&site)?;
+            Ok(pairs)
         })
     })?;
 
@@ -148,7 +142,7 @@ fn each_simple_firewall_is_recognised() -> Result<()> {
     wait_until_all_are_served(&site)?;
 
     // A legacy table stays loaded, and would make the agent adapt to all later firewalls.
-    let mut seeds: Vec<u64> = seeds(1..=12)?.collect();
+    let mut seeds: Vec<u64> = seeds_from_env(SEEDS, 1..=12)?.collect();
     seeds.sort_by_key(|&seed| Firewall::simple(seed).ruleset.tool == Tool::IptablesLegacy);
 
     try_seeds(seeds, |seed| {

@@ -1,8 +1,11 @@
 //! A server for many addresses and ports, on one thread. It answers each request, which is one
-//! byte, with that byte, its name and its port.
+//! byte, with that byte, its name and its port. An empty datagram gets no reply, and its sender is
+//! recorded.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use anyhow::Result;
@@ -12,8 +15,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::oneshot;
 
+type Senders = Arc<Mutex<BTreeSet<SocketAddr>>>;
+
 /// Serves TCP and UDP until it is dropped.
 pub struct Server {
+    heard: Senders,
     _stop: oneshot::Sender<()>,
 }
 
@@ -23,11 +29,13 @@ impl Server {
             .enable_io()
             .build()?;
 
+        let heard = Senders::default();
         netns.within(|| {
             let _context = runtime.enter();
             for &address in addresses {
                 for &port in ports {
-                    listen(SocketAddr::new(address, port), format!("{name} {port}"))?;
+                    let address = SocketAddr::new(address, port);
+                    listen(address, format!("{name} {port}"), heard.clone())?;
                 }
             }
             Ok(())
@@ -35,13 +43,18 @@ impl Server {
 
         let (stop, stopped) = oneshot::channel();
         thread::spawn(move || runtime.block_on(stopped));
-        Ok(Self { _stop: stop })
+        Ok(Self { heard, _stop: stop })
+    }
+
+    /// Whether an empty datagram has arrived from this sender.
+    pub fn has_heard(&self, sender: SocketAddr) -> bool {
+        self.heard.lock().unwrap().contains(&sender)
     }
 }
 
-fn listen(address: SocketAddr, name: String) -> io::Result<()> {
+fn listen(address: SocketAddr, name: String, heard: Senders) -> io::Result<()> {
     let datagrams = UdpSocket::from_std(bind(address, Type::DGRAM)?.into())?;
-    tokio::spawn(serve_datagrams(datagrams, name.clone()));
+    tokio::spawn(serve_datagrams(datagrams, name.clone(), heard));
 
     let listener = bind(address, Type::STREAM)?;
     listener.listen(128)?;
@@ -65,9 +78,14 @@ fn reply(request: u8, name: &str) -> Vec<u8> {
     [&[request], name.as_bytes()].concat()
 }
 
-async fn serve_datagrams(socket: UdpSocket, name: String) {
+async fn serve_datagrams(socket: UdpSocket, name: String, heard: Senders) {
     let mut request = [0];
-    while let Ok((_, client)) = socket.recv_from(&mut request).await {
+    while let Ok((length, client)) = socket.recv_from(&mut request).await {
+        if length == 0 {
+            heard.lock().unwrap().insert(client);
+            continue;
+        }
+
         // This fails if an output rule drops the reply, which the client then reports.
         let _ = socket.send_to(&reply(request[0], &name), client).await;
     }

@@ -1,6 +1,7 @@
 //! A cluster that serves some ports itself, and forwards others with each director method.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::Result;
 use onemac_test_env::{GATEWAY4, GATEWAY6, Host, Lab, Plan, RealServer, Rng, addr};
@@ -80,7 +81,8 @@ impl Setup {
 
 pub struct Site {
     pub methods: &'static [Method],
-    _servers: Vec<Server>,
+    servers: Vec<Server>,
+    next_source_port: AtomicU16,
     _machines: Vec<RealServer>,
     pub lab: Lab,
 }
@@ -117,10 +119,21 @@ impl Site {
                 Services::LocalAndTracked => &[Method::Local],
                 Services::WithSnat | Services::WithGateway => &Method::ALL,
             },
-            _servers: servers,
+            servers,
+            next_source_port: AtomicU16::new(10_000),
             _machines: machines,
             lab,
         })
+    }
+
+    /// Returns a port that tells a forged datagram from those of earlier firewalls.
+    pub fn unused_source_port(&self) -> u16 {
+        self.next_source_port.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Whether any server has received an empty datagram from this sender.
+    pub fn has_heard(&self, sender: SocketAddr) -> bool {
+        self.servers.iter().any(|server| server.has_heard(sender))
     }
 
     /// Returns a flow for each port, protocol, family and group, from a random client of the group.
