@@ -349,6 +349,7 @@ operation::apply::storage::            xfsprogs
 operation::monitoring::                prometheus
 operation::progress::                  tmux
 operation::screenshots::               tmux chromium-headless-shell
+quick_start::ftp::                     vsftpd
 relay::bgp::                           bird2
 servers::applications::                vsftpd lftp tftpd-hpa tftp-hpa memcached openvpn coturn
 servers::databases::                   postgresql

@@ -36,6 +36,11 @@ impl Application {
         has_protocol && service.ports.iter().any(|range| range.contains(self.port))
     }
 
+    /// A passive transfer is a new connection, which would follow its slice to a returning host.
+    fn needs_single_host(&self) -> bool {
+        matches!(self.port, 21 | 990)
+    }
+
     fn describe_need(&self) -> String {
         let name = self.name;
         match self.needs {
@@ -173,9 +178,10 @@ impl ClusterConfig {
             return format!("add `{protocol}` to the `protocols` of {}", service.name);
         }
 
-        let link = if self.can_follow(service) {
-            let leader = self.leader_name_of("default");
-            format!("add `follows: {leader}` to {}", service.name)
+        let link = if application.is_some_and(Application::needs_single_host) {
+            self.advice_for_single_host(service)
+        } else if self.can_follow(service) {
+            self.advice_to_follow_default(service)
         } else {
             self.advice_for_default_to_follow(service)
         };
@@ -183,6 +189,26 @@ impl ClusterConfig {
             Affinity::ClientPort => format!("remove `affinity: client-port`, and {link}"),
             _ => link,
         }
+    }
+
+    /// Returns the edits that keep a service and `default` on one host at a time.
+    fn advice_for_single_host(&self, service: &Service) -> String {
+        let default = self.service("default");
+        if default.is_some_and(|it| it.mode == Mode::Single) && self.can_follow(service) {
+            return self.advice_to_follow_default(service);
+        }
+
+        let link = self.advice_for_default_to_follow(service);
+        if service.mode == Mode::Single {
+            return link;
+        }
+        let leader = service.leader_name();
+        format!("set `mode: single` for {leader}, and {link}")
+    }
+
+    fn advice_to_follow_default(&self, service: &Service) -> String {
+        let leader = self.leader_name_of("default");
+        format!("add `follows: {leader}` to {}", service.name)
     }
 
     /// Returns the edit that makes `default` move together with a service.

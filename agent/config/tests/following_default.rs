@@ -41,9 +41,9 @@ fn errors_name_an_edit_that_works() {
 fn notes_name_an_edit_that_works() {
     for (more, advice, (old, new)) in [
         (
-            "- { name: ftp, ports: [21] }",
-            "add `follows: web` to ftp",
-            ("[21]", "[21], follows: web"),
+            "- { name: rtsp, ports: [554] }",
+            "add `follows: web` to rtsp",
+            ("[554]", "[554], follows: web"),
         ),
         (
             "- { name: vpn, ports: [1194], protocols: [udp], mode: single }",
@@ -51,7 +51,12 @@ fn notes_name_an_edit_that_works() {
             ("follows: web", "follows: vpn"),
         ),
         (
-            "- { name: ftp, ports: [21] }\n- { name: data, ports: [20], follows: ftp }",
+            "- { name: rtsp, ports: [554] }\n- { name: data, ports: [555], follows: rtsp }",
+            "change the service `default` to `- { name: default, follows: rtsp }`",
+            ("follows: web", "follows: rtsp"),
+        ),
+        (
+            "- { name: ftp, ports: [21], mode: single }",
             "change the service `default` to `- { name: default, follows: ftp }`",
             ("follows: web", "follows: ftp"),
         ),

@@ -15,6 +15,13 @@ fn warns_about_missing_companion_ports() {
     };
     assert_eq!(
         told("{ name: ftp, ports: [20, 21] }"),
+        [
+            "ftp: set `mode: single` for ftp, and add `- { name: default, follows: ftp }` to \
+             `services`"
+        ]
+    );
+    assert_eq!(
+        told("{ name: ftp, ports: [990] }, { name: default, mode: single }"),
         ["ftp: add `follows: default` to ftp"]
     );
     assert_eq!(
@@ -30,6 +37,7 @@ fn warns_about_missing_companion_ports() {
     );
     assert_eq!(told(&ipsec("udp, esp")), [""; 0]);
     for right in [
+        "{ name: ftp, ports: [21], mode: single }, { name: default, follows: ftp }",
         "{ name: ftp, ports: [20, 21], follows: default }",
         "{ name: ftp, ports: [20, 21, 40000-40100] }",
         "{ name: ftp, ports: [20, 21] }, { name: data, ports: [40000-40100], follows: ftp }",

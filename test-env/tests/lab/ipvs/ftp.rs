@@ -1,16 +1,21 @@
-//! Debian's vsftpd on a real server, and curl as its client.
+//! Debian's vsftpd on a real server or a host, and curl as its client.
 
 use std::fs;
 use std::net::IpAddr;
 
 use anyhow::Result;
-use onemac_test_env::{Lab, PATIENCE, Process, RealServer, addr};
+use onemac_test_env::{Lab, Netns, PATIENCE, Process, RealServer, addr};
 
 /// Starts an anonymous server, whose only file has the real server's name.
 pub fn start(lab: &Lab, server: &RealServer) -> Result<Process> {
-    let dir = lab.dir().join(format!("{}-ftp", server.name()));
+    start_in(lab, server.netns(), &server.name())
+}
+
+/// The same on any machine.
+pub fn start_in(lab: &Lab, netns: &Netns, name: &str) -> Result<Process> {
+    let dir = lab.dir().join(format!("{name}-ftp"));
     fs::create_dir_all(dir.join("empty"))?;
-    fs::write(dir.join("name"), server.name())?;
+    fs::write(dir.join("name"), name)?;
 
     let config = format!(
         "listen=YES\nbackground=NO\nseccomp_sandbox=NO\nanonymous_enable=YES\nanon_root={0}\n\
@@ -20,11 +25,11 @@ pub fn start(lab: &Lab, server: &RealServer) -> Result<Process> {
     );
     fs::write(dir.join("vsftpd.conf"), config)?;
 
-    let mut command = server.netns().command("vsftpd");
+    let mut command = netns.command("vsftpd");
     command.arg(dir.join("vsftpd.conf"));
     let process = Process::start(command, "vsftpd", &dir.join("log"), false)?;
     lab.wait_until("vsftpd to listen", PATIENCE, || {
-        Ok(server.netns().run("ss", &["-Hlnt"])?.contains(":21 "))
+        Ok(netns.run("ss", &["-Hlnt"])?.contains(":21 "))
     })?;
     Ok(process)
 }

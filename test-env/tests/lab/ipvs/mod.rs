@@ -5,7 +5,7 @@ mod changes;
 mod clients;
 mod deploys;
 mod examples;
-mod ftp;
+pub mod ftp;
 pub mod import;
 mod kills;
 mod methods;

@@ -2,6 +2,7 @@
 
 mod added_vips;
 mod after_init;
+mod ftp;
 mod nonlocal_bind;
 mod other_ports;
 mod rollback;

@@ -81,7 +81,7 @@ fn connections_to_unlisted_port_survive_a_drain() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn warns_when_related_ports_are_in_separate_services() -> Result<()> {
-    ensure_diagnosed("ftp-apart", 1..CLIENTS, "add `follows: default` to ftp")
+    ensure_diagnosed("ftp-apart", 1..CLIENTS, "set `mode: single` for ftp")
 }
 
 #[test]
