@@ -16,6 +16,7 @@ mod vip_source;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use onemac_config::Mode;
 use onemac_rules::firewall::{Firewall, Packet};
 use onemac_rules::netlink::{self, Netfilter};
 use onemac_rules::{HostFirewall, Protocol};
@@ -87,10 +88,7 @@ pub async fn check(
     let mut requests = Requests::new(site, &interface, &firewall, ports).build();
     requests.retain(|test| !is_forwarded_to_guest(&firewall, test));
     check_packet_priority(report, &firewall, &requests);
-    // Before the agent's first start, the servers may not be running yet.
-    if ports == Ports::InUse || site.agent.is_some() {
-        set_unused_services_aside(report, &search, &mut requests);
-    }
+    set_unused_services_aside(report, &search, ports, &mut requests);
     let copies = packets::copies(summary, &requests);
     let replies = packets::replies(site, &interface, &firewall, &requests);
 
@@ -160,9 +158,22 @@ fn advice_on(error: &netlink::Error) -> &'static str {
 fn set_unused_services_aside(
     report: &mut Report,
     search: &Search<'_>,
+    ports: Ports,
     requests: &mut Vec<TestPacket>,
 ) {
-    let unused = unused::services(search);
+    let mut unused = unused::services(search);
+
+    // Before the agent's first start, the servers may not be running yet. A service that only chooses
+    // a host needs `mode: single`, so any other is taken to have one.
+    if ports == Ports::All && search.site.agent.is_none() {
+        let config = search.site.config;
+        unused.retain(|name| {
+            config
+                .service(name)
+                .is_some_and(|it| it.mode == Mode::Single)
+        });
+    }
+
     let is_unused = |test: &mut TestPacket| match &test.traffic {
         Traffic::Requests { service } => unused.contains(service),
         _ => false,

@@ -173,7 +173,11 @@ fn service_without_a_server_may_stay_closed() -> Result<()> {
     let _checked_server = host.start_server(9001)?;
 
     let files = ufw_files(host)?;
-    files.run("sh", &["-ec", "ufw allow 7946/udp; ufw --force enable"])?;
+    let setup = "ufw allow 7946/udp; ufw allow 9000; ufw --force enable";
+    files.run("sh", &["-ec", setup])?;
+    Findings::of_rehearsal(host)?.ensure(DROPS, Level::Note)?;
+
+    files.run("ufw", &["delete", "allow", "9000"])?;
     lab.start_agents()?;
     let wait_until_blocked = |services: &[&str]| {
         lab.wait_until(&format!("a warning about {services:?}"), PATIENCE, || {
