@@ -67,11 +67,26 @@ fn warns_if_clients_could_be_sent_to_a_replica() {
 
 #[test]
 fn role_is_printed_as_it_was_written() {
-    for (value, is_primary) in [("true", true), ("replica", false)] {
+    for (value, is_primary) in [("true", true), ("managed", true), ("replica", false)] {
         let config = database(&format!("check: {{ type: tcp, role: {value} }}"));
         assert!(config.services[0].has_role_check());
         assert_eq!(config.services[0].has_primary_check(), is_primary);
         assert!(config.to_yaml().contains(&format!("role: {value}")));
+    }
+}
+
+#[test]
+fn only_a_primary_without_a_failover_manager_waits_after_a_boot() {
+    for (checks, expected) in [
+        ("{ type: tcp, role: true }", true),
+        ("{ type: tcp, role: true }, { type: http }", true),
+        ("{ type: tcp }, { type: http, role: true }", false),
+        ("{ type: https, role: true }", false),
+        ("{ type: tcp, role: managed }", false),
+        ("{ type: tcp, role: replica }", false),
+    ] {
+        let config = database(&format!("check: [{checks}]"));
+        assert_eq!(config.services[0].waits_after_boot(), expected, "{checks}");
     }
 }
 

@@ -12,7 +12,7 @@ use crate::generation::Generation;
 use crate::grade::Grade;
 use crate::load::{Loads, RetryTimes};
 use crate::probe_results::{DefaultRouter, ProbeResults};
-use crate::report::{Details, EncodedFault, Stamp};
+use crate::report::{Details, EncodedFault, LastActive, Stamp};
 
 /// All fields, in their order on the wire.
 ///
@@ -32,6 +32,10 @@ pub struct Layout {
     staying: BTreeSet<String>,
     barred: BTreeSet<String>,
     pending_hooks: BTreeMap<String, u32>,
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    last_active: BTreeMap<String, LastActive>,
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    awaited_hosts: BTreeMap<String, Vec<String>>,
 }
 
 /// The first group of fields. Old [recordings](crate::recording) store it as an input of its own.
@@ -68,6 +72,8 @@ impl From<Details> for Layout {
             staying,
             barred,
             pending_hooks,
+            last_active,
+            awaited_hosts,
         } = details;
 
         let v9 = V9Fields {
@@ -92,6 +98,8 @@ impl From<Details> for Layout {
             staying,
             barred,
             pending_hooks,
+            last_active,
+            awaited_hosts,
         }
     }
 }
@@ -115,6 +123,8 @@ impl From<Layout> for Details {
             staying,
             barred,
             pending_hooks,
+            last_active,
+            awaited_hosts,
         } = layout;
 
         Details {
@@ -131,6 +141,8 @@ impl From<Layout> for Details {
             staying,
             barred,
             pending_hooks,
+            last_active,
+            awaited_hosts,
         }
     }
 }

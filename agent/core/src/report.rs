@@ -250,13 +250,20 @@ pub struct Details {
     /// The services in which the host stays active despite a drain or `preempt`.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub staying: BTreeSet<String>,
-    /// The services in which the host is barred as a second primary.
+    /// The services in which the host is barred as a second primary, or waits after a boot.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub barred: BTreeSet<String>,
     /// The services whose next host must not start its `active` hooks yet, each with the seconds
     /// that this host's hooks may take. That is 0 while this host is active and runs none.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub pending_hooks: BTreeMap<String, u32>,
+    /// The host's record of the last active host, for each service that waits after a boot.
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    pub last_active: BTreeMap<String, LastActive>,
+    /// The services that are in `barred` only because the host has booted, each with the hosts that
+    /// it waits for.
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    pub awaited_hosts: BTreeMap<String, Vec<String>>,
 }
 
 impl Details {
@@ -282,7 +289,18 @@ impl Details {
         staying: BTreeSet::new(),
         barred: BTreeSet::new(),
         pending_hooks: BTreeMap::new(),
+        last_active: BTreeMap::new(),
+        awaited_hosts: BTreeMap::new(),
     };
+}
+
+/// A record of the host that was last active for a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastActive {
+    /// Orders the records of the service. A higher number is a later record.
+    pub number: u64,
+    /// The host's name.
+    pub host: String,
 }
 
 /// A report as stored by its receiver.

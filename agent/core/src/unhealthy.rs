@@ -12,6 +12,8 @@ const PENDING: &str = "its check has no result yet";
 const FLAPPING: &str = "it answers again, but fails often: held out for a while";
 const PREEMPT_DELAY: &str = "it is well, and waits for `preempt_delay`";
 const BARRED: &str = "it is barred as a second primary";
+// The prefix makes a release that does not know this reason show a standby.
+const WAITING: &str = "standby: it waits for the last active host";
 pub(crate) const STANDBY_PREFIX: &str = "standby: ";
 
 /// Why a service or a real server gets no clients.
@@ -27,6 +29,8 @@ pub enum Unhealthy {
     Flapping,
     /// The checks pass, but the role check has passed on the active host at the same time.
     Barred,
+    /// The checks pass, but the host has booted, and another one may have newer data.
+    Waiting,
     /// The role check failed with this error, so the host is a standby.
     Standby(String),
     /// The check failed with this error.
@@ -36,7 +40,7 @@ pub enum Unhealthy {
 impl Unhealthy {
     /// Returns whether the host is a standby, which is shown as healthy although it cannot serve.
     pub fn is_standby(&self) -> bool {
-        matches!(self, Self::Standby(_))
+        matches!(self, Self::Standby(_) | Self::Waiting)
     }
 
     /// Returns whether this state indicates that the server does not work.
@@ -51,6 +55,7 @@ impl Unhealthy {
             (PREEMPT_DELAY, _) => Self::PreemptDelay,
             (FLAPPING, _) => Self::Flapping,
             (BARRED, _) => Self::Barred,
+            (WAITING, _) => Self::Waiting,
             (_, Some(error)) => Self::Standby(error.into()),
             (error, None) => Self::Failed(error.into()),
         }
@@ -63,6 +68,7 @@ impl Unhealthy {
             Self::PreemptDelay => PREEMPT_DELAY.into(),
             Self::Flapping => FLAPPING.into(),
             Self::Barred => BARRED.into(),
+            Self::Waiting => WAITING.into(),
             Self::Standby(error) => format!("{STANDBY_PREFIX}{error}"),
             Self::Failed(error) => error,
         }
@@ -94,6 +100,7 @@ impl fmt::Display for Unhealthy {
             Self::PreemptDelay => "healthy, waiting for `preempt_delay` or the `standby` hooks",
             Self::Flapping => "the health check passes again but is flapping, so it is held down",
             Self::Barred => "barred as a second primary",
+            Self::Waiting => "standby (waiting after a boot, because its data may be outdated)",
             Self::Failed(error) => error,
             Self::Standby(error) => return write!(f, "standby (role check: {error})"),
         })

@@ -372,7 +372,7 @@ pub enum Command {
     ///
     /// The service is drained on the hosts that are in the way, and resumed there afterwards. With
     /// `preempt`, it stays drained on the more preferred hosts, if they would otherwise take it
-    /// back. A bar on the chosen host is lifted.
+    /// back. A bar on the chosen host is lifted, and its wait after a boot ends.
     ///
     /// The command then waits for the role hooks of both hosts, and exits with 1 if one has failed.
     Switchover {

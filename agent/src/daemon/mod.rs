@@ -72,6 +72,7 @@ use crate::storage::crash_marker;
 use crate::storage::durable_file::DurableFile;
 use crate::storage::findings::{self, FindingsFile};
 use crate::storage::generation::Generation;
+use crate::storage::last_active::BootWaitsFile;
 use crate::storage::recording::{Entry, Recorder, RunHeader};
 use crate::storage::short_runs;
 use crate::util::clock::{self, Alarm};
@@ -208,6 +209,8 @@ pub async fn run(
                 generation,
                 drain: DurableFile::open(&context.file, run_dir),
                 bars: DurableFile::open(&context.file, run_dir),
+                last_active: DurableFile::open(&context.file, run_dir),
+                boot_waits: BootWaitsFile::open(run_dir),
                 recorder,
             };
             let resources = Resources {

@@ -171,6 +171,10 @@ fn unhealthy_states_keep_their_encoding() {
             "it answers again, but fails often: held out for a while",
         ),
         (Unhealthy::Standby("replica".into()), "standby: replica"),
+        (
+            Unhealthy::Waiting,
+            "standby: it waits for the last active host",
+        ),
         (Unhealthy::Failed("SERVFAIL".into()), "SERVFAIL"),
     ] {
         let encoded = [&[text.len() as u8], text.as_bytes()].concat();

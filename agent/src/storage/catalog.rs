@@ -63,6 +63,8 @@ run_directory! {
     APPLIED "applied.json" Origin Clean;
     /// The copy of [`BARS`].
     BARS_COPY "bars.json" None Clean;
+    /// The copy of [`LAST_ACTIVE`].
+    LAST_ACTIVE_COPY "last-active.json" None Clean;
     /// The number of agents in a row that were killed just after their start.
     SHORT_RUNS "short-runs.json" Boot Clean;
 
@@ -70,6 +72,8 @@ run_directory! {
     LAST_RUN "incarnation" None Reboot;
     /// The lost routes, the faults of routers and the checks' last results.
     FINDINGS "findings.json" Boot Reboot;
+    /// The services in which this host may still have to wait for the last active host.
+    BOOT_WAITS "boot-waits.json" Boot Reboot;
     /// The hosts that have been removed from the configuration, but may still be running.
     LEAVING "leaving.json" Origin Reboot;
     /// The recent serials of DNS zones.
@@ -141,6 +145,14 @@ pub const BARS: DurableEntry = DurableEntry {
     subject: "this host's bar as a second primary",
     remedy: "restart the agent",
     copy: Some(&BARS_COPY),
+};
+
+/// The last active host of each service that waits for it after a boot.
+pub const LAST_ACTIVE: DurableEntry = DurableEntry {
+    extension: "last-active.json",
+    subject: "the record of the last active host",
+    remedy: "restart the agent",
+    copy: Some(&LAST_ACTIVE_COPY),
 };
 
 impl Entry {

@@ -13,6 +13,7 @@ pub mod crash_marker;
 pub mod durable_file;
 pub mod findings;
 pub mod generation;
+pub mod last_active;
 pub mod recording;
 pub mod restrictions;
 pub mod short_runs;

@@ -59,6 +59,12 @@ impl Check {
             start_period: Duration::from_secs(30),
         }
     }
+
+    /// Whether this is a role check that must pass on only one host.
+    #[must_use]
+    pub fn tests_for_primary(&self) -> bool {
+        matches!(self.role, Some(CheckRole::Primary | CheckRole::Managed))
+    }
 }
 
 /// What a role check tests for.
@@ -66,11 +72,16 @@ impl Check {
 pub enum CheckRole {
     /// `role: true`. The check must pass on only one host.
     Primary,
+    /// `role: managed`. Like [`Self::Primary`], but a failover manager keeps a former primary from
+    /// passing the check after a boot.
+    Managed,
     /// `role: replica`. The check may pass on several hosts, and any of them can serve.
     Replica,
 }
 
 impl CheckRole {
+    /// The value of `role` that stands for [`Self::Managed`].
+    pub(crate) const MANAGED: &str = "managed";
     /// The value of `role` that stands for [`Self::Replica`].
     pub(crate) const REPLICA: &str = "replica";
 
@@ -78,6 +89,7 @@ impl CheckRole {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Primary => "true",
+            Self::Managed => Self::MANAGED,
             Self::Replica => Self::REPLICA,
         }
     }
@@ -93,8 +105,16 @@ impl Service {
     /// Whether one of the service's checks tests for the primary.
     #[must_use]
     pub fn has_primary_check(&self) -> bool {
-        let mut checks = self.check.iter();
-        checks.any(|check| check.role == Some(CheckRole::Primary))
+        self.check.iter().any(Check::tests_for_primary)
+    }
+
+    /// Whether a host that has booted waits for the service's last active host. An HTTP check
+    /// normally asks a failover manager, which knows better.
+    #[must_use]
+    pub fn waits_after_boot(&self) -> bool {
+        self.check.iter().any(|check| {
+            check.role == Some(CheckRole::Primary) && !matches!(check.kind, CheckKind::Http { .. })
+        })
     }
 }
 

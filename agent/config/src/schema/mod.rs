@@ -692,8 +692,11 @@ pub(crate) static CHECK: Section = Section {
         optional("feedback", Boolean, "`true` or `false`"),
         optional(
             "role",
-            AnyOf(&[Boolean, Keywords(|| vec![crate::CheckRole::REPLICA])]),
-            "`true`, `false` or `replica`",
+            AnyOf(&[
+                Boolean,
+                Keywords(|| vec![crate::CheckRole::MANAGED, crate::CheckRole::REPLICA]),
+            ]),
+            "`true`, `false`, `managed` or `replica`",
         ),
         optional("active_only", Boolean, "`true` or `false`"),
         optional(

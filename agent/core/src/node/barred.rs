@@ -10,7 +10,8 @@ use super::Node;
 use crate::view::Member;
 
 impl Node {
-    /// Returns the services in which this host or a peer is barred as a second primary.
+    /// Returns the services in which this host or a peer is barred as a second primary, or waits
+    /// for the last active host after a boot.
     pub fn bars_of(&self, host: &str) -> &BTreeSet<String> {
         if host == self.me {
             &self.barred

@@ -208,7 +208,7 @@ pub enum Input {
     /// The active/standby services whose active host is chosen by a check for the primary. Such a
     /// host keeps its service despite `preempt`.
     PrimaryServices(BTreeSet<String>),
-    /// The services in which this host is barred as a second primary.
+    /// The services in which this host is barred as a second primary, or waits after a boot.
     Barred(BTreeSet<String>),
     /// Hooks for which another host may be waiting have been queued, or have ended.
     StepDown {

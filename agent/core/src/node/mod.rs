@@ -184,7 +184,7 @@ pub struct Node {
     staying: BTreeSet<String>,
     /// The `mode: single` services whose active host is chosen by a check for the primary.
     primary_services: BTreeSet<String>,
-    /// The services in which this host is barred as a second primary.
+    /// The services in which this host is barred as a second primary, or waits after a boot.
     barred: BTreeSet<String>,
     /// The load on this host's services, and the shares that it asks for.
     loads: Loads,

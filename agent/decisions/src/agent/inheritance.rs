@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use onemac_config::Role;
 use onemac_core::delivery::PerVersion;
 use onemac_core::node::Checkpoint;
-use onemac_core::report::HostState;
+use onemac_core::report::{HostState, LastActive};
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,11 @@ pub struct Inheritance {
     pub persistent_drain: PersistentDrain,
     /// The stored [bars](crate::health::HealthTracker::bars).
     pub bars: BTreeSet<String>,
+    /// The stored [last active hosts](crate::health::HealthTracker::last_active_hosts).
+    pub last_active: BTreeMap<String, LastActive>,
+    /// The last agent's [unreleased services](crate::health::HealthTracker::unreleased_services),
+    /// or `None` after a boot.
+    pub unreleased: Option<BTreeSet<String>>,
     /// For each service, the role whose hooks have succeeded.
     pub roles: BTreeMap<String, Role>,
     /// The last agent's [`Agent::findings`].
@@ -77,13 +82,25 @@ impl Agent {
 
         self.shares.continue_after_restart(now, inherited.shares);
         self.restore_persistent_drain(now, inherited.persistent_drain);
+        self.healths.inherit_boot_waits(
+            self.configs.active(),
+            inherited.last_active,
+            inherited.unreleased.as_ref(),
+        );
         self.restore_bars(now, inherited.bars);
         self.reachability
             .inherit_router_faults(inherited.findings.router_faults);
     }
 
+    /// Restores the bars, and begins the waits that have been inherited.
     fn restore_bars(&mut self, now: Time, bars: BTreeSet<String>) {
-        let inputs = self.healths.inherit_bars(bars);
+        let mut inputs = self.healths.inherit_bars(bars);
+
+        let config = self.configs.active();
+        let me = &self.configs.me.name;
+        let healths = &mut self.healths;
+        inputs.extend(healths.update_boot_waits(&self.node, config, me, &self.roles));
+
         self.report_bars(now);
         self.handle_all(now, inputs);
     }

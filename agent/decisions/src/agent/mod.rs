@@ -10,6 +10,7 @@ mod inheritance;
 mod load;
 mod overload;
 mod parts;
+mod primaries;
 mod probing;
 mod relay;
 mod requests;
@@ -282,8 +283,10 @@ impl Agent {
             } => {
                 if let Some(link) = self.healths.link_failure(service) {
                     *why = Unhealthy::Failed(link);
-                } else if *why == Unhealthy::PreemptDelay && self.healths.bars().contains(service) {
-                    *why = Unhealthy::Barred;
+                } else if *why == Unhealthy::PreemptDelay
+                    && let Some(reason) = self.healths.outdated_reason(service)
+                {
+                    *why = reason;
                 }
             }
             Input::Stage(_) => self.expect_checks(now),
@@ -516,6 +519,9 @@ impl Agent {
         self.sync_peers();
         self.healths
             .carry_over_bars(&before, self.configs.active(), sources);
+        self.healths
+            .carry_over_boot_waits(&before, self.configs.active(), sources);
+        self.report_bars(now);
 
         if self.state() == HostState::Joining {
             self.sync_health(now, None, None);
@@ -624,19 +630,7 @@ impl Agent {
         let inputs = healths.update_recoveries(now, &self.node, host, &self.roles, is_running);
         self.handle_all(now, inputs);
 
-        let config = self.configs.active();
-        let me = &self.configs.me.name;
-        let inputs = self.healths.update_bars(now, &self.node, config, me);
-        self.report_bars(now);
-        self.handle_all(now, inputs);
-    }
-
-    /// Tells the core of any change to this host's bars.
-    fn report_bars(&mut self, now: Time) {
-        let bars = self.healths.bars();
-        if bars != self.node.bars_of(&self.configs.me.name) {
-            self.handle(now, Input::Barred(bars.clone()));
-        }
+        self.update_primaries(now);
     }
 
     /// Lets the core acquire the slices of the new services whose checks have results.
@@ -691,6 +685,8 @@ impl Agent {
             retry_times: self.retry_times(),
             unclaimed_since: self.cutting.unclaimed_since.clone(),
             pending_hooks: self.pending_hooks(),
+            last_active: self.healths.last_active_hosts(),
+            awaited_hosts: self.healths.awaited_hosts(),
             ..self.node.own_details()
         }
     }

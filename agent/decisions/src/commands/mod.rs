@@ -55,8 +55,8 @@ pub enum AdminCommand {
         /// The service, or `None` for all services.
         service: Option<String>,
     },
-    /// Let a second primary take over a service. Only a barred host is sent this, so the previous
-    /// release never is.
+    /// Let a host take over a service although it is barred as a second primary, or waits after a
+    /// boot.
     #[serde(rename = "lift_bar")]
     LiftBar {
         /// The service.

@@ -46,7 +46,7 @@ mod tests {
     use onemac_core::grade::Grade;
     use onemac_core::load::{ServiceLoad, Share};
     use onemac_core::probe_results::DefaultRouter;
-    use onemac_core::report::Stamp;
+    use onemac_core::report::{LastActive, Stamp};
 
     use super::*;
 
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn extension_may_be_longer_but_not_shorter() {
+    fn extension_may_be_longer_but_not_shorter_than_the_previous_release() {
         let mut list = append(Vec::new(), EMPTY);
         let length = list[1][0];
 
@@ -85,7 +85,11 @@ mod tests {
         list[1][0] = length + 1;
         assert_eq!(decode(&list), Some(EMPTY));
 
-        list[1][0] = length - 1;
+        // The previous release ends before the last two fields.
+        list[1][0] = length - 2;
+        assert_eq!(decode(&list), Some(EMPTY));
+
+        list[1][0] = length - 3;
         assert_eq!(decode(&list), None);
     }
 
@@ -178,9 +182,29 @@ mod tests {
     }
 
     #[test]
+    fn last_active_and_awaited_hosts_follow_the_pending_hooks() {
+        let record = LastActive {
+            number: 7,
+            host: "b".into(),
+        };
+        let details = Details {
+            last_active: [("db".into(), record)].into(),
+            awaited_hosts: [("db".into(), vec!["b".into()])].into(),
+            ..EMPTY
+        };
+
+        let list = append(Vec::new(), details.clone());
+        assert_eq!(
+            list.concat()[32..47],
+            *b"\0\x01\x02db\x07\x01b\x01\x02db\x01\x01b"
+        );
+        assert_eq!(decode(&list), Some(details));
+    }
+
+    #[test]
     fn recorded_details_may_end_before_the_appended_fields() {
         let recorded = postcard::to_vec(&Details::UNKNOWN).unwrap();
-        for missing_bytes in 1..=8 {
+        for missing_bytes in 1..=10 {
             let older = &recorded[..recorded.len() - missing_bytes];
             assert_eq!(postcard::from_bytes(older), Ok(Details::UNKNOWN));
         }
@@ -199,7 +223,7 @@ mod tests {
         };
         assert_eq!(
             append(Vec::new(), Details { grade, ..EMPTY }).concat(),
-            b"onemac+8\x18\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
+            b"onemac+8\x1a\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
         );
     }
 }

@@ -214,6 +214,8 @@ impl Exchange {
     fn limit_to_own_protocol(&self, mut details: Details) -> Details {
         if self.protocol < PROTOCOL_VERSION {
             details.protocol = details.protocol.min(self.protocol);
+            details.last_active.clear();
+            details.awaited_hosts.clear();
         }
         details
     }

@@ -1,6 +1,6 @@
 //! Keeps clients away from a second primary.
 //!
-//! If a check with `role: true` passes on this host while another one is active, one of the two
+//! If a check for the primary passes on this host while another one is active, one of the two
 //! servers has outdated data. After [`bar_delay`], this host is *barred*: it reports the service as
 //! unhealthy, and so never takes it over. The bar ends when the check fails while another host is
 //! active, which shows that the server has been stopped or made a replica, or with a switchover.
@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use onemac_config::{Check, CheckRole, ClusterConfig, Service};
+use onemac_config::{Check, ClusterConfig, Service};
 use onemac_core::node::{Input, Node, Sources};
 use onemac_core::time::Time;
 
@@ -29,7 +29,7 @@ pub(super) struct Bars {
     second_since: BTreeMap<String, Time>,
 }
 
-/// What the checks with `role: true` say about this host's server.
+/// What the checks for the primary say about this host's server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Finding {
     Primary,
@@ -51,7 +51,7 @@ pub(crate) fn primary_services(config: &ClusterConfig) -> BTreeSet<String> {
 /// a promotion, the old primary looks healthy until its check has failed often enough.
 pub fn bar_delay(service: &Service) -> Duration {
     let checks = service.check.iter();
-    let role_checks = checks.filter(|check| check.role == Some(CheckRole::Primary));
+    let role_checks = checks.filter(|check| check.tests_for_primary());
     OVERLAP + role_checks.map(time_to_fail).max().unwrap_or_default()
 }
 
@@ -110,15 +110,11 @@ impl HealthTracker {
             }
 
             let name = &service.name;
-            let finding = self.finding(name);
-            let is_peer_active = is_peer_active(node, config, name);
-
             if before.barred.contains(name) {
-                let has_stepped_down = finding == Finding::NotPrimary && is_peer_active;
-                if !has_stepped_down {
+                if !self.has_stepped_down(node, config, name) {
                     self.bars.barred.insert(name.clone());
                 }
-            } else if finding == Finding::Primary && is_peer_active && all_heard(node, config) {
+            } else if self.is_second_primary(node, config, name) {
                 let since = before.second_since.get(name).copied().unwrap_or(now);
                 if now.since(since) >= bar_delay(service) {
                     self.bars.barred.insert(name.clone());
@@ -133,18 +129,38 @@ impl HealthTracker {
         changed.cloned().map(healthy_input).collect()
     }
 
-    /// Ends the bar in a service, and returns the resulting input for the core. If both hosts remain
-    /// primaries, the one that is not active is barred after [`bar_delay`].
+    /// Ends the bar and the wait after a boot in a service, and returns the resulting input for the
+    /// core. If both hosts remain primaries, the one that is not active is barred after
+    /// [`bar_delay`].
     pub(crate) fn lift_bar(&mut self, service: &str) -> Input {
         self.bars.barred.remove(service);
         self.bars.second_since.remove(service);
+        if let Some(wait) = self.boot_waits.get_mut(service) {
+            wait.release();
+        }
         healthy_input(service.into())
+    }
+
+    /// Returns whether the role check fails here while another host is active.
+    pub(super) fn has_stepped_down(
+        &self,
+        node: &Node,
+        config: &ClusterConfig,
+        service: &str,
+    ) -> bool {
+        self.finding(service) == Finding::NotPrimary && is_peer_active(node, config, service)
+    }
+
+    fn is_second_primary(&self, node: &Node, config: &ClusterConfig, service: &str) -> bool {
+        self.finding(service) == Finding::Primary
+            && is_peer_active(node, config, service)
+            && all_heard(node, config)
     }
 
     fn finding(&self, service: &str) -> Finding {
         let checks = self.checked.get(service).into_iter().flatten();
         let checks: Vec<&CheckState> = checks
-            .filter(|state| state.check.role == Some(CheckRole::Primary))
+            .filter(|state| state.check.tests_for_primary())
             .collect();
 
         // A refused command fails too, but shows nothing about the server.
@@ -197,6 +213,7 @@ mod tests {
         for (checks, seconds) in [
             ("role: true, interval: 10s, timeout: 1s, fall: 5", 80),
             ("role: true, interval: 1s, timeout: 10s, fall: 2", 50),
+            ("role: managed, interval: 1s, timeout: 10s, fall: 2", 50),
             (
                 "role: true, interval: 2s, healthy_interval: 10m, timeout: 1s, fall: 2",
                 694,

@@ -53,7 +53,8 @@ impl HealthTracker {
     }
 
     /// Whether a service's check with this index counts as passing while it cannot be run. A failed
-    /// run counts only after `fall` of them, or on a barred host, which has no clients to lose.
+    /// run counts only after `fall` of them, or on a host that is barred or waits after a boot,
+    /// and so has no clients to lose.
     pub fn is_check_passing(&self, service: &str, index: usize) -> bool {
         let checks = self.checked.get(service);
         let Some(state) = checks.and_then(|checks| checks.get(index)) else {
@@ -63,7 +64,7 @@ impl HealthTracker {
         match state.last_run {
             Some(true) => true,
             Some(false) => {
-                let is_barred = self.bars.barred.contains(service);
+                let is_barred = self.outdated_reason(service).is_some();
                 state.health.is_healthy() && !state.is_assumed_to_pass() && !is_barred
             }
             None => false,

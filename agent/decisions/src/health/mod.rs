@@ -6,10 +6,13 @@
 //! served, so it is considered healthy until that check fails. `new_services` covers the services
 //! that a reload adds. A director must also be able to forward traffic in order to be healthy, and
 //! every host needs the links that a service tracks. `bars` keeps a second primary unhealthy, and
-//! `waivers` keeps one host healthy if a check cannot be run on any.
+//! `boot_waits` a host that may be one after a boot. `waivers` keeps one host healthy if a check
+//! cannot be run on any.
 
 mod bars;
+mod boot_waits;
 mod check;
+mod last_active;
 mod last_runs;
 mod links;
 mod new_services;
@@ -36,6 +39,7 @@ use self::bars::Bars;
 pub use self::bars::bar_delay;
 pub(crate) use self::bars::primary_services;
 use self::check::{CheckState, Update};
+use self::last_active::BootWait;
 pub use self::last_runs::CheckResults;
 use self::links::TrackedLinks;
 use self::preempt_delay::PreemptDelays;
@@ -78,6 +82,8 @@ pub struct HealthTracker {
     recoveries: Recoveries,
     links: TrackedLinks,
     bars: Bars,
+    /// The state of each service in which a host waits after a boot.
+    boot_waits: BTreeMap<String, BootWait>,
     pending_waivers: PendingWaivers,
 }
 
@@ -376,7 +382,7 @@ impl HealthTracker {
 
         match self.checked.get(service).and_then(|checks| failure(checks)) {
             Some(reason) => Some(reason),
-            None if self.bars.barred.contains(service) => Some(Unhealthy::Barred),
+            None if let Some(reason) = self.outdated_reason(service) => Some(reason),
             None if self.preempt_delays.delayed_until(service).is_some() => {
                 Some(Unhealthy::PreemptDelay)
             }
@@ -385,6 +391,15 @@ impl HealthTracker {
                 _ if self.recoveries.contains_key(service) => Some(Unhealthy::PreemptDelay),
                 _ => None,
             },
+        }
+    }
+
+    /// Returns why this host's copy of a database may be outdated, whatever its checks say.
+    pub(crate) fn outdated_reason(&self, service: &str) -> Option<Unhealthy> {
+        if self.bars.barred.contains(service) {
+            Some(Unhealthy::Barred)
+        } else {
+            self.waits_after_boot(service).then_some(Unhealthy::Waiting)
         }
     }
 

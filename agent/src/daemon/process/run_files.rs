@@ -24,6 +24,7 @@ use crate::storage::checkpoint::{self, CheckpointFile};
 use crate::storage::durable_file::{DurableFile, Reply};
 use crate::storage::findings::FindingsFile;
 use crate::storage::generation::Generation;
+use crate::storage::last_active::{BootWaitsFile, LastActiveHosts};
 use crate::storage::recording::{Entry, Recorder};
 use crate::storage::restrictions::Bars;
 use crate::util::clock;
@@ -36,6 +37,8 @@ pub struct RunFiles {
     pub generation: DurableFile<Generation>,
     pub drain: DurableFile<PersistentDrain>,
     pub bars: DurableFile<Bars>,
+    pub last_active: DurableFile<LastActiveHosts>,
+    pub boot_waits: BootWaitsFile,
     pub recorder: Recorder,
 }
 
@@ -48,12 +51,15 @@ impl RunFiles {
         SHARES.remove(run_dir);
 
         let bars = self.bars.get();
+        let last_active = self.last_active.get();
         Inheritance {
             lease_until,
             overrides: load(run_dir, &OVERRIDES),
             shares,
             persistent_drain: self.drain.get().clone(),
             bars: bars.services_of(&context.config.cluster, &context.host.name),
+            last_active: last_active.records_of(&context.config.cluster, &context.host.name),
+            unreleased: self.boot_waits.get().cloned(),
             roles: completed_roles(run_dir),
             findings: self.findings.get().clone(),
         }
@@ -76,6 +82,7 @@ impl RunFiles {
         let mut replies = self.generation.poll();
         replies.extend(self.drain.poll());
         replies.extend(self.bars.poll());
+        replies.extend(self.last_active.poll());
 
         // The status shows what a reboot will do, and a repeated command writes the file again.
         if let Some(stored) = self.drain.contents_after_failure().cloned() {
@@ -88,6 +95,8 @@ impl RunFiles {
     fn update_durable(&mut self, agent: &Agent) {
         self.drain.set(agent.persistent_drain().clone());
         self.bars.set(Bars::of(agent));
+        self.last_active.set(LastActiveHosts::of(agent));
+        self.boot_waits.set(agent.healths().unreleased_services());
     }
 
     /// Writes the core's inputs to the recording, if recording is enabled.

@@ -114,6 +114,11 @@ impl Snapshot<'_> {
         } else {
             0
         };
+        let waits_for = if host.alive {
+            self.agent.awaited_hosts_of(&host.name, service)
+        } else {
+            Vec::new()
+        };
 
         // A slow start begins only when the check passes.
         let mut share = self.agent.share_of(&host.name, service);
@@ -130,6 +135,8 @@ impl Snapshot<'_> {
             why: self.explain_exclusion(host, service, exclusion, reason),
             excluded: exclusion,
             check: self.check_state(host, service, reason),
+            waits_for,
+            last_active: self.agent.last_active_host_of(&host.name, service),
             moving,
             reduced_share: ReducedShare::of(share),
             overload: self.overload(host, service),
@@ -234,6 +241,7 @@ impl Snapshot<'_> {
         match reason {
             Some(Unhealthy::Pending) => CheckState::Pending,
             Some(Unhealthy::Barred) => CheckState::Barred,
+            Some(Unhealthy::Waiting) => CheckState::Waiting,
             Some(Unhealthy::Standby(_)) => CheckState::NotPrimary,
             Some(reason)
                 if reason.is_fault() && may_lack_endpoint(&self.context.config, host, service) =>

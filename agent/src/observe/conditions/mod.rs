@@ -158,6 +158,14 @@ pub enum Condition {
         barred: String,
         active: Option<String>,
     },
+    /// No host serves a service, and `host` waits for others after its boot. `was_last_active` is
+    /// whether its own record names it.
+    AwaitsLastActive {
+        service: String,
+        host: String,
+        awaited: Vec<String>,
+        was_last_active: bool,
+    },
     /// A service's health check is failing on a host.
     ServiceUnhealthy {
         service: String,
@@ -289,6 +297,7 @@ impl Condition {
             Self::ServiceUnserved { .. } => &service::SERVICE_UNSERVED,
             Self::LastResort { .. } | Self::StaysActive { .. } => &service::LAST_RESORT,
             Self::TwoPrimaries { .. } => &service::TWO_PRIMARIES,
+            Self::AwaitsLastActive { .. } => &service::AWAITING_LAST_ACTIVE,
             Self::ServiceUnhealthy { .. } => &service::SERVICE_UNHEALTHY,
             Self::RealServerUnhealthy { .. } => &service::REAL_SERVER_UNHEALTHY,
             Self::FailsClients(_) => &service::HOST_FAILS_CLIENTS,

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::{Condition, Excluded, Failover, FileChange, Unhealthy, hold, rotation};
 use crate::config::instance::names;
-use crate::util::names::format_age;
+use crate::util::names::{format_age, join_with_and};
 
 /// The human-readable description of a condition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -288,6 +288,18 @@ impl Condition {
                 barred,
                 active,
             } => two_primaries(service, barred, active.as_deref()),
+            Self::AwaitsLastActive {
+                service,
+                host,
+                awaited,
+                was_last_active: true,
+            } => awaits_possible_successors(service, host, awaited),
+            Self::AwaitsLastActive {
+                service,
+                host,
+                awaited,
+                was_last_active: false,
+            } => awaits_last_active(service, host, awaited),
             Self::ServiceUnhealthy {
                 service,
                 host,
@@ -426,10 +438,40 @@ fn two_primaries(service: &str, barred: &str, active: Option<&str>) -> Text {
     Text::new(
         what,
         format!(
-            "onemac cannot know which copy is current, as when both hosts boot together. If that \
+            "onemac cannot know which copy is current. If that \
              of {barred} is outdated, stop its server or make it a replica; if it is current, run \
              `onemac switchover {barred} --service {service}`. If the check is meant to pass on \
              several replicas, give it `role: replica`"
+        ),
+    )
+}
+
+fn awaits_last_active(service: &str, host: &str, awaited: &[String]) -> Text {
+    let last = awaited.join(" or ");
+    Text::new(
+        format!(
+            "{host} has booted and does not take over service {service}, because {last} was its \
+             last active host and may have newer data"
+        ),
+        format!(
+            "start {last} and its server. To use {host} instead, make sure that the server on \
+             {last} stays stopped, promote the one on {host} if it is a replica, and run `onemac \
+             switchover {host} --service {service}`"
+        ),
+    )
+}
+
+fn awaits_possible_successors(service: &str, host: &str, awaited: &[String]) -> Text {
+    let others = join_with_and(awaited);
+    let verb = if awaited.len() == 1 { "has" } else { "have" };
+    Text::new(
+        format!(
+            "{host} has booted and does not take over service {service} until it knows that \
+             {others} {verb} not been active since"
+        ),
+        format!(
+            "make sure that onemac runs on {others}. If that is impossible or does not help, and \
+             the data on {host} is current, run `onemac switchover {host} --service {service}`"
         ),
     )
 }

@@ -113,6 +113,8 @@ impl Standing {
             && let Some(seconds) = service.held_down_s
         {
             Some(hold_down_remark(check, seconds))
+        } else if is_heard && check == CheckState::Waiting {
+            state.map(|state| boot_wait_remark(&state.waits_for))
         } else if is_heard && needs_reason(role, excluded, check) {
             state.and_then(|state| state.why.clone())
         } else {
@@ -155,6 +157,7 @@ impl Standing {
             Some(CheckState::Pending) => "not checked yet",
             Some(CheckState::NotPrimary) => "not the primary",
             Some(CheckState::Barred) => "barred as a second primary",
+            Some(CheckState::Waiting) => "may be outdated",
             Some(CheckState::NoEndpoint) => "no local endpoint",
             Some(CheckState::Unchecked) => "no health check",
             None => "-",
@@ -185,6 +188,10 @@ fn needs_reason(role: Role, excluded: Option<Exclusion>, check: CheckState) -> b
         ),
         _ => matches!(role, Role::OutOfService | Role::HeldDown) && check != CheckState::Failing,
     }
+}
+
+fn boot_wait_remark(awaited: &[String]) -> String {
+    format!("waiting for {} after a boot", join_with_and(awaited))
 }
 
 fn share_remark(share: ReducedShare) -> String {

@@ -69,7 +69,7 @@ fn local_faults() -> Vec<LocalFault> {
         ReloadRefused,
         ScriptRefused(crate::config::root_commands::RefusedCommand { name: text(), file: "/s".into(), why: text(), advice: text() }),
         EventHookFailed { error: text(), undelivered: 1 },
-        RoleHookFailed { service: web(), role: Role::Active, program: text(), error: text() },
+        RoleHookFailed { service: web(), role: Role::Active, program: text(), error: text(), is_overdue: false },
         MetricsUnavailable { error: text() },
         IpvsUpdateFailed { error: text() },
         IpvsTimeoutsNotSet { error: text() },
@@ -213,6 +213,7 @@ fn services() -> Vec<Condition> {
     vec![
         ServiceUnserved { service: web() },
         TwoPrimaries { service: web(), barred: peer(), active: None },
+        AwaitsLastActive { service: web(), host: peer(), awaited: peers(), was_last_active: false },
         LastResort { host: peer(), service: web(), excluded: Excluded::Drained },
         LastResort { host: peer(), service: web(), excluded: Excluded::Leaving },
         unhealthy(Failover::Moved),
@@ -233,7 +234,7 @@ fn services() -> Vec<Condition> {
         overloaded(false),
         overloaded(true),
         Load(LoadFault::NoSignal { service: web(), error: SignalError::NoPorts }),
-        Server(ServerFault::WrongSource { program: text(), vip: VIP.into(), ports: vec![53] }),
+        Server(ServerFault::WrongSource { program: text(), vip: VIP.into(), ports: vec![53], has_nonlocal_bind: false }),
     ]
 }
 

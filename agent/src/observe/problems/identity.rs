@@ -135,6 +135,7 @@ impl<'a> Scope<'a> {
             ) => whole.service(service),
             Condition::LastResort { host, service, .. }
             | Condition::StaysActive { host, service, .. }
+            | Condition::AwaitsLastActive { host, service, .. }
             | Condition::TwoPrimaries {
                 barred: host,
                 service,

@@ -362,6 +362,12 @@ pub struct ServiceEligibility {
     pub excluded: Option<Exclusion>,
     /// The result of the health checks.
     pub check: CheckState,
+    /// The hosts that the host waits for after its boot, before it may take over.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waits_for: Vec<String>,
+    /// The last active host, according to the host's record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_active: Option<String>,
     /// Number of the service's slices that have been handed over but may still have connections on
     /// the host.
     pub moving: u32,

@@ -17,6 +17,8 @@ pub enum CheckState {
     NotPrimary,
     /// The checks pass, but this host is barred as a second primary.
     Barred,
+    /// The checks pass, but this host has booted, and another one may have newer data.
+    Waiting,
     /// The check of a `forwarded` service fails, and this host leaves the clients to others.
     NoEndpoint,
     /// No check runs, or the state is one that only a later release knows.
@@ -52,7 +54,7 @@ pub struct Hooks {
     /// How long the hooks that have not ended may take, or 0 if there are none. It is only known
     /// while the host is active, or steps down in a planned move.
     pub pending_s: Option<u32>,
-    /// The role whose hook has raised the warning `role-hook-failed`.
+    /// The role whose hook has failed. One that is merely overdue does not count.
     pub failed_role: Option<String>,
 }
 

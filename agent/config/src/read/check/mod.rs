@@ -149,6 +149,7 @@ fn feedback(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool>
 
 fn role(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Option<CheckRole>> {
     let role = match &slot.node.value {
+        Value::Scalar { text, .. } if text == CheckRole::MANAGED => Some(CheckRole::Managed),
         Value::Scalar { text, .. } if text == CheckRole::REPLICA => Some(CheckRole::Replica),
         _ => slot.boolean(sink)?.then_some(CheckRole::Primary),
     };

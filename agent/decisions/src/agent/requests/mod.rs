@@ -170,6 +170,7 @@ impl Agent {
             }
             Ok(Effect::LiftBar { service, reply }) => {
                 let input = self.healths.lift_bar(&service);
+                self.report_bars(now);
                 self.handle(now, input);
                 self.reply(requester, Ok(reply));
             }

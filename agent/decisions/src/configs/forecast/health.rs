@@ -94,7 +94,8 @@ impl<'a> HealthForecast<'a> {
         match failures.get(&service.name) {
             Some(Unhealthy::PreemptDelay) if service.preempt_delay.is_none() => {}
             Some(Unhealthy::Barred) if !service.has_primary_check() => {}
-            Some(why @ (Unhealthy::PreemptDelay | Unhealthy::Barred)) => {
+            Some(Unhealthy::Waiting) if !service.waits_after_boot() => {}
+            Some(why @ (Unhealthy::PreemptDelay | Unhealthy::Barred | Unhealthy::Waiting)) => {
                 return Outcome::Unhealthy(why);
             }
             Some(_) if needs.is_empty() => return Outcome::Healthy,
@@ -113,7 +114,9 @@ impl<'a> HealthForecast<'a> {
         let mut met = HashSet::new();
         for (name, old_needs) in &self.before {
             match failures.get(*name) {
-                None | Some(Unhealthy::PreemptDelay | Unhealthy::Barred) => met.extend(old_needs),
+                None | Some(Unhealthy::PreemptDelay | Unhealthy::Barred | Unhealthy::Waiting) => {
+                    met.extend(old_needs);
+                }
                 Some(Unhealthy::Pending) => {}
                 // A report does not say which of the requirements fails.
                 Some(why) if old_needs.is_subset(needs) => return Outcome::Unhealthy(why),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use onemac_config::{ClusterConfig, Mode, Role, RoleHook, Service};
 use onemac_core::ownership::Table;
 use onemac_core::switch::Switch;
+use onemac_core::unhealthy::Unhealthy;
 use onemac_core::view::{Cluster, ConfigId, Member, View};
 
 use super::health::HealthForecast;
@@ -72,7 +73,7 @@ impl<'a> Placement<'a> {
                 let is_sticky = new.service(name).is_some_and(|service| !service.preempt);
                 is_sticky || primaries.contains(name)
             });
-            next.retain_bars(|name| primaries.contains(name));
+            next.retain_bars(|name| primaries.contains(name) && !self.ends_wait(host, name, new));
             for service in &new.services {
                 self.carry_over_load(service, member, &mut next);
             }
@@ -88,6 +89,13 @@ impl<'a> Placement<'a> {
             failures.insert(host.clone(), expected.failures);
         }
         (Placement::new(new, members, failures), unchecked)
+    }
+
+    /// Returns whether a host waits after a boot in a service, and the new config ends that.
+    fn ends_wait(&self, host: &str, service: &str, new: &ClusterConfig) -> bool {
+        let failure = self.failures.get(host).and_then(|it| it.get(service));
+        failure == Some(&Unhealthy::Waiting)
+            && !new.group_of(service).any(Service::waits_after_boot)
     }
 
     /// Keeps a closed port while the service is unhealthy, and a reduced share while the keys that

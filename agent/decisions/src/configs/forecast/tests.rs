@@ -123,6 +123,20 @@ fn removed_preempt_delay_moves_the_service_at_once() {
 }
 
 #[test]
+fn managed_role_ends_the_wait_after_a_boot() {
+    let mut running = with_failure_on_h1(Unhealthy::Waiting);
+    running.members.remove("h2");
+    running.members.get_mut("h1").unwrap().set_barred_from("db");
+    let with_role = |role| database("db", &format!("check: {{ type: tcp, role: {role} }}"));
+
+    let before = with_role("true");
+    assert_eq!(describe(&running, &before, &before), [""; 0]);
+
+    let lines = describe(&running, &before, &with_role("managed"));
+    assert!(lines.concat().contains("become active on h1"), "{lines:?}");
+}
+
+#[test]
 fn renamed_service_stays_off_a_replica() {
     let running = with_failure_on_h1(Unhealthy::Standby("refused".into()));
     let check = "check: { type: tcp, role: true }";

@@ -104,7 +104,12 @@ fn move_service<'a>(
     }
 
     for barred in &plan.bars {
+        println!("lifting the bar on {target}, which is a second primary of {barred}");
         lift_bar(run_dir, target, barred)?;
+    }
+    for waiting in &plan.boot_waits {
+        println!("ending the wait of {target} for the last active host of {waiting}");
+        lift_bar(run_dir, target, waiting)?;
     }
 
     for host in &plan.drain {
@@ -125,7 +130,6 @@ fn move_service<'a>(
 }
 
 fn lift_bar(run_dir: &Path, host: &str, service: &str) -> Result<()> {
-    println!("lifting the bar on {host}, which is a second primary of {service}");
     let command = AdminCommand::LiftBar {
         service: service.into(),
     };

@@ -14,6 +14,8 @@ pub struct Plan {
     pub is_target_drained: bool,
     /// The services in which the target is barred as a second primary.
     pub bars: Vec<String>,
+    /// The services in which the target waits for other hosts after its boot.
+    pub boot_waits: Vec<String>,
     /// The hosts to drain. The active one comes last, so that the service moves only once.
     pub drain: Vec<String>,
     /// Those among them that would preempt the target if they were resumed.
@@ -78,11 +80,15 @@ impl Plan {
         let barred = config
             .group_of(name)
             .filter(|linked| check_state(target_status, &linked.name) == Some(CheckState::Barred));
+        let waiting = config
+            .group_of(name)
+            .filter(|linked| waits_after_boot(target_status, &linked.name));
         Ok(Plan {
             service: name.clone(),
             target: target.clone(),
             is_target_drained: target_status.drained.contains(name),
             bars: barred.map(|service| service.name.clone()).collect(),
+            boot_waits: waiting.map(|service| service.name.clone()).collect(),
             drained_before: drained_before.map(|host| host.name.clone()),
             stepping_down,
             stay_drained: preempting.map(|host| host.name.clone()).collect(),
@@ -101,6 +107,11 @@ fn preempts(config: &ClusterConfig, service: &Service) -> bool {
 
 pub fn check_state(host: &Host, service: &str) -> Option<CheckState> {
     Some(host.services.get(service)?.check)
+}
+
+fn waits_after_boot(host: &Host, service: &str) -> bool {
+    let standing = host.services.get(service);
+    standing.is_some_and(|standing| !standing.waits_for.is_empty())
 }
 
 pub fn is_active(host: &Host, service: &str) -> bool {
@@ -175,8 +186,8 @@ fn first_obstacle(config: &ClusterConfig, host: &Host, leader: &str) -> Option<S
         .find_map(|service| obstacle(host, service))
 }
 
-/// Returns the reason why a host cannot serve a service, apart from a drain or a bar that the
-/// switchover would end.
+/// Returns the reason why a host cannot serve a service, apart from a drain, a bar or a wait that
+/// the switchover would end.
 fn obstacle(host: &Host, service: &Service) -> Option<String> {
     let name = &service.name;
     let standing = host.services.get(name)?;
@@ -288,6 +299,27 @@ mod tests {
         assert_eq!(plan.bars, ["dns"]);
         assert_eq!(plan.drain, ["a", "b"]);
         assert!(plan.stay_drained.is_empty());
+    }
+
+    #[test]
+    fn ends_the_wait_after_a_boot_only_on_a_primary() {
+        let waiting = |check| {
+            plan(
+                "mode: single, check: { type: tcp, role: true }",
+                "c",
+                |host| {
+                    set_check(host, check);
+                    for standing in host.services.values_mut() {
+                        standing.waits_for = vec!["a".into()];
+                    }
+                },
+            )
+        };
+
+        let plan = waiting(CheckState::Waiting).unwrap();
+        assert_eq!(plan.boot_waits, ["dns"]);
+        assert!(plan.bars.is_empty());
+        assert!(waiting(CheckState::NotPrimary).is_err());
     }
 
     #[test]

@@ -73,6 +73,7 @@ impl Detector<'_> {
             self.config_mismatches(),
             self.hosts_down(),
             self.second_primaries(),
+            self.boot_waits(),
             self.unserved_services(),
             self.last_resorts(),
             self.impaired_peers(),

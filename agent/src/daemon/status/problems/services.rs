@@ -20,18 +20,19 @@ pub fn excluded(host: &HostStatus, service: &str) -> Option<Excluded> {
 
 impl Detector<'_> {
     pub(super) fn unserved_services(&self) -> Vec<Condition> {
+        let services = self.unserved_service_names().into_iter().cloned();
+        services
+            .map(|service| Condition::ServiceUnserved { service })
+            .collect()
+    }
+
+    fn unserved_service_names(&self) -> Vec<&String> {
         if !self.core.agreed || !self.core.state.is_serving() {
             return Vec::new();
         }
 
-        self.core
-            .services
-            .iter()
-            .filter(|service| self.is_unserved(&service.name))
-            .map(|service| Condition::ServiceUnserved {
-                service: service.name.clone(),
-            })
-            .collect()
+        let names = self.core.services.iter().map(|service| &service.name);
+        names.filter(|name| self.is_unserved(name)).collect()
     }
 
     /// Returns whether no host may serve a service, although it has not been turned off.
@@ -49,12 +50,35 @@ impl Detector<'_> {
     pub(super) fn second_primaries(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
         for host in self.alive() {
-            for service in self.agent.bars_of(&host.name) {
+            for service in self.agent.second_primaries(&host.name) {
                 let active = self.agent.eligible_hosts(service).into_iter().next();
                 conditions.push(Condition::TwoPrimaries {
                     barred: host.name.clone(),
                     active: active.filter(|name| *name != host.name).map(String::from),
                     service: service.clone(),
+                });
+            }
+        }
+        conditions
+    }
+
+    /// Reports the hosts that wait after a boot, but only while no host serves. Every replica waits
+    /// for a moment beside an active host.
+    pub(super) fn boot_waits(&self) -> Vec<Condition> {
+        let mut conditions = Vec::new();
+        for service in self.unserved_service_names() {
+            for host in self.alive() {
+                let awaited = self.agent.awaited_hosts_of(&host.name, service);
+                if awaited.is_empty() {
+                    continue;
+                }
+
+                let last_active = self.agent.last_active_host_of(&host.name, service);
+                conditions.push(Condition::AwaitsLastActive {
+                    service: service.clone(),
+                    host: host.name.clone(),
+                    awaited,
+                    was_last_active: last_active.as_ref() == Some(&host.name),
                 });
             }
         }

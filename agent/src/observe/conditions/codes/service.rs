@@ -86,14 +86,25 @@ codes! {
     TWO_PRIMARIES "two-primaries" ["two primaries"]
         { delay: Short, effect: Failing, nature: Cause, detection: Slow }
         "A service has two primaries"
-        "A check with `role: true` has passed on the active host and on another for over 30 s, so one \
+        "A role check has passed on the active host and on another for over 30 s, so one \
          of them has outdated data. The other host is barred: it gets no clients, even if the \
-         active host fails. onemac cannot know which copy is current. If both hosts have booted \
-         together, the active one may be the former primary."
+         active host fails. onemac cannot know which copy is current, so the active host may \
+         be the former primary."
         "Compare the two servers. If the barred host is outdated, stop its server or make it a \
          replica. The bar ends when its check fails while another host is active. If it is \
          current, run `onemac switchover` to that host, and stop the other server. If the check \
          is meant to pass on several replicas, give it `role: replica`.";
+
+    AWAITING_LAST_ACTIVE "awaiting-last-active" ["last active host"]
+        { delay: Short, effect: Failing, nature: Cause, detection: Fast }
+        "A host waits for the last active host after a boot"
+        "No host serves a service that has a check with `role: true`. A host that has booted may \
+         have outdated data, so it takes over by itself only if it was the last active host, and \
+         only when it has heard from all other hosts of the service."
+        "Start the hosts that the warning names, and the server on the last active one. To use the \
+         waiting host instead, make sure that no other server runs as a primary, promote this one \
+         if it is a replica, and run `onemac switchover` to its host. If a failover manager \
+         chooses the primary, give the check `role: managed`.";
 
     LAST_RESORT "last-resort" ["last resort"]
         { delay: Short, effect: Harmless, nature: Cause, detection: Fast }

@@ -8,7 +8,7 @@ use onemac_config::Role;
 use onemac_core::connection_lists::ConnectionLists;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::node::{Checkpoint, Input};
-use onemac_core::report::{HostState, Report, Stamp};
+use onemac_core::report::{HostState, LastActive, Report, Stamp};
 use onemac_core::time::Time;
 use onemac_decisions::agent::{Agent, Findings};
 use onemac_decisions::arp_budget::ArpBudget;
@@ -179,6 +179,11 @@ pub struct Host {
     pub(super) persistent_drain: PersistentDrain,
     /// The bars on the host's disk.
     pub(super) bars: BTreeSet<String>,
+    /// The last active hosts on the host's disk.
+    pub(super) last_active: BTreeMap<String, LastActive>,
+    /// The services in which the host has not been released since its boot, or `None` if no agent
+    /// has run since.
+    pub(super) unreleased: Option<BTreeSet<String>>,
     /// Whether the secret on the host's disk is outdated, and whether the running agent is using an
     /// outdated secret.
     pub(super) has_old_secret: bool,

@@ -53,6 +53,7 @@ impl World {
         machine.kernel.oldest_socket = None;
         machine.run_files = RunFiles::default();
         machine.roles.clear();
+        machine.unreleased = None;
         machine.checkpoint = None;
         self.drop_connections_if_expired(host);
     }
@@ -96,6 +97,8 @@ impl World {
         machine.greatest_incarnation = machine.greatest_incarnation.max(agent.incarnation());
         machine.history = agent.configs().saved_state().history.unwrap_or_default();
         machine.bars.clone_from(agent.healths().bars());
+        machine.last_active = agent.healths().last_active_hosts();
+        machine.unreleased = Some(agent.healths().unreleased_services());
         let active_config = Some(agent.configs().active_with_digests().clone());
         machine.run_files = RunFiles {
             active_config,

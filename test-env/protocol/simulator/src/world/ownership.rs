@@ -46,11 +46,19 @@ impl World {
         let services = self.config.services.iter().enumerate();
         let failing = services.filter(|(index, _)| host.is_service_broken(*index));
 
-        Some(Member {
+        let mut member = Member {
             eligible: node.state().is_serving(),
             unhealthy: failing.map(|(_, service)| service.name.clone()).collect(),
             ..node.as_member()
-        })
+        };
+
+        // A database that may be outdated must stay unserved. The tests of primaries check with
+        // models of their own when a bar or a wait applies.
+        let configs = node.configs();
+        for service in node.bars_of(&configs.me.name) {
+            member.set_barred_from(configs.active().leader_name_of(service));
+        }
+        Some(member)
     }
 
     /// Returns the slices for which each host currently serves new flows, whether its kernel

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use onemac_config::ClusterConfig;
 use onemac_core::node::{Input, Node, StartParams};
-use onemac_core::report::HostState;
+use onemac_core::report::{HostState, PROTOCOL_VERSION};
 use onemac_decisions::agent::{Agent, Inheritance};
 use onemac_decisions::arp_budget::ArpBudget;
 use onemac_decisions::configs::{Configs, SavedState};
@@ -55,13 +55,21 @@ impl World {
         let node = self.start_core(host, kind, &configs);
         self.record_start(host, &node);
 
+        // The previous release does not wait after a boot.
         let machine = &mut self.hosts[host];
+        if self.config.protocol(host) < PROTOCOL_VERSION {
+            machine.last_active.clear();
+            machine.unreleased = Some(BTreeSet::new());
+        }
+
         let inherited = Inheritance {
             lease_until: Some(machine.kernel.lease_until),
             overrides: run_files.overrides,
             shares: run_files.shares,
             persistent_drain: machine.persistent_drain.clone(),
             bars: machine.bars.clone(),
+            last_active: machine.last_active.clone(),
+            unreleased: machine.unreleased.clone(),
             roles: machine.roles.clone(),
             findings: run_files.findings,
         };

@@ -251,8 +251,14 @@ impl Case {
         format!("mode: single, preempt: {}", self.preempt)
     }
 
+    /// The check may pass on several hosts from their start, and each of them must be able to take
+    /// over. With `role: true`, all but the first would wait.
     fn check(&self) -> String {
-        let role = self.has_role_check;
+        let role = if self.has_role_check {
+            "managed"
+        } else {
+            "false"
+        };
         format!("check: {{ type: tcp, interval: 200ms, timeout: 3s, role: {role} }}")
     }
 

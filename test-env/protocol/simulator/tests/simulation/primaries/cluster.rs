@@ -4,8 +4,11 @@ use onemac_config::{AllFailed, CheckRole};
 use onemac_core::attempt::{Attempt, Ending};
 use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
+use onemac_decisions::agent::Agent;
 use onemac_decisions::commands::AdminCommand;
 use onemac_sim::check::Checks;
+use onemac_sim::config::Releases;
+use onemac_sim::fault::Fault;
 use onemac_sim::files::HEALTH_CHECK_INTERVAL;
 use onemac_sim::name::name;
 use onemac_sim::scenarios::{advance, config};
@@ -38,17 +41,23 @@ impl Cluster {
             Some(_) => AllFailed::Silent,
             None => AllFailed::Serve,
         };
-        Self::start_with(setup, all_failed)
+        Self::start_with(setup, all_failed, None)
     }
 
     /// Like [`Self::start`], but the database has `all_failed: silent` even without a role check.
     pub fn start_silent(setup: Setup) -> Self {
-        Self::start_with(setup, AllFailed::Silent)
+        Self::start_with(setup, AllFailed::Silent, None)
     }
 
-    fn start_with(setup: Setup, all_failed: AllFailed) -> Self {
+    /// Like [`Self::start_silent`], but the seed does not choose the releases.
+    pub fn start_with_releases(setup: Setup, releases: Releases) -> Self {
+        Self::start_with(setup, AllFailed::Silent, Some(releases))
+    }
+
+    fn start_with(setup: Setup, all_failed: AllFailed, releases: Option<Releases>) -> Self {
         let mut config = config(setup.hosts, Partition::Serve);
         config.seed = setup.seed;
+        config.variants.releases = releases;
         config.local.has_checks = true;
         config.services[0].mode = Mode::Follows(DATABASE.into());
         let database = Service {
@@ -86,6 +95,17 @@ impl Cluster {
 
     pub fn is_running(&self, host: usize) -> bool {
         self.world.hosts[host].node.is_some()
+    }
+
+    pub fn agent(&self, host: usize) -> &Agent {
+        self.world.hosts[host]
+            .node
+            .as_ref()
+            .expect("its agent runs")
+    }
+
+    pub fn cut_power(&mut self, host: usize) {
+        self.world.inject_fault(Fault::PowerCut { host });
     }
 
     pub fn is_drained(&self, host: usize) -> bool {

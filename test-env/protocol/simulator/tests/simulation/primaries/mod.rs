@@ -1,6 +1,8 @@
 //! Keeps the clients of a database away from a copy that may be outdated: that of a second primary,
-//! or that of a host which a drained one has replaced.
+//! that of a host which has booted, or that of a host which a drained one has replaced.
 
+mod blackouts;
+mod boots;
 mod cluster;
 mod random;
 mod refused;
@@ -77,6 +79,13 @@ fn replica_is_not_barred() {
     let role = Some(CheckRole::Replica);
     let cluster = failure_after_two_primaries(Setup { role, ..PAIR }, BAR_MS + SETTLING_MS);
     assert_eq!(cluster.active(), Some(1));
+}
+
+#[test]
+fn managed_primary_is_barred() {
+    let role = Some(CheckRole::Managed);
+    let cluster = failure_after_two_primaries(Setup { role, ..PAIR }, BAR_MS + SETTLING_MS);
+    assert_eq!(cluster.active(), None);
 }
 
 #[test]
