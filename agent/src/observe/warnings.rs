@@ -183,10 +183,18 @@ impl Warnings {
 fn as_client_fault(condition: &Condition) -> Option<ClientFault> {
     match condition {
         Condition::Client(fault) => Some(fault.clone()),
-        Condition::Local(LocalFault::RoleHookFailed { service, role, .. }) => {
-            Some(ClientFault::RoleHookFailed {
-                service: service.clone(),
-                role: role.to_string(),
+        Condition::Local(LocalFault::RoleHookFailed {
+            service,
+            role,
+            is_overdue,
+            ..
+        }) => {
+            let service = service.clone();
+            let role = role.to_string();
+            Some(if *is_overdue {
+                ClientFault::RoleHookOverdue { service, role }
+            } else {
+                ClientFault::RoleHookFailed { service, role }
             })
         }
         _ => None,
@@ -247,7 +255,29 @@ mod tests {
             role: onemac_config::Role::Active,
             program: "/bin/false".into(),
             error: "exit status 1".into(),
+            is_overdue: false,
         }
+    }
+
+    #[test]
+    fn peers_can_tell_an_overdue_hook_from_a_failed_one() {
+        let warnings = Warnings::default();
+        let overdue = LocalFault::RoleHookFailed {
+            service: "web".into(),
+            role: onemac_config::Role::Standby,
+            program: "/bin/sleep".into(),
+            error: String::new(),
+            is_overdue: true,
+        };
+        warnings.set_all(&ROLE_HOOK_FAILED, [failed_hook("db"), overdue]);
+
+        assert!(matches!(
+            warnings.client_affecting()[..],
+            [
+                ClientFault::RoleHookFailed { .. },
+                ClientFault::RoleHookOverdue { .. }
+            ]
+        ));
     }
 
     #[test]

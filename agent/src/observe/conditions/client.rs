@@ -111,6 +111,12 @@ pub enum ClientFault {
         /// Whether this host serves its clients all the same, or other hosts have taken them over.
         are_clients_served: bool,
     },
+    /// Like [`Self::RoleHookFailed`], for a hook that is still running. That does not make a
+    /// switchover fail.
+    RoleHookOverdue {
+        service: String,
+        role: String,
+    },
 }
 
 /// The reason why an interface cannot use IPv6.
@@ -159,7 +165,9 @@ impl ClientFault {
             Self::ConnectsFromVip { .. } => &service::CONNECTIONS_FROM_VIP,
             Self::VipConflict(_) => &network::VIP_CONFLICT,
             Self::ReturnPathLost { .. } => &network::RETURN_PATH_LOST,
-            Self::RoleHookFailed { .. } => &service::ROLE_HOOK_FAILED,
+            Self::RoleHookFailed { .. } | Self::RoleHookOverdue { .. } => {
+                &service::ROLE_HOOK_FAILED
+            }
             Self::RelayedPacketsDropped { .. } => &network::RELAYED_PACKETS_DROPPED,
             Self::TrafficNotMoved { .. } => &network::TRAFFIC_NOT_MOVED,
         }
@@ -286,6 +294,10 @@ impl ClientFault {
                 ),
                 "run `onemac status` for the error, and `journalctl -u onemac` for the hook's \
                  output",
+            ),
+            Self::RoleHookOverdue { service, role } => Text::new(
+                format!("the `{role}` hook of service {service} is still running, and may hang"),
+                "run `onemac status` for its process ID, and `journalctl -u onemac` for its output",
             ),
             Self::RelayedPacketsDropped {
                 cause,

@@ -72,6 +72,8 @@ pub enum LocalFault {
         role: Role,
         program: String,
         error: String,
+        /// Whether the hook has `kill: false`, and has merely been running for too long.
+        is_overdue: bool,
     },
     MetricsUnavailable {
         error: String,
@@ -262,6 +264,7 @@ impl LocalFault {
                 role,
                 program,
                 error,
+                ..
             } => Text::new(
                 format!("the `{role}` hook of service {service} failed: {program}: {error}"),
                 "fix the cause, then run `onemac restart` to run the hook again",

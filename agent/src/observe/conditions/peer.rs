@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use onemac_core::report::EncodedFault;
 
+use super::codes::service::ROLE_HOOK_FAILED;
 use super::text::Text;
 use super::{ClientFault, Code, Condition, Severity};
 
@@ -51,7 +52,7 @@ impl ReportedFault {
 
         // The hooks of two hosts fail separately, so this host's failure must not hide a peer's.
         for fault in own {
-            let is_hook_failure = matches!(fault, Self::Known(ClientFault::RoleHookFailed { .. }));
+            let is_hook_failure = fault.code().is_some_and(|it| it.id == ROLE_HOOK_FAILED.id);
             if !is_hook_failure {
                 groups.remove(&fault.describe());
             }
@@ -275,6 +276,13 @@ mod tests {
                     are_clients_served: true,
                 },
                 b"\x13\x01",
+            ),
+            (
+                RoleHookOverdue {
+                    service: name(),
+                    role: "r".into(),
+                },
+                b"\x14\x01e\x01r",
             ),
         ];
         for (fault, bytes) in cases {

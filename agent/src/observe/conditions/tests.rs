@@ -154,6 +154,7 @@ fn peers_show_a_fault_with_the_severity_and_code_of_its_host() {
         role: onemac_config::Role::Active,
         program: "/bin/false".into(),
         error: String::new(),
+        is_overdue: false,
     };
     let conditions: [Condition; 3] = [
         ClientFault::InboundLoss.into(),

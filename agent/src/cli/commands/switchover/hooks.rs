@@ -22,9 +22,6 @@ struct Awaited {
     host: String,
     service: String,
     role: Role,
-    /// Whether the host's warning predates the switchover, and may be about a hook with
-    /// `kill: false` that is merely still running.
-    may_be_overdue: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -126,13 +123,11 @@ impl Awaited {
             return None;
         }
 
-        let (_, reported) = reported_hooks(before, host, &service.name)?;
-        let had_warning = failed_role(reported, role).is_some();
+        reported_hooks(before, host, &service.name)?;
         Some(Awaited {
             host: host.into(),
             service: service.name.clone(),
             role,
-            may_be_overdue: had_warning && hooks.iter().any(|hook| !hook.kill),
         })
     }
 
@@ -162,10 +157,10 @@ impl Awaited {
                 "{name} went down before its `{role}` hooks of {service} had ended"
             )),
             None => match failed_role(hooks, *role) {
-                Some(failed) if !self.may_be_overdue => Outcome::Failed(format!(
+                Some(failed) => Outcome::Failed(format!(
                     "the `{failed}` hook of {service} has failed on {name}"
                 )),
-                _ => Outcome::Succeeded,
+                None => Outcome::Succeeded,
             },
         }
     }
@@ -218,7 +213,6 @@ mod tests {
             host: host.into(),
             service: "dns".into(),
             role,
-            may_be_overdue: false,
         };
         awaited.outcome(status)
     }
@@ -276,20 +270,16 @@ mod tests {
     }
 
     #[test]
-    fn earlier_warning_about_a_hook_without_kill_is_no_failure() {
-        for (kill, is_failure) in [(true, true), (false, false)] {
-            let text = format!(
-                "{{ cluster: c, secret_file: s, vips: [192.0.2.53], hosts: [{{ name: b, gossip: \
-                 '192.0.2.1:7946', interface: eth0 }}], services: [{{ name: dns, ports: [53], \
-                 mode: single, role_hooks: [{{ when: [active], command: [/a], kill: {kill} }}] }}] }}"
-            );
-            let config = onemac_config::parse("", &text).unwrap();
-            let service = config.service("dns").unwrap();
-            let status = status(Some(0), Some("active"));
+    fn repeated_failure_of_a_hook_without_kill_counts() {
+        let text = "{ cluster: c, secret_file: s, vips: [192.0.2.53], hosts: [{ name: b, gossip: \
+                    '192.0.2.1:7946', interface: eth0 }], services: [{ name: dns, ports: [53], \
+                    mode: single, role_hooks: [{ when: [active], command: [/a], kill: false }] }] }";
+        let config = onemac_config::parse("", text).unwrap();
+        let service = config.service("dns").unwrap();
+        let status = status(Some(0), Some("active"));
 
-            let awaited = Awaited::new(&status, "b", service, Role::Active).unwrap();
-            assert_eq!(has_failed(&awaited.outcome(&status), "failed"), is_failure);
-            assert!(Awaited::new(&status, "a", service, Role::Standby).is_none());
-        }
+        let awaited = Awaited::new(&status, "b", service, Role::Active).unwrap();
+        assert!(has_failed(&awaited.outcome(&status), "failed"));
+        assert!(Awaited::new(&status, "a", service, Role::Standby).is_none());
     }
 }

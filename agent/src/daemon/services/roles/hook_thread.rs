@@ -62,6 +62,18 @@ pub enum Progress {
 pub struct HookFailure {
     pub hook: HookId,
     pub error: String,
+    /// Whether the hook has not failed, but has been running for [`OVERDUE_AFTER`].
+    pub is_overdue: bool,
+}
+
+impl HookFailure {
+    fn new(hook: HookId, error: String) -> Self {
+        HookFailure {
+            hook,
+            error,
+            is_overdue: false,
+        }
+    }
 }
 
 enum Request {
@@ -289,7 +301,7 @@ impl Worker {
     /// Records a failure of hooks that may already count as finished.
     fn add_late_failure(&mut self, hook: HookId, error: String) {
         self.completed.revoke(&hook.service, hook.role);
-        self.failures.push(HookFailure { hook, error });
+        self.failures.push(HookFailure::new(hook, error));
     }
 
     /// Runs all hooks of a transition, even after a failure.
@@ -299,7 +311,7 @@ impl Worker {
         for hook in &transition.hooks {
             if let Err(error) = self.run_hook(hook, transition) {
                 let hook = HookId::new(service, *role, hook);
-                self.failures.push(HookFailure { hook, error });
+                self.failures.push(HookFailure::new(hook, error));
             }
         }
     }
@@ -389,6 +401,7 @@ impl Worker {
                 "it is still running after {} minutes, as process {process_id}",
                 OVERDUE_AFTER.as_secs() / 60
             ),
+            is_overdue: true,
         });
 
         let mut first: Vec<HookFailure> = Vec::new();

@@ -188,12 +188,13 @@ impl RoleRunner {
     }
 }
 
-fn fault(HookFailure { hook, error }: HookFailure) -> LocalFault {
+fn fault(failure: HookFailure) -> LocalFault {
     LocalFault::RoleHookFailed {
-        role: hook.role,
-        service: hook.service,
-        program: hook.program,
-        error,
+        role: failure.hook.role,
+        service: failure.hook.service,
+        program: failure.hook.program,
+        error: failure.error,
+        is_overdue: failure.is_overdue,
     }
 }
 
