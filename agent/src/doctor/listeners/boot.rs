@@ -59,6 +59,11 @@ pub fn check(report: &mut Report, site: &Site<'_>) {
     }
 }
 
+/// Returns whether a server will be able to bind this VIP at the next boot.
+pub(super) fn has_nonlocal_bind(vip: IpAddr) -> bool {
+    is_set_for_good(nonlocal_bind(vip))
+}
+
 fn needs_vip_at_boot(config: &ClusterConfig, listener: &Listener, owner: &Owner) -> bool {
     let follows_addresses =
         FOLLOW_ADDRESSES.contains(&owner.program.as_str()) || dnsmasq::binds_dynamically(owner);
@@ -100,12 +105,11 @@ fn nonlocal_bind(vip: IpAddr) -> &'static str {
 }
 
 fn note_unless_set(report: &mut Report, program: &str, vips: &str, setting: &str) {
-    let is_set_now = sysctl::read(&setting.replace('.', "/")).is_ok_and(|value| value != 0);
-    if is_set_at_boot(setting).unwrap_or(is_set_now) {
+    if is_set_for_good(setting) {
         return;
     }
 
-    let state = if is_set_now {
+    let state = if is_set_now(setting) {
         "is set now, but by no file in /etc/sysctl.d (systemd does not read /etc/sysctl.conf)"
     } else {
         "is 0"
@@ -119,6 +123,14 @@ fn note_unless_set(report: &mut Report, program: &str, vips: &str, setting: &str
              work. A server that uses IP_FREEBIND, or that a role hook starts, needs nothing"
         ),
     );
+}
+
+fn is_set_for_good(setting: &str) -> bool {
+    is_set_at_boot(setting).unwrap_or_else(|| is_set_now(setting))
+}
+
+fn is_set_now(setting: &str) -> bool {
+    sysctl::read(&setting.replace('.', "/")).is_ok_and(|value| value != 0)
 }
 
 /// Returns `None` if systemd does not apply the sysctls of this network namespace.

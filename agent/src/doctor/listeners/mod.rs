@@ -456,6 +456,7 @@ impl<'a> Suspects<'a> {
                 vip,
                 addresses,
                 ports,
+                has_nonlocal_bind: boot::has_nonlocal_bind(vip),
             })
             .collect()
     }
@@ -483,6 +484,7 @@ impl<'a> Suspects<'a> {
                 program: program.into(),
                 vip,
                 ports,
+                has_nonlocal_bind: boot::has_nonlocal_bind(vip),
             })
             .collect()
     }

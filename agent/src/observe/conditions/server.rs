@@ -17,12 +17,15 @@ pub enum ServerFault {
         vip: IpAddr,
         addresses: Vec<IpAddr>,
         ports: Vec<(u16, Protocol)>,
+        /// Whether a server can bind the VIP at boot, before the agent has added it.
+        has_nonlocal_bind: bool,
     },
     /// A UDP server replies from the host's own address.
     WrongSource {
         program: String,
         vip: IpAddr,
         ports: Vec<u16>,
+        has_nonlocal_bind: bool,
     },
     /// A dnsmasq is restricted to the service interface.
     RestrictedToInterface {
@@ -51,12 +54,20 @@ impl ServerFault {
                 vip,
                 addresses,
                 ports,
-            } => not_on_vip_text(program, *vip, addresses, ports),
+                has_nonlocal_bind,
+            } => Text::new(
+                not_on_vip_fact(program, *vip, addresses, ports),
+                not_on_vip_advice(program, *vip, *has_nonlocal_bind),
+            ),
             Self::WrongSource {
                 program,
                 vip,
                 ports,
-            } => wrong_source_text(program, *vip, ports),
+                has_nonlocal_bind,
+            } => Text::new(
+                wrong_source_fact(program, ports),
+                wrong_source_advice(program, *vip, *has_nonlocal_bind),
+            ),
             Self::RestrictedToInterface {
                 program,
                 interface,
@@ -109,12 +120,12 @@ pub(super) fn from_vip_text(vip: IpAddr, remote: SocketAddr) -> Text {
     )
 }
 
-fn not_on_vip_text(
+fn not_on_vip_fact(
     program: &str,
     vip: IpAddr,
     addresses: &[IpAddr],
     ports: &[(u16, Protocol)],
-) -> Text {
+) -> String {
     let mut addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     addresses.sort();
 
@@ -124,44 +135,38 @@ fn not_on_vip_text(
         .collect();
     let plural = if ports.len() == 1 { "" } else { "s" };
 
-    Text::new(
-        format!(
-            "{program} listens on {}, port{plural} {}, but not on VIP {vip}",
-            addresses.join(" and "),
-            ports.join(", ")
-        ),
-        not_on_vip_advice(program, vip),
+    format!(
+        "{program} listens on {}, port{plural} {}, but not on VIP {vip}",
+        addresses.join(" and "),
+        ports.join(", ")
     )
 }
 
-fn not_on_vip_advice(program: &str, vip: IpAddr) -> String {
+fn not_on_vip_advice(program: &str, vip: IpAddr, has_nonlocal_bind: bool) -> String {
     if program == ServerFault::POSTFIX {
         return "set `inet_interfaces = all` in main.cf, and restart Postfix".to_owned();
     }
 
     format!(
-        "configure it to listen on the wildcard address; or name {vip} in its configuration, {}",
-        nonlocal_bind_advice(vip)
+        "configure it to listen on the wildcard address; or name {vip} in its configuration{}",
+        nonlocal_bind_advice(vip, has_nonlocal_bind)
     )
 }
 
-fn wrong_source_text(program: &str, vip: IpAddr, ports: &[u16]) -> Text {
+fn wrong_source_fact(program: &str, ports: &[u16]) -> String {
     let noun = if ports.len() == 1 { "port" } else { "ports" };
     let numbers: Vec<String> = ports.iter().map(ToString::to_string).collect();
     let numbers = join_abbreviated(&numbers);
 
-    Text::new(
-        format!(
-            "{program} listens on the wildcard address for UDP {noun} {numbers} and ignores the \
-             destination of each request, so it replies from this host's own address and clients \
-             discard the replies"
-        ),
-        wrong_source_advice(program, vip),
+    format!(
+        "{program} listens on the wildcard address for UDP {noun} {numbers} and ignores the \
+         destination of each request, so it replies from this host's own address and clients \
+         discard the replies"
     )
 }
 
-fn wrong_source_advice(program: &str, vip: IpAddr) -> String {
-    let at_boot = nonlocal_bind_advice(vip);
+fn wrong_source_advice(program: &str, vip: IpAddr, has_nonlocal_bind: bool) -> String {
+    let at_boot = nonlocal_bind_advice(vip, has_nonlocal_bind);
     match program {
         "openvpn" => "add `multihome` to its configuration".to_owned(),
         "unbound" => "add `interface-automatic: yes` to its configuration".to_owned(),
@@ -169,19 +174,20 @@ fn wrong_source_advice(program: &str, vip: IpAddr) -> String {
             "for the clients of {vip}, attach the container to a Docker network with IPv6, and \
              turn on Docker's `ip6tables` (see docs/how-to/containers.md)"
         ),
-        "memcached" => format!("start it with `-l {vip}`, {at_boot}"),
-        "iperf3" => format!("start it with `-B {vip}`, {at_boot}"),
-        _ => format!("configure it to listen on {vip} explicitly, {at_boot}"),
+        "memcached" => format!("start it with `-l {vip}`{at_boot}"),
+        "iperf3" => format!("start it with `-B {vip}`{at_boot}"),
+        _ => format!("configure it to listen on {vip} explicitly{at_boot}"),
     }
 }
 
 /// Completes any advice to bind a VIP.
-fn nonlocal_bind_advice(vip: IpAddr) -> String {
+fn nonlocal_bind_advice(vip: IpAddr, is_set: bool) -> String {
+    if is_set {
+        return String::new();
+    }
+
     let family = if vip.is_ipv4() { "ipv4" } else { "ipv6" };
-    format!(
-        "which at boot needs `net.{family}.ip_nonlocal_bind=1` in /etc/sysctl.d, as `onemac init` \
-         writes it"
-    )
+    format!(", which at boot needs `net.{family}.ip_nonlocal_bind=1` in /etc/sysctl.d")
 }
 
 #[cfg(test)]
@@ -189,20 +195,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_to_bind_a_vip_names_the_sysctl_for_the_next_boot() {
+    fn advice_to_bind_a_vip_names_the_sysctl_unless_it_is_set() {
         for (vip, sysctl) in [
             ("192.0.2.53", "net.ipv4.ip_nonlocal_bind=1"),
             ("2001:db8::53", "net.ipv6.ip_nonlocal_bind=1"),
         ] {
             let vip = vip.parse().unwrap();
-            for program in ["memcached", "iperf3", "nsd"] {
-                assert!(wrong_source_advice(program, vip).contains(sysctl));
+            for is_set in [false, true] {
+                let all_advice = [
+                    not_on_vip_advice("nsd", vip, is_set),
+                    wrong_source_advice("nsd", vip, is_set),
+                    wrong_source_advice("memcached", vip, is_set),
+                    wrong_source_advice("iperf3", vip, is_set),
+                ];
+                for advice in all_advice {
+                    assert_eq!(advice.contains(sysctl), !is_set, "{advice}");
+                }
             }
-            assert!(
-                not_on_vip_text("nsd", vip, &[], &[])
-                    .advice
-                    .contains(sysctl)
-            );
         }
     }
 }

@@ -106,6 +106,25 @@ fn init_sets_only_the_ip_version_of_its_vips() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn init_advises_the_setting_only_if_it_has_not_made_it() -> Result<()> {
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let options = format!("--peer peer={} --service 8080", addr::NEIGHBOUR4);
+
+    let launchers = [BOOTED, "exec env container=podman"];
+    for (host, launcher) in lab.hosts().iter().zip(launchers) {
+        let netns = host.netns();
+        let _server = netns.within(|| Ok(TcpListener::bind((host.v4(), 8080))?))?;
+        let output = Machine::new(host)?.init(launcher, &options)?;
+
+        ensure!(output.contains("but not on VIP"), "{output}");
+        let has_advice = output.contains(&format!("needs `{IPV4_LINE}`"));
+        ensure!(has_advice == (launcher != BOOTED), "{output}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
 fn init_only_prints_the_setting_unless_it_sets_up_a_host() -> Result<()> {
     let unprivileged = format!("{BOOTED} unshare --user --map-user=1000");
     let cases = [
