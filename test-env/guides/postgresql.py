@@ -51,19 +51,47 @@ def expect_no_return(pair: Pair, when: str) -> None:
     expect(f"clients do not return to the old primary {when}", not stale, f"it has acknowledged {len(stale)} writes")
 
 
-def two_primaries(lab: Lab) -> None:
+def expect_new_primary_resumes(pair: Pair, when: str) -> None:
+    """Lets the clients write again, and checks that all of their writes since the promotion are on the new primary."""
+    before = len(pair.writers.acknowledged())
+    wait_for("100 writes", lambda: len(pair.writers.acknowledged()) >= before + 100)
+    expect_no_return(pair, when)
+
+    # Replication is asynchronous, so the power cut may have cost the old primary's last writes.
+    writes = [write for write in pair.writers.acknowledged() if write.server == pair.new.name]
+    expect_none_lost("writes since its promotion", writes, pair.new)
+
+
+def healthy_pair(lab: Lab) -> Pair:
     pair = Pair(lab, services_with_role_check())
+    pair.start_replica(f"host={ADDRESSES[pair.old.name]}")
+    return pair
+
+
+def pair_after_failover(lab: Lab) -> Pair:
+    """Returns a pair whose old primary has lost its power. Nobody makes it a replica, so it will boot as a primary."""
+    pair = healthy_pair(lab)
+    pair.old.cut_power()
+    pair.new.promote()
+    pair.writers.wait_for_writes(pair.new)
+    wait_for("the failover to be stored", pair.new.is_settled)
+    return pair
+
+
+def boot_together(*hosts: Host) -> None:
+    """Starts the agents in this order, but all before the first one can serve."""
+    for host in hosts:
+        host.boot()
+        host.start_database()
+    for host in hosts:
+        host.machine.spawn("onemac", "onemac run")
+
+
+def two_primaries(lab: Lab) -> None:
+    pair = pair_after_failover(lab)
     old, new = pair.old, pair.new
-    pair.start_replica(f"host={ADDRESSES[old.name]}")
 
-    lab.cut_power(old.name)
-    new.promote()
-    pair.writers.wait_for_writes(new)
-
-    # Debian starts the database at boot, and nobody has made it a replica.
-    old.boot()
-    old.start_database()
-    old.machine.start("onemac")
+    old.power_on()
     deadline = time.monotonic() + BAR_S
     while not (headline := new.headline()).startswith("CRITICAL") and time.monotonic() < deadline:
         time.sleep(1)
@@ -80,10 +108,97 @@ def two_primaries(lab: Lab) -> None:
     expect_no_return(pair, "when its own agent restarts")
 
     new.machine.start("onemac")
-    pair.writers.wait_for_writes(new)
-    expect_no_return(pair, "when both agents run again")
-    # Replication is asynchronous, so the power cut may have cost the old primary's last writes.
-    expect_none_lost("writes since its promotion", [write for write in pair.writers.acknowledged() if write.server == new.name], new)
+    expect_new_primary_resumes(pair, "when both agents run again")
+
+
+def old_primary_boots_first(lab: Lab) -> None:
+    pair = pair_after_failover(lab)
+    pair.new.cut_power()
+
+    pair.old.power_on()
+    time.sleep(TAKEOVER_S)
+    expect_no_return(pair, "while it is alone")
+
+    pair.new.power_on()
+    expect_new_primary_resumes(pair, "when the new primary has booted too")
+
+
+def new_primary_boots_first(lab: Lab) -> None:
+    pair = pair_after_failover(lab)
+    pair.new.cut_power()
+
+    boot_together(pair.new, pair.old)
+    expect_new_primary_resumes(pair, "when it boots just after the new primary")
+
+
+def slow_recovery(lab: Lab) -> None:
+    pair = pair_after_failover(lab)
+    old, new = pair.old, pair.new
+    new.cut_power()
+
+    new.boot()
+    new.start_slow_recovery()
+    new.machine.start("onemac")
+    old.power_on()
+    time.sleep(BAR_S)
+    expect_no_return(pair, "while the new primary recovers")
+
+    new.end_recovery()
+    expect_new_primary_resumes(pair, "after the recovery")
+
+
+def rolling_reboot(lab: Lab) -> None:
+    pair = pair_after_failover(lab)
+    old, new = pair.old, pair.new
+
+    # The second host goes down before the first one can be barred.
+    old.power_on()
+    new.shut_down()
+    time.sleep(TAKEOVER_S)
+    expect_no_return(pair, "while the new primary reboots")
+
+    new.power_on()
+    expect_new_primary_resumes(pair, "after both reboots")
+
+
+def old_server_only_stopped(lab: Lab) -> None:
+    pair = pair_after_failover(lab)
+    old, new = pair.old, pair.new
+
+    # Stopping the server ends the bar, but does not keep it from starting at the next boot.
+    old.power_on()
+    wait_for("the report of two primaries", lambda: new.headline().startswith("CRITICAL"))
+    old.stop_database()
+    pair.wait_until_healthy()
+
+    old.cut_power()
+    new.cut_power()
+    boot_together(old, new)
+    expect_new_primary_resumes(pair, "after the blackout")
+
+
+def healthy_pair_boots_together(lab: Lab) -> None:
+    pair = healthy_pair(lab)
+    old, new = pair.old, pair.new
+    new.cut_power()
+    old.cut_power()
+
+    boot_together(new, old)
+    pair.writers.wait_for_writes(old)
+    pair.wait_until_healthy()
+    expect_none_lost("acknowledged writes", pair.writers.acknowledged(), old)
+
+
+def primary_reboots_alone(lab: Lab) -> None:
+    pair = healthy_pair(lab)
+    old = pair.old
+
+    for go_down in (old.shut_down, old.cut_power):
+        go_down()
+        old.power_on()
+        pair.writers.wait_for_writes(old)
+        pair.wait_until_healthy()
+        expect_none_lost("acknowledged writes", pair.writers.acknowledged(), old)
 
 
 def drained_replica(lab: Lab) -> None:
@@ -125,8 +240,22 @@ def switchover(lab: Lab) -> None:
     expect_no_return(pair, "after the switchover")
 
 
+TESTS = (
+    two_primaries,
+    old_primary_boots_first,
+    new_primary_boots_first,
+    slow_recovery,
+    rolling_reboot,
+    old_server_only_stopped,
+    healthy_pair_boots_together,
+    primary_reboots_alone,
+    drained_replica,
+    switchover,
+)
+
+
 def main() -> None:
-    tests = {test.__name__: test for test in (two_primaries, drained_replica, switchover)}
+    tests = {test.__name__: test for test in TESTS}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=pathlib.Path)
     parser.add_argument("names", nargs="*", help=f"the default is all of them: {', '.join(tests)}")

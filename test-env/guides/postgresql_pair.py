@@ -1,10 +1,11 @@
 """Two hosts with PostgreSQL and streaming replication behind a VIP, and clients that keep writing to it."""
 
+import json
 import pathlib
 import re
 import shlex
 import shutil
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from lab import ADDRESSES, TIMEOUT_S, VIP, Lab, wait_for
 
@@ -30,6 +31,9 @@ standby)
 esac
 """
 
+# A server that has this setting and `recovery.signal` stays in recovery for as long as the file `recovering` exists.
+SLOW_RECOVERY = "restore_command = 'while [ -e /var/lib/postgresql/recovering ]; do sleep 0.2; done; false'\n"
+
 
 class Host:
     """A machine whose database and onemac config survive a power cut."""
@@ -49,6 +53,20 @@ class Host:
         self.machine.run(f"printf %s {shlex.quote(HOOK_SCRIPT)} >{HOOK} && chmod 755 {HOOK}")
         # In a new PID namespace, another process may have the number in this file.
         (self.disk / "data/postmaster.pid").unlink(missing_ok=True)
+
+    def power_on(self) -> None:
+        """Boots as Debian does, which starts the database as whatever it last was, and then the agent."""
+        self.boot()
+        self.start_database()
+        self.machine.start("onemac")
+
+    def cut_power(self) -> None:
+        self.lab.cut_power(self.name)
+
+    def shut_down(self) -> None:
+        self.machine.stop("onemac")
+        self.stop_database()
+        self.cut_power()
 
     def run_as_postgres(self, line: str) -> str:
         return self.machine.run(f"{AS_POSTGRES} {line}")
@@ -72,9 +90,28 @@ class Host:
         wait_for("replication", lambda: self.query("select status from pg_stat_wal_receiver") == ["streaming"])
 
     def start_database(self) -> None:
+        self.spawn_database()
+        self.wait_for_database("accepting connections")
+
+    def start_slow_recovery(self) -> None:
+        """Starts the server, which rejects all connections until `end_recovery` is called."""
+        (self.disk / "recovering").touch()
+        with (self.disk / "data/postgresql.auto.conf").open("a") as settings:
+            settings.write(SLOW_RECOVERY)
+        self.run_as_postgres(f"touch {DATA}/recovery.signal")
+
+        self.spawn_database()
+        self.wait_for_database("rejecting connections")
+
+    def end_recovery(self) -> None:
+        (self.disk / "recovering").unlink()
+
+    def spawn_database(self) -> None:
         # With an IPC namespace, a power cut leaves no shared memory behind.
         self.machine.spawn("postgresql", f"unshare --ipc {AS_POSTGRES} {BIN}/postgres -D {DATA} -c cluster_name={self.name}")
-        wait_for(f"PostgreSQL on {self.name}", lambda: self.machine.attempt(f"{BIN}/pg_isready").returncode == 0)
+
+    def wait_for_database(self, state: str) -> None:
+        wait_for(f"PostgreSQL on {self.name} to be {state}", lambda: state in self.machine.attempt(f"{BIN}/pg_isready").stdout)
 
     def stop_database(self) -> None:
         self.run_as_postgres(f"{BIN}/pg_ctl -D {DATA} --wait --mode fast stop")
@@ -82,6 +119,19 @@ class Host:
 
     def promote(self) -> None:
         self.run_as_postgres(f"{BIN}/pg_ctl -D {DATA} --wait promote")
+
+    def state(self) -> dict[str, Any]:
+        """Returns what the status says about the service on this host."""
+        hosts = json.loads(self.machine.run("onemac status --json"))["hosts"]
+        return next(dict(host["services"]["postgres"]) for host in hosts if host["name"] == self.name)
+
+    def is_settled(self) -> bool:
+        """Returns whether the host no longer waits after its boot, and has stored whom it knows as the last active host."""
+        file = self.machine.etc / "cluster.yaml.last-active.json"
+        stored = json.loads(file.read_text())["services"].get("postgres", {}) if file.exists() else {}
+
+        state = self.state()
+        return "waits_for" not in state and stored.get("host") == state.get("last_active")
 
     def headline(self) -> str:
         """Returns the first line of the status, which begins with the verdict."""
@@ -144,5 +194,8 @@ class Pair:
     def start_replica(self, upstream: str) -> None:
         self.new.create_replica(upstream)
         self.new.machine.start("onemac")
-        wait_for("a healthy pair", lambda: all(host.headline().startswith("OK") for host in (self.old, self.new)))
+        self.wait_until_healthy()
         self.writers.wait_for_writes(self.old)
+
+    def wait_until_healthy(self) -> None:
+        wait_for("a healthy pair", lambda: all(host.headline().startswith("OK") and host.is_settled() for host in (self.old, self.new)))

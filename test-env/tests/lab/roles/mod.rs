@@ -3,6 +3,8 @@
 mod active_checks;
 mod added_services;
 mod background;
+mod blackouts;
+mod database;
 mod hook_failures;
 mod hooks;
 mod links;

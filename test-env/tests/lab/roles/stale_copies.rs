@@ -5,47 +5,16 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, Plan, Server};
+use onemac_test_env::{Lab, Plan};
 
-use super::{PATIENCE, PORT, run, serving_host, wait_for_clients};
+use super::database::{self, fail_check, pass_check, wait_until_recorded};
+use super::{PATIENCE, run, serving_host, wait_for_clients};
 
 /// How long a role check must pass on two hosts before one is barred: 30 s, plus `fall` times the
 /// check's `timeout`.
 const BAR_DELAY: Duration = Duration::from_secs(30 + 2 * 10);
 /// Several times what a move takes once the hosts know that a check passes.
 const MOVE_ALLOWANCE: Duration = Duration::from_secs(2);
-
-/// Starts a pair in which h1 is active, and the check passes only there.
-fn pair(service_keys: &str, check_keys: &str) -> Result<(Lab, Vec<Server>)> {
-    let mut plan = Plan::hosts(2).lease("3s");
-    plan.config.more = format!(
-        "services: [{{ name: db, ports: [{PORT}], mode: single, {service_keys} check: {{ \
-         {check_keys} type: exec, interval: 500ms, timeout: 10s, fall: 2, rise: 1, command: \
-         [/bin/sh, -c, 'test -e $(cat /sys/class/net/lo/ifalias)/passes'] }} }}]\n"
-    );
-    let lab = Lab::build(&plan)?;
-
-    let mut servers = Vec::new();
-    for host in lab.hosts() {
-        let alias = format!("link set lo alias {}", host.dir().display());
-        host.netns().ip(&alias)?;
-        servers.push(host.start_server(PORT)?);
-    }
-
-    pass_check(lab.host(1))?;
-    lab.start_agents()?;
-    wait_for_check(&lab, 1, "passing")?;
-    wait_for_clients(&lab, "h1")?;
-    Ok((lab, servers))
-}
-
-fn pass_check(host: &Host) -> Result<()> {
-    Ok(fs::write(host.dir().join("passes"), "")?)
-}
-
-fn fail_check(host: &Host) -> Result<()> {
-    Ok(fs::remove_file(host.dir().join("passes"))?)
-}
 
 /// Waits until h2 shows this state for the check of the host with this number.
 fn wait_for_check(lab: &Lab, host: usize, state: &str) -> Result<()> {
@@ -68,8 +37,10 @@ fn ensure_clients_stay_on(lab: &Lab, host: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn former_primary_is_barred_until_a_switchover() -> Result<()> {
-    let (lab, _servers) = pair("preempt: true,", "role: true,")?;
+    let (lab, _servers) = database::start(Plan::hosts(2), "preempt: true,", "role: true,")?;
     let (former, promoted) = (lab.host(1), lab.host(2));
+    wait_until_recorded(&lab, former)?;
+
     fail_check(former)?;
     pass_check(promoted)?;
     wait_for_clients(&lab, "h2")?;
@@ -118,7 +89,7 @@ fn former_primary_is_barred_until_a_switchover() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn drained_host_stays_active_until_a_switchover() -> Result<()> {
-    let (lab, _servers) = pair("", "")?;
+    let (lab, _servers) = database::start(Plan::hosts(2), "", "")?;
     let (primary, replica) = (lab.host(1), lab.host(2));
     pass_check(replica)?;
     wait_for_check(&lab, 2, "passing")?;

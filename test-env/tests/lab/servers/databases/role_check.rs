@@ -58,6 +58,11 @@ fn replica_is_a_standby_and_gets_no_clients_until_promoted() -> Result<()> {
                 standby["healthy"] == true && standby["why"].to_string().contains("standby"),
                 "{standby}"
             );
+            // Only a replica that has seen the primary takes over without a switchover.
+            ensure!(
+                standby["last_active"] == "h1" && standby["waits_for"].is_null(),
+                "{standby}"
+            );
             let doctor = host.onemac(&["doctor"])?;
             ensure!(doctor.code == 0, "{doctor:?}");
         }
