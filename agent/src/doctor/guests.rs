@@ -116,7 +116,7 @@ fn check_ipv4(report: &mut Report, site: &Site<'_>, guests: &[String]) {
         report.note(
             format!("guests behind {names} may not reach the VIP while this host is not serving"),
             "without its tc filters, the agent cannot safely forward other hosts' replies",
-            "run `modprobe -a sch_ingress cls_bpf act_pedit`",
+            "run `modprobe -a sch_ingress cls_bpf`",
         );
     }
 }

@@ -184,6 +184,7 @@ impl Kernel {
 
         // The rules refer to the agent's interfaces, so create those first and leave them down.
         let interfaces = StartupInterfaces::create(&links, &mut wanted, &service).await?;
+        packet_path::host_state::choose_mask(&links, &mut wanted).await;
 
         // The gate lets the netfilter thread take the interfaces down if it loses the rules.
         let gate = interfaces.gate();
@@ -303,6 +304,7 @@ impl Kernel {
 
         if !removed_vips.is_empty() {
             let base = path.base.take();
+            let wanted = path.wanted.clone();
             self.netfilter.rebase(wanted, Sources::new()).await?;
             path.base = base;
         }

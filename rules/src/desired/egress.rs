@@ -103,7 +103,8 @@ impl Plan<'_> {
     /// Builds a second masking chain, attached to the macvlan interface. From Linux 6.16 on,
     /// chains are bound to interface names, so renaming the service interface detaches the main
     /// masking chain until the agent recreates it. Earlier kernels would refuse a saved ruleset
-    /// with this chain, because its interface does not exist at boot; see `mask_mark`.
+    /// with this chain, because its interface does not exist at boot. They get it only if they cannot
+    /// rewrite the frames that `mask_mark` marks.
     pub(super) fn mask(&self) -> Option<Chain> {
         if !self.wanted.second_mask {
             return None;

@@ -10,14 +10,16 @@
 //! interface, and rewrite the source address or mark the frame before tc sees it. The filters are
 //! classic BPF, which requires only `CAP_NET_ADMIN`, and they are removed with the interface.
 //!
-//! On kernels where no chain may hook the interface, a further filter rewrites the source address of
-//! marked frames. The service interface's chain would do so too, but it can be missing.
+//! Before Linux 6.16, a chain on the interface keeps a saved ruleset from loading at boot. So a further
+//! filter rewrites the source address of marked frames there. The service interface's chain would do
+//! so too, but it can be missing. That filter needs `act_pedit`, which hardened hosts block, and only
+//! those get the chain.
 //!
 //! They also hide the interface from other daemons. Every broadcast and multicast would otherwise
 //! arrive a second time on it, so that a DHCP server replies twice, and Avahi takes its own
 //! announcements for a name conflict.
 //!
-//! Before Linux 6.16, the filters also drop the raw frames that a program such as `arping` sends on
+//! Without that chain, the filters also drop the raw frames that a program such as `arping` sends on
 //! the interface.
 
 use netlink_packet_route::RouteNetlinkMessage;
@@ -72,14 +74,24 @@ pub(crate) struct FencedInterface {
     pub masked_as: Option<MacAddr>,
 }
 
-/// State in which [`Links::ensure_filters`] found the filters.
+/// What [`Kernel::ensure_fences`] has found.
+#[derive(Default)]
+pub(crate) struct FenceReport {
+    /// A description of each repair.
+    pub repairs: Vec<String>,
+    /// Whether the kernel refuses only the filter that rewrites the source address, so that a chain
+    /// must do that.
+    pub lacks_rewrite: bool,
+}
+
+/// State in which [`Links::ensure_fence`] found the filters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fence {
     Present,
     Missing,
 }
 
-/// What [`Links::ensure_filters`] does with filters that are already attached.
+/// What [`Links::ensure_fence`] does with filters that are already attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Existing {
     Keep,
@@ -87,18 +99,23 @@ enum Existing {
     Replace,
 }
 
+/// Which of an interface's filters the kernel has refused.
+enum Refusal {
+    Verdicts(Errno),
+    Rewrite,
+}
+
 impl Kernel {
     /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a
-    /// failure only raises a warning. Returns a description of each repair.
+    /// failure only raises a warning.
     pub(crate) async fn ensure_fences(
         &self,
         fenced: &mut Vec<FencedInterface>,
         interfaces: Vec<FencedInterface>,
-    ) -> Vec<String> {
+    ) -> FenceReport {
         let previously_fenced = std::mem::take(fenced);
-        let mut repairs = Vec::new();
+        let mut report = FenceReport::default();
         let mut refused = None;
-        let mut is_fenced = true;
 
         for interface in &interfaces {
             let is_known = previously_fenced.contains(interface);
@@ -107,41 +124,83 @@ impl Kernel {
             } else {
                 Existing::Replace
             };
-            let ensure = |filters| {
-                self.links
-                    .ensure_filters(interface.index, filters, existing)
-            };
 
-            let verdicts = ensure(verdict_filters(interface)).await;
-            let rewrite = ensure(Vec::from_iter(rewrite_filter(interface))).await;
-            if is_known && [verdicts, rewrite].contains(&Ok(Fence::Missing)) {
-                repairs.push("a tc filter was missing".into());
-            }
-
-            // The fence still covers a flush if the kernel lacks only the module for the rewrite.
-            is_fenced &= verdicts.is_ok();
-            match verdicts.and(rewrite) {
-                Ok(_) => fenced.push(*interface),
-                Err(errno) => refused = Some(errno),
+            match self.links.ensure_fence(interface, existing).await {
+                Ok(found) => {
+                    if is_known && found == Fence::Missing {
+                        report.repairs.push("a tc filter was missing".into());
+                    }
+                    fenced.push(*interface);
+                }
+                Err(Refusal::Rewrite) => report.lacks_rewrite = true,
+                Err(Refusal::Verdicts(errno)) => refused = Some(errno),
             }
         }
 
-        self.gate.set_fenced(is_fenced);
+        self.gate.set_fenced(refused.is_none());
         let fault = refused.map(|errno| KernelFault::TcFiltersRefused {
             interface: names().vip_interface.clone(),
             error: errno.desc().into(),
         });
         self.warnings.set(&TC_FILTERS_UNAVAILABLE, fault);
-        repairs
+        report
     }
 }
 
 impl Links {
-    /// Attaches filters to the interface with this index.
-    async fn ensure_filters(
+    /// Attaches the fence, and returns [`FenceReport::lacks_rewrite`].
+    pub(crate) async fn lacks_rewrite(&self, interface: &FencedInterface) -> bool {
+        let outcome = self.ensure_fence(interface, Existing::Replace).await;
+        matches!(outcome, Err(Refusal::Rewrite))
+    }
+
+    async fn ensure_fence(
         &self,
-        index: u32,
-        filters: Vec<RouteNetlinkMessage>,
+        interface: &FencedInterface,
+        existing: Existing,
+    ) -> Result<Fence, Refusal> {
+        let verdicts = self
+            .ensure_verdicts(interface, existing)
+            .await
+            .map_err(Refusal::Verdicts)?;
+
+        let Some(rewrite) = rewrite_filter(interface) else {
+            return Ok(verdicts);
+        };
+        match self.ensure_filter(rewrite, existing).await {
+            Ok(Fence::Present) => Ok(verdicts),
+            Ok(Fence::Missing) => Ok(Fence::Missing),
+            // The module is missing or blocked, or the kernel has no tc actions at all.
+            Err(Errno::ENOENT | Errno::EOPNOTSUPP) => Err(Refusal::Rewrite),
+            Err(errno) => Err(Refusal::Verdicts(errno)),
+        }
+    }
+
+    /// Attaches the filters that pass or drop a frame.
+    async fn ensure_verdicts(
+        &self,
+        interface: &FencedInterface,
+        existing: Existing,
+    ) -> Result<Fence, Errno> {
+        let mut found = Fence::Present;
+        for filter in verdict_filters(interface) {
+            match self.ensure_filter(filter.clone(), existing).await {
+                Ok(Fence::Present) => {}
+                Ok(Fence::Missing) => found = Fence::Missing,
+                // The interface has no clsact qdisc yet.
+                Err(_) => {
+                    self.request(clsact(interface.index), NLM_F_CREATE).await?;
+                    self.ensure_filter(filter, existing).await?;
+                    found = Fence::Missing;
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    async fn ensure_filter(
+        &self,
+        filter: RouteNetlinkMessage,
         existing: Existing,
     ) -> Result<Fence, Errno> {
         let flags = match existing {
@@ -149,21 +208,11 @@ impl Links {
             Existing::Replace => NLM_F_CREATE | NLM_F_REPLACE,
         };
 
-        let mut found = Fence::Present;
-        for filter in filters {
-            match self.request(filter.clone(), flags).await {
-                Err(Errno::EEXIST) => {}
-                Ok(()) if existing == Existing::Replace => {}
-                Ok(()) => found = Fence::Missing,
-                // The interface has no clsact qdisc yet.
-                Err(_) => {
-                    self.request(clsact(index), NLM_F_CREATE).await?;
-                    self.request(filter, flags).await?;
-                    found = Fence::Missing;
-                }
-            }
+        match self.request(filter, flags).await {
+            Ok(()) if existing == Existing::Keep => Ok(Fence::Missing),
+            Ok(()) | Err(Errno::EEXIST) => Ok(Fence::Present),
+            Err(errno) => Err(errno),
         }
-        Ok(found)
     }
 }
 

@@ -206,7 +206,14 @@ impl Kernel {
 
         let masked_as = (!path.wanted.second_mask).then_some(service.mac);
         let to_fence = interfaces_to_fence(&macvlan, masked_as, &gateway);
-        repairs.extend(self.ensure_fences(&mut path.fenced, to_fence).await);
+        let fences = self.ensure_fences(&mut path.fenced, to_fence).await;
+        repairs.extend(fences.repairs);
+        if fences.lacks_rewrite {
+            // Without a base, the rules are regenerated.
+            path.wanted.second_mask = true;
+            path.base = None;
+        }
+
         self.ensure_rules(path, service, &macvlan, &gateway, &host_addresses)
             .await?;
         self.ensure_xdp(path).await?;

@@ -226,8 +226,8 @@ impl KernelFault {
                     "the kernel refuses a tc filter on {interface} ({error}), so this host can \
                      disturb the clients of other hosts while its nftables rules are missing"
                 ),
-                "load the modules sch_ingress and cls_bpf, and before Linux 6.16 also act_pedit \
-                 (CONFIG_NET_SCH_INGRESS, CONFIG_NET_CLS_BPF and CONFIG_NET_ACT_PEDIT)",
+                "load the modules sch_ingress and cls_bpf (CONFIG_NET_SCH_INGRESS and \
+                 CONFIG_NET_CLS_BPF)",
             ),
 
             Self::RenewalInterfaceDown { error } => Text::new(

@@ -48,9 +48,8 @@ codes! {
         "The tc filters keep this host from interfering with the cluster while its nftables rules \
          are missing. Without them, `nft flush ruleset` on this host can reset connections that \
          belong to other hosts."
-        "Load the kernel modules `sch_ingress` and `cls_bpf`, and before Linux 6.16 also \
-         `act_pedit`. A custom kernel needs `CONFIG_NET_SCH_INGRESS`, `CONFIG_NET_CLS_BPF` and \
-         `CONFIG_NET_ACT_PEDIT`.";
+        "Load the kernel modules `sch_ingress` and `cls_bpf`. A custom kernel needs \
+         `CONFIG_NET_SCH_INGRESS` and `CONFIG_NET_CLS_BPF`.";
 
     RULES_OVERWRITTEN "rules-overwritten" ["fight"]
         { delay: None, effect: MayFail, nature: Cause, detection: Fast }
