@@ -127,7 +127,7 @@ impl Connections {
         from: String,
         page: ConnectionPage,
     ) -> Option<Input> {
-        if page.list.slice >= context.config.slices {
+        if !is_wanted(node, context.config.slices, &page.list) {
             return None;
         }
 
@@ -156,6 +156,11 @@ impl Connections {
     }
 }
 
+/// Whether a list could be used once it is complete. The pages of any other would only take room.
+fn is_wanted(node: &Node, slice_count: u32, list: &ListId) -> bool {
+    list.slice < slice_count && !node.is_stale_round(list.round)
+}
+
 fn by_slice(
     listing: ConnectionList,
     slice_of: impl Fn(&str, IpAddr, u16) -> u32,
@@ -182,6 +187,9 @@ fn by_slice(
 }
 
 /// Builds the replies to a request for `slices`. `clients` holds all connections on this host.
+///
+/// The recipient stores lists until it is full. Pages come last, so that one long list cannot take
+/// the room of many short ones.
 fn messages(
     round: Stamp,
     slices: &Claims,
@@ -189,6 +197,7 @@ fn messages(
     long_lists: LongLists,
 ) -> Vec<PeerMessage> {
     let mut messages = Vec::new();
+    let mut all_pages = Vec::new();
     for (service, slices) in slices {
         let empty = ConnectionList {
             round,
@@ -205,8 +214,7 @@ fn messages(
                 continue;
             }
             if slice_clients.len() > PAGE_LEN && long_lists == LongLists::InPages {
-                let pages = pages(round, service, slice, slice_clients.to_vec());
-                messages.extend(pages.into_iter().map(PeerMessage::ConnectionPage));
+                all_pages.extend(pages(round, service, slice, slice_clients.to_vec()));
                 continue;
             }
 
@@ -222,6 +230,8 @@ fn messages(
             messages.push(PeerMessage::Connections(next));
         }
     }
+
+    messages.extend(all_pages.into_iter().map(PeerMessage::ConnectionPage));
     messages
 }
 
@@ -249,7 +259,12 @@ fn pages(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use onemac_core::report::Details;
+    use onemac_core::service::Service;
     use onemac_core::slices::SliceSet;
+    use onemac_core::time::{Time, Timing};
+    use onemac_core::view::Cluster;
+    use std::time::Duration;
 
     const ROUND: Stamp = Stamp {
         incarnation: 3,
@@ -266,6 +281,26 @@ mod tests {
             panic!("{client}")
         };
         (u128::from(address) >> 64) as u32
+    }
+
+    fn is_page(message: &PeerMessage) -> bool {
+        matches!(message, PeerMessage::ConnectionPage(_))
+    }
+
+    /// Returns host `a`, in a later incarnation than that of [`ROUND`]. Its peer is `b`.
+    fn node() -> Node {
+        let cluster = Cluster {
+            name: "test".into(),
+            config: ConfigId([1; 16]),
+            slices: 16,
+            hosts: [("a".into(), 1), ("b".into(), 1)].into(),
+            services: [Service::shared("dns")].into(),
+        };
+        let timing = Timing {
+            heartbeat: Duration::from_millis(100),
+            lease: Duration::from_millis(800),
+        };
+        Node::new("a", cluster, timing, ROUND.incarnation + 1, Time::default())
     }
 
     /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in
@@ -312,6 +347,53 @@ mod tests {
         }
         assert_eq!(slices, [1, 2, 3, 4, 5].into_iter().collect());
         assert_eq!(listed, BTreeMap::from([(1, 3), (2, 499), (4, 2999)]));
+    }
+
+    #[test]
+    fn pages_follow_the_short_lists_of_all_services() {
+        let slices = SliceSet::from_iter([1, 2]);
+        let requested = [("dns".into(), slices.clone()), ("web".into(), slices)].into();
+        let long_list = (0..1000).map(|n| client(1, n)).collect();
+        let clients = [(("dns".into(), 1), long_list)].into_iter().collect();
+
+        let messages = messages(ROUND, &requested, &clients, LongLists::InPages);
+        let are_pages = messages.iter().map(is_page);
+        assert_eq!(Vec::from_iter(are_pages), [false, false, true, true]);
+    }
+
+    #[test]
+    fn only_peers_with_protocol_17_get_pages() {
+        let mut node = node();
+        let gets_pages = |node: &Node| {
+            let messages = replies(&[1], &[(1, 1000)], LongLists::for_peer(node, "b"));
+            assert!(!messages.is_empty());
+            messages.iter().any(is_page)
+        };
+        assert!(!gets_pages(&node), "the peer has not been heard");
+
+        for protocol in [16, 17] {
+            let details = Box::new(Details {
+                protocol,
+                ..node.own_details()
+            });
+            let host = "b".into();
+            node.handle(Time::default(), Input::Details { host, details });
+            assert_eq!(gets_pages(&node), protocol == 17, "protocol {protocol}");
+        }
+    }
+
+    #[test]
+    fn pages_of_stale_rounds_and_unknown_slices_are_dropped() {
+        let node = node();
+        let list = |round, slice| {
+            pages(round, "dns", slice, vec![client(slice, 0)])
+                .remove(0)
+                .list
+        };
+
+        assert!(is_wanted(&node, 16, &list(node.list_round(), 15)));
+        assert!(!is_wanted(&node, 16, &list(node.list_round(), 16)));
+        assert!(!is_wanted(&node, 16, &list(ROUND, 15)));
     }
 
     #[test]
