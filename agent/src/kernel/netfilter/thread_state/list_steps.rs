@@ -63,15 +63,22 @@ impl ListSteps {
         self.installed.as_ref()
     }
 
-    /// Prepares for an installation of the rules for `services`, which may or may not keep the
-    /// entries. A new configuration can also end the use of a list.
-    pub(super) fn forget_installed(&mut self, services: &[Service]) {
+    /// Drops the lists whose use a new configuration has ended.
+    pub(super) fn retain_lists_of(&mut self, services: &[Service]) {
+        let count = self.lists.len();
         self.lists.retain(|(name, slice), _| {
             let service = services.iter().find(|service| service.name == *name);
             let state = service.map(|service| service.state(*slice));
             matches!(state, Some(SliceState::Shared | SliceState::Successor))
         });
 
+        if self.lists.len() != count {
+            self.plan();
+        }
+    }
+
+    /// Stops relying on any entry until [`Self::set_installed`] is called.
+    pub(super) fn forget_installed(&mut self) {
         self.installed = None;
         self.plan();
     }
@@ -323,7 +330,7 @@ pub(super) mod tests {
         kernel.steps.set_lists(lists([0..10, 10..20, 0..0]));
         assert_eq!(kernel.successors(), [0, 1, 2]);
 
-        kernel.steps.forget_installed(&services());
+        kernel.steps.forget_installed();
         kernel.steps.handle_renewal();
         assert_eq!(kernel.settle(), 0);
         assert_eq!(kernel.successors(), [2]);
@@ -336,7 +343,7 @@ pub(super) mod tests {
     fn lists_do_not_outlast_their_service() {
         let mut kernel = Kernel::with(Entries::new());
         kernel.steps.set_lists(lists([0..0, 0..0]));
-        kernel.steps.forget_installed(&[]);
+        kernel.steps.retain_lists_of(&[]);
         assert_eq!(kernel.successors(), [0_u32; 0]);
     }
 }

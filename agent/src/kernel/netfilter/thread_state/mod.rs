@@ -1,5 +1,6 @@
 //! The netfilter thread's record of the installed rules, and its request handling.
 
+mod list_reader;
 mod list_steps;
 mod lists;
 mod repair;
@@ -20,6 +21,7 @@ use onemac_rules::{
 };
 use tokio::sync::{mpsc as async_mpsc, oneshot};
 
+use self::list_reader::ListReader;
 use self::list_steps::ListSteps;
 use super::inheritance::{inherit_routes, inherited, merge_forwards};
 use super::lease::{self, LeaseHandle};
@@ -46,7 +48,8 @@ pub(super) struct State {
     guard: Guard,
     wanted: DesiredState,
     lists: ListSteps,
-    /// The earliest time for the next step of `lists`.
+    list_reader: ListReader,
+    /// The earliest time for the next step of `lists`, or the next poll of `list_reader`.
     next_step_at: Time,
     trace: Option<ProbeTrace>,
     pub(super) lease: LeaseHandle,
@@ -138,6 +141,7 @@ impl State {
             guard,
             wanted,
             lists: ListSteps::default(),
+            list_reader: ListReader::default(),
             next_step_at: Time::default(),
             trace: None,
             lease,
@@ -362,18 +366,19 @@ impl State {
 
         let installed = self.known_rules();
         self.carry_over_runtime_state(&mut wanted, sources);
+        if !lists::keeps_entries(&self.wanted, &wanted) {
+            self.forget_entries();
+        }
         self.wanted = wanted;
 
-        // Send only the differences if possible. After a replacement, the check that follows every
-        // commit reads the rules back.
-        self.install_with(|rules, wanted| {
-            if let Some(installed) = installed
-                && let Ok(true) = rules.update_in_batches(installed, wanted)
-            {
-                return Ok(());
-            }
-            rules.replace_in_batches(wanted)
-        })
+        if let Some(installed) = installed
+            && self.update_in_place(installed)
+        {
+            return true;
+        }
+
+        // The check that follows every commit reads the rules back.
+        self.install_with(Rules::replace_in_batches)
     }
 
     /// Moves everything that does not come from the configuration into `wanted`.

@@ -114,18 +114,16 @@ impl State {
     }
 
     fn restore_changed_rules(&mut self) {
-        let outcome = self.first_difference();
+        let outcome = self.rules.verify(&ruleset(&self.wanted));
         self.comparison_due = clock::now() + COMPARISON_INTERVAL;
 
         match outcome {
-            Ok(difference) => {
+            Ok(differences) => {
                 self.must_compare = false;
-                if let Some(difference) = difference {
-                    self.report_repair(format!(
-                        "another program changed onemac's nftables rules ({difference}); the \
-                         agent restores them"
-                    ));
-                    self.reinstall();
+                match differences.first() {
+                    Some(difference) => self.restore_difference(&difference.to_string()),
+                    // The comparison has left out the entries of the lists.
+                    None => self.list_reader.request(),
                 }
             }
             // Other processes are committing continuously. That does not mean our rules have
@@ -137,15 +135,12 @@ impl State {
         }
     }
 
-    /// Compares the kernel's rules with ours, and describes the first difference.
-    fn first_difference(&mut self) -> std::result::Result<Option<String>, Error> {
-        let differences = self.rules.verify(&ruleset(&self.wanted))?;
-        if let Some(difference) = differences.first() {
-            return Ok(Some(difference.to_string()));
-        }
-
-        let has_changed = self.have_entries_changed()?;
-        Ok(has_changed.then(|| "the list of connections on other hosts".to_owned()))
+    pub(super) fn restore_difference(&mut self, difference: &str) {
+        self.report_repair(format!(
+            "another program changed onemac's nftables rules ({difference}); the agent restores \
+             them"
+        ));
+        self.reinstall();
     }
 
     fn report_repair(&self, what: impl Into<String>) {
@@ -202,7 +197,26 @@ impl State {
         &mut self,
         install: impl FnOnce(&mut Rules, &Ruleset) -> std::result::Result<(), Error>,
     ) -> bool {
-        self.lists.forget_installed(&self.wanted.services);
+        self.forget_entries();
+
+        let wanted = self.prepare_installation();
+        let outcome = unwatched(self.watch.as_ref(), || install(&mut self.rules, &wanted));
+        self.finish_installation(outcome)
+    }
+
+    /// Sends only the differences from the `installed` rules. If that fails, it returns `false`,
+    /// and a full installation must follow.
+    pub(super) fn update_in_place(&mut self, installed: Ruleset) -> bool {
+        let wanted = self.prepare_installation();
+        let outcome = unwatched(self.watch.as_ref(), || {
+            self.rules.update_in_batches(installed, &wanted)
+        });
+        matches!(outcome, Ok(true)) && self.finish_installation(Ok(()))
+    }
+
+    /// Returns the rules to install.
+    fn prepare_installation(&mut self) -> Ruleset {
+        self.lists.retain_lists_of(&self.wanted.services);
         self.lists.set_successors(&mut self.wanted.services);
         self.request_renewal_notification();
 
@@ -213,10 +227,10 @@ impl State {
         };
 
         self.xdp_filter.prepare(&self.wanted);
-        let outcome = unwatched(self.watch.as_ref(), || {
-            install(&mut self.rules, &ruleset(&wanted))
-        });
+        ruleset(&wanted)
+    }
 
+    fn finish_installation(&mut self, outcome: std::result::Result<(), Error>) -> bool {
         let is_installed = outcome.is_ok();
         if is_installed {
             self.lease.installed(Some(&self.wanted));

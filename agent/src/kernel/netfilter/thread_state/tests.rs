@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
 
-use super::list_steps::STEP_LEN;
+use super::list_reader::read_entries;
 use super::list_steps::tests::{entries, lists, services};
+use super::list_steps::{Entries, STEP_LEN};
 use super::*;
 use onemac_rules::MacAddr;
 
@@ -152,11 +153,11 @@ fn long_list_enters_and_leaves_the_kernel_in_steps() {
     let mut state = opened_with_lease();
     assert!(state.change(services(), lists([0..LONG_LIST, 0..0])));
     for step in 1..=3 {
-        assert_eq!(state.read_entries().unwrap().len(), step * STEP_LEN);
+        assert_eq!(kernel_entries(&mut state).len(), step * STEP_LEN);
         assert_eq!(first_slice(&mut state), SliceState::Shared);
         state.take_step();
     }
-    assert_eq!(state.read_entries().unwrap(), entries(0..LONG_LIST));
+    assert_eq!(kernel_entries(&mut state), entries(0..LONG_LIST));
     assert_eq!(first_slice(&mut state), SliceState::Successor);
 
     assert!(state.change(services(), SuccessorLists::new()));
@@ -164,10 +165,10 @@ fn long_list_enters_and_leaves_the_kernel_in_steps() {
     state.handle_renewal();
     for step in 0..=3 {
         let left = LONG_LIST as usize - step * STEP_LEN;
-        assert_eq!(state.read_entries().unwrap().len(), left);
+        assert_eq!(kernel_entries(&mut state).len(), left);
         state.take_step();
     }
-    assert_eq!(state.read_entries().unwrap(), entries(0..0));
+    assert_eq!(kernel_entries(&mut state), entries(0..0));
 }
 
 #[test]
@@ -177,13 +178,14 @@ fn start_leaves_the_previous_lists_until_after_a_renewal() {
     let mut state = started(previous.wanted.clone(), Start::TakeOver);
     assert_eq!(first_slice(&mut state), SliceState::Shared);
     assert_eq!(state.lists.installed(), None);
-    assert_eq!(state.read_entries().unwrap(), entries(0..LONG_LIST));
+    assert_eq!(kernel_entries(&mut state), entries(0..LONG_LIST));
 
     // The first renewal leads to the reading, and the second to the removal.
     state.handle_renewal();
+    finish_reading(&mut state);
     state.handle_renewal();
     assert_eq!(finish_steps(&mut state), 4);
-    assert_eq!(state.read_entries().unwrap(), entries(0..0));
+    assert_eq!(kernel_entries(&mut state), entries(0..0));
 }
 
 #[test]
@@ -195,12 +197,14 @@ fn list_is_restored_before_its_slice_resets_again() {
         assert!(status.unwrap().success());
 
         state.check();
+        finish_reading(&mut state);
         assert_eq!(state.repairs, 1, "{command}");
         assert_eq!(first_slice(&mut state), SliceState::Shared);
 
         state.handle_renewal();
+        finish_reading(&mut state);
         assert_eq!(finish_steps(&mut state), 3);
-        assert_eq!(state.read_entries().unwrap(), entries(0..LONG_LIST));
+        assert_eq!(kernel_entries(&mut state), entries(0..LONG_LIST));
         assert_eq!(first_slice(&mut state), SliceState::Successor);
     }
 }
@@ -220,6 +224,57 @@ fn intact_list_needs_no_repair() {
         Time::default(),
         "nothing was compared"
     );
+    finish_reading(&mut state);
+    assert_eq!(state.repairs, 0);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn reload_in_place_keeps_successors() {
+    let mut state = opened_with_long_list();
+    let mut wanted = state.wanted.clone();
+    wanted.vips.push("192.0.2.54".parse().unwrap());
+
+    assert!(state.rebase(wanted, &Sources::default()));
+    assert_eq!(first_slice(&mut state), SliceState::Successor);
+    assert_eq!(kernel_entries(&mut state), entries(0..LONG_LIST));
+
+    state.handle_renewal();
+    assert!(!state.list_reader.is_busy());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn reload_that_removes_a_set_forgets_its_entries() {
+    let mut state = opened_with_long_list();
+    for vip in ["2001:db8::53", "192.0.2.53"] {
+        let mut wanted = state.wanted.clone();
+        wanted.vips = vec![vip.parse().unwrap()];
+        assert!(state.rebase(wanted, &Sources::default()));
+    }
+    assert_eq!(first_slice(&mut state), SliceState::Shared);
+
+    state.handle_renewal();
+    finish_reading(&mut state);
+    finish_steps(&mut state);
+    assert_eq!(kernel_entries(&mut state), entries(0..LONG_LIST));
+    assert_eq!(first_slice(&mut state), SliceState::Successor);
+}
+
+/// The entries that the read has found differ from those that are expected when it ends.
+#[test]
+#[ignore = "needs root"]
+fn change_during_a_read_needs_no_repair() {
+    let mut state = opened_with_long_list();
+    state.list_reader.request();
+    state.continue_lists();
+
+    // Give the read time to end before the change. Its outcome is not taken until the next poll.
+    std::thread::sleep(Duration::from_millis(500));
+    assert!(state.change(services(), lists([0..LONG_LIST + 1, 0..0])));
+    assert_eq!(first_slice(&mut state), SliceState::Successor);
+
+    finish_reading(&mut state);
     assert_eq!(state.repairs, 0);
 }
 
@@ -232,6 +287,7 @@ fn opened_with_lease() -> State {
     state.lease.set_deadline(Some(until));
     state.lease.flush().unwrap();
     state.handle_renewal();
+    finish_reading(&mut state);
     state
 }
 
@@ -240,6 +296,18 @@ fn opened_with_long_list() -> State {
     assert!(state.change(services(), lists([0..LONG_LIST, 0..0])));
     finish_steps(&mut state);
     state
+}
+
+/// Waits until the reads that are due have ended, and their outcome has been handled.
+fn finish_reading(state: &mut State) {
+    while state.list_reader.is_busy() {
+        state.continue_lists();
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn kernel_entries(state: &mut State) -> Entries {
+    read_entries(&mut state.rules).unwrap()
 }
 
 /// Takes the remaining steps, and returns their number.
