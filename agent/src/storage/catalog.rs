@@ -151,7 +151,7 @@ pub const BARS: DurableEntry = DurableEntry {
 pub const LAST_ACTIVE: DurableEntry = DurableEntry {
     extension: "last-active.json",
     subject: "the record of the last active host",
-    remedy: "restart the agent",
+    remedy: "wait for the next attempt",
     copy: Some(&LAST_ACTIVE_COPY),
 };
 

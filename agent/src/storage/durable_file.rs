@@ -5,8 +5,10 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use futures_util::FutureExt;
+use onemac_core::time::Time;
 use onemac_decisions::agent::Requester;
 use onemac_decisions::refusal::{CommandResult, Refusal};
 use serde::Serialize;
@@ -16,6 +18,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::boot_file::BootFile;
 use super::catalog::DurableEntry;
 use crate::util::{durable, files};
+
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The result of a command, and who is waiting for it.
 pub type Reply = (Requester, CommandResult);
@@ -40,10 +44,11 @@ pub struct DurableFile<T> {
     path: PathBuf,
     copy: Option<BootFile<Option<T>>>,
     wanted: T,
-    /// The contents of the latest write. One that has failed is not repeated.
+    /// The contents of the latest write. Only [`Self::retry_failed_write`] repeats one.
     attempted: T,
     on_disk: T,
     writing: Option<JoinHandle<io::Result<()>>>,
+    retry_at: Option<Time>,
     /// The replies that wait for the write.
     replies: Vec<(Requester, String)>,
 }
@@ -73,6 +78,7 @@ impl<T: Contents> DurableFile<T> {
             attempted: on_disk.clone(),
             on_disk,
             writing: None,
+            retry_at: None,
             replies: Vec::new(),
         }
     }
@@ -95,6 +101,21 @@ impl<T: Contents> DurableFile<T> {
     pub fn contents_after_failure(&self) -> Option<&T> {
         let has_failed = self.writing.is_none() && !is_same(&self.wanted, &self.on_disk);
         has_failed.then_some(&self.on_disk)
+    }
+
+    /// Repeats a failed write at intervals. Call this regularly.
+    pub fn retry_failed_write(&mut self, now: Time) {
+        if self.contents_after_failure().is_none() {
+            self.retry_at = None;
+            return;
+        }
+
+        let retry_at = *self.retry_at.get_or_insert(now + RETRY_DELAY);
+        if now >= retry_at {
+            self.retry_at = None;
+            self.attempted.clone_from(&self.on_disk);
+            self.start_write();
+        }
     }
 
     /// Returns the reply if it can be sent now. Otherwise [`Self::poll`] returns it later. Call
@@ -250,5 +271,23 @@ mod tests {
         assert!(refusal.to_string().contains("a reboot will undo this"));
         assert_eq!(file.contents_after_failure(), Some(&bars(&["a"])));
         assert_eq!(*open(dir.path()).get(), bars(&["b"]), "the copy");
+    }
+
+    #[tokio::test]
+    async fn failed_write_is_repeated_after_a_delay() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.yaml.bars.json");
+        let mut file = open(dir.path());
+        fs::create_dir(&path).unwrap();
+        reply_after(&mut file, &[&["a"]]).await.unwrap();
+        fs::remove_dir(&path).unwrap();
+
+        let now = crate::util::clock::now();
+        file.retry_failed_write(now);
+        assert!(file.contents_after_failure().is_some());
+
+        file.retry_failed_write(now + RETRY_DELAY);
+        reply_after(&mut file, &[]).await.unwrap();
+        assert_eq!(files::read(&path), Some(bars(&["a"])));
     }
 }

@@ -52,12 +52,16 @@ impl HealthTracker {
     pub(crate) fn inherit_boot_waits(
         &mut self,
         config: &ClusterConfig,
-        mut records: BTreeMap<String, LastActive>,
+        records: BTreeMap<String, LastActive>,
         unreleased: Option<&BTreeSet<String>>,
     ) {
+        let stored_names =
+            BTreeSet::from_iter(records.keys().chain(unreleased.into_iter().flatten()));
+
         for Service { name, .. } in services_with_wait(config) {
-            let is_unreleased = unreleased.is_none_or(|services| services.contains(name));
-            let wait = BootWait::inherited(records.remove(name), is_unreleased);
+            let stored_name = stored_name(config, name, &stored_names);
+            let is_unreleased = unreleased.is_none_or(|services| services.contains(stored_name));
+            let wait = BootWait::inherited(records.get(stored_name).cloned(), is_unreleased);
             self.boot_waits.insert(name.clone(), wait);
         }
     }
@@ -131,15 +135,32 @@ fn services_with_wait(config: &ClusterConfig) -> impl Iterator<Item = &Service> 
     services.filter(|service| service.waits_after_boot())
 }
 
+/// Returns the name under which an earlier agent has stored a service. A new service is taken to
+/// have been renamed while no agent ran if exactly one stored service has left the config.
+fn stored_name<'a>(
+    config: &ClusterConfig,
+    service: &'a String,
+    stored_names: &BTreeSet<&'a String>,
+) -> &'a String {
+    let mut removed = Vec::from_iter(stored_names.iter().copied());
+    removed.retain(|name| config.service(name).is_none());
+
+    match removed[..] {
+        [former] if !stored_names.contains(service) => former,
+        _ => service,
+    }
+}
+
 fn listed_hosts<'a>(config: &'a ClusterConfig, service: &Service) -> Vec<&'a str> {
     let leader = config.service(service.leader_name()).unwrap_or(service);
     let hosts = config.hosts.iter().map(|host| host.name.as_str());
     hosts.filter(|host| leader.allows_host(host)).collect()
 }
 
-/// Slices that a previous agent or another service has left behind do not count.
+/// Slices that a previous agent or another service has left behind do not count, and nor do those
+/// that a host which has left could not hand over.
 fn is_active(node: &Node, roles: &Roles, service: &str) -> bool {
-    node.state() != HostState::Joining
+    !matches!(node.state(), HostState::Joining | HostState::Left)
         && holds(&node.own_claims(), service)
         && !roles.is_undecided(service)
 }

@@ -84,6 +84,9 @@ impl RunFiles {
         replies.extend(self.bars.poll());
         replies.extend(self.last_active.poll());
 
+        // With an outdated record, the former primary would resume after a blackout.
+        self.last_active.retry_failed_write(clock::now());
+
         // The status shows what a reboot will do, and a repeated command writes the file again.
         if let Some(stored) = self.drain.contents_after_failure().cloned() {
             agent.set_persistent_drain(stored.clone());

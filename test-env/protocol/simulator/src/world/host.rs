@@ -180,7 +180,7 @@ pub struct Host {
     /// The bars on the host's disk.
     pub(super) bars: BTreeSet<String>,
     /// The last active hosts on the host's disk.
-    pub(super) last_active: BTreeMap<String, LastActive>,
+    pub last_active: BTreeMap<String, LastActive>,
     /// The services in which the host has not been released since its boot, or `None` if no agent
     /// has run since.
     pub(super) unreleased: Option<BTreeSet<String>>,

@@ -2,12 +2,13 @@
 
 use onemac_config::{CheckRole, ClusterConfig};
 use onemac_core::attempt::Ending::{Failed, Passed};
-use onemac_core::report::PREVIOUS_PROTOCOL;
+use onemac_core::report::{HostState, PREVIOUS_PROTOCOL};
 use onemac_sim::config::Releases;
 use onemac_sim::fault::{Fault, Incarnation};
 
-use super::cluster::{Cluster, DATABASE, SETTLING_MS, Setup, lift_bar};
+use super::cluster::{Cluster, DATABASE, SETTLING_MS, STEP_MS, Setup, lift_bar};
 use super::{BAR_MS, PAIR};
+use crate::links::seeds;
 
 /// Returns a pair that is off. ns0 has failed first, ns1 has replaced it, and both servers will start
 /// as primaries.
@@ -144,6 +145,37 @@ fn record_and_wait_follow_a_renamed_service() {
     let agent = cluster.agent(0);
     assert_eq!(agent.awaited_hosts_of("ns0", "renamed"), ["ns1"]);
     assert!(agent.own_claims().values().all(|slices| slices.is_empty()));
+}
+
+#[test]
+fn record_follows_a_service_that_was_renamed_while_the_host_was_off() {
+    let mut cluster = blackout_after_failover(PAIR);
+    let records = &mut cluster.world.hosts[0].last_active;
+    let record = records.remove(DATABASE).unwrap();
+    records.insert("former".into(), record);
+
+    boot(&mut cluster, 0);
+    assert_eq!(cluster.active(), None);
+}
+
+#[test]
+fn stopped_primary_does_not_outbid_its_successor() {
+    // The seed chooses the link mode. In relay mode, the agent of a host that has left runs on.
+    for seed in seeds(2) {
+        let setup = Setup { seed, ..PAIR };
+        let mut cluster = Cluster::start_with_releases(setup, Releases::Current);
+        cluster.world.inject_fault(Fault::Leave { host: 0 });
+        while cluster.is_running(0) && cluster.agent(0).state() != HostState::Left {
+            cluster.run(STEP_MS);
+        }
+        cluster.set_check(1, Passed);
+        cluster.run(SETTLING_MS);
+
+        (0..2).for_each(|host| cluster.cut_power(host));
+        cluster.run(SETTLING_MS);
+        (0..2).for_each(|host| boot(&mut cluster, host));
+        assert_eq!(cluster.active(), Some(1), "{setup:?}");
+    }
 }
 
 #[test]
