@@ -669,12 +669,8 @@ pub(crate) mod tests {
             .flat_map(|c| &c.rules)
             .flat_map(|r| &r.statements)
             .collect();
-        let uses_conntrack = |s: &&Statement| {
-            matches!(
-                s,
-                Statement::CtEstablished | Statement::Assured | Statement::TcpNotSyn
-            )
-        };
+        let uses_conntrack =
+            |s: &&Statement| matches!(s, Statement::CtEstablished | Statement::Assured);
         assert!(!statements.iter().any(uses_conntrack), "{statements:#?}");
         // The only frames exempted from the host's own connection tracking are those that another
         // bridge forwards.
