@@ -5,11 +5,12 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 
 use anyhow::Result;
 use onemac_test_env::Netns;
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -48,7 +49,7 @@ impl Server {
 
     /// Whether an empty datagram has arrived from this sender.
     pub fn has_heard(&self, sender: SocketAddr) -> bool {
-        self.heard.lock().unwrap().contains(&sender)
+        self.heard.lock().contains(&sender)
     }
 }
 
@@ -82,7 +83,7 @@ async fn serve_datagrams(socket: UdpSocket, name: String, heard: Senders) {
     let mut request = [0];
     while let Ok((length, client)) = socket.recv_from(&mut request).await {
         if length == 0 {
-            heard.lock().unwrap().insert(client);
+            heard.lock().insert(client);
             continue;
         }
 
