@@ -143,7 +143,7 @@ pub const DRAIN: DurableEntry = DurableEntry {
 pub const BARS: DurableEntry = DurableEntry {
     extension: "bars.json",
     subject: "this host's bar as a second primary",
-    remedy: "restart the agent",
+    remedy: "wait for the next attempt",
     copy: Some(&BARS_COPY),
 };
 

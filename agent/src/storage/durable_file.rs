@@ -17,7 +17,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::boot_file::BootFile;
 use super::catalog::DurableEntry;
-use crate::util::{durable, files};
+use crate::observe::conditions::LocalFault;
+use crate::util::{clock, durable, files};
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -40,6 +41,12 @@ pub trait Contents:
     }
 }
 
+/// A write of the latest contents that has failed.
+struct Failure {
+    error: String,
+    retry_at: Time,
+}
+
 pub struct DurableFile<T> {
     path: PathBuf,
     copy: Option<BootFile<Option<T>>>,
@@ -48,7 +55,7 @@ pub struct DurableFile<T> {
     attempted: T,
     on_disk: T,
     writing: Option<JoinHandle<io::Result<()>>>,
-    retry_at: Option<Time>,
+    failure: Option<Failure>,
     /// The replies that wait for the write.
     replies: Vec<(Requester, String)>,
 }
@@ -78,7 +85,7 @@ impl<T: Contents> DurableFile<T> {
             attempted: on_disk.clone(),
             on_disk,
             writing: None,
-            retry_at: None,
+            failure: None,
             replies: Vec::new(),
         }
     }
@@ -92,6 +99,7 @@ impl<T: Contents> DurableFile<T> {
     pub fn set(&mut self, contents: T) {
         if !is_same(&contents, &self.wanted) {
             self.wanted = contents;
+            self.failure = None;
             self.update_copy();
         }
         self.start_write();
@@ -99,20 +107,24 @@ impl<T: Contents> DurableFile<T> {
 
     /// Returns what a reboot would bring back, if the latest contents could not be written.
     pub fn contents_after_failure(&self) -> Option<&T> {
-        let has_failed = self.writing.is_none() && !is_same(&self.wanted, &self.on_disk);
-        has_failed.then_some(&self.on_disk)
+        self.failure.is_some().then_some(&self.on_disk)
+    }
+
+    /// Returns the warning for the status, if the latest contents could not be written.
+    pub fn fault(&self) -> Option<LocalFault> {
+        let failure = self.failure.as_ref()?;
+        Some(LocalFault::RecordNotSaved {
+            subject: T::ENTRY.subject,
+            file: self.path.clone(),
+            error: failure.error.clone(),
+        })
     }
 
     /// Repeats a failed write at intervals. Call this regularly.
     pub fn retry_failed_write(&mut self, now: Time) {
-        if self.contents_after_failure().is_none() {
-            self.retry_at = None;
-            return;
-        }
-
-        let retry_at = *self.retry_at.get_or_insert(now + RETRY_DELAY);
-        if now >= retry_at {
-            self.retry_at = None;
+        let retry_at = self.failure.as_ref().map(|failure| failure.retry_at);
+        let is_due = retry_at.is_some_and(|retry_at| now >= retry_at);
+        if is_due && self.writing.is_none() {
             self.attempted.clone_from(&self.on_disk);
             self.start_write();
         }
@@ -121,8 +133,9 @@ impl<T: Contents> DurableFile<T> {
     /// Returns the reply if it can be sent now. Otherwise [`Self::poll`] returns it later. Call
     /// [`Self::set`] first.
     pub fn hold(&mut self, reply: Reply) -> Option<Reply> {
+        let is_writing_change = self.writing.is_some() && self.failure.is_none();
         match reply {
-            (to, Ok(message)) if self.writing.is_some() => {
+            (to, Ok(message)) if is_writing_change => {
                 self.replies.push((to, message));
                 None
             }
@@ -137,10 +150,13 @@ impl<T: Contents> DurableFile<T> {
         };
         self.writing = None;
 
-        let mut failure = None;
+        let mut refusal = None;
         match joined.unwrap_or_else(|error| Err(io::Error::other(error))) {
-            Ok(()) => self.on_disk.clone_from(&self.attempted),
-            Err(error) if is_same(&self.attempted, &self.wanted) => failure = self.report(&error),
+            Ok(()) => {
+                self.on_disk.clone_from(&self.attempted);
+                self.failure = None;
+            }
+            Err(error) if is_same(&self.attempted, &self.wanted) => refusal = self.fail(&error),
             // The write of the newer contents decides.
             Err(_) => {}
         }
@@ -150,7 +166,7 @@ impl<T: Contents> DurableFile<T> {
             return Vec::new();
         }
 
-        let complete = |(to, message)| match &failure {
+        let complete = |(to, message)| match &refusal {
             Some(why) => (to, Err(Refusal::Failed(format!("{message}, but {why}")))),
             None => (to, Ok(message)),
         };
@@ -179,8 +195,16 @@ impl<T: Contents> DurableFile<T> {
         }
     }
 
-    /// Logs a failed write, and returns what the waiting operators must be told.
-    fn report(&self, error: &io::Error) -> Option<String> {
+    /// Notes a failed write, and returns what the waiting operators must be told.
+    fn fail(&mut self, error: &io::Error) -> Option<String> {
+        let earlier = self.failure.replace(Failure {
+            error: error.to_string(),
+            retry_at: clock::now() + RETRY_DELAY,
+        });
+        if earlier.is_some() {
+            return None;
+        }
+
         let why = format!(
             "a reboot will undo this, because {} cannot be changed: {error}; fix that and {}",
             self.path.display(),
@@ -278,16 +302,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.yaml.bars.json");
         let mut file = open(dir.path());
+        let before = clock::now();
         fs::create_dir(&path).unwrap();
         reply_after(&mut file, &[&["a"]]).await.unwrap();
         fs::remove_dir(&path).unwrap();
 
-        let now = crate::util::clock::now();
-        file.retry_failed_write(now);
-        assert!(file.contents_after_failure().is_some());
+        file.retry_failed_write(before);
+        assert!(file.writing.is_none());
 
-        file.retry_failed_write(now + RETRY_DELAY);
-        reply_after(&mut file, &[]).await.unwrap();
+        file.retry_failed_write(clock::now() + RETRY_DELAY);
+        let unrelated = (Requester::Operator(2), Ok("done".into()));
+        assert!(file.hold(unrelated).is_some(), "a retry has held a reply");
+        assert!(file.fault().is_some());
+
+        while file.writing.is_some() {
+            tokio::time::sleep(Duration::from_millis(3)).await;
+            file.poll();
+        }
+        assert!(file.fault().is_none());
         assert_eq!(files::read(&path), Some(bars(&["a"])));
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Driver;
 use crate::daemon::process::run_files;
+use crate::observe::conditions::codes::host::RECORD_NOT_SAVED;
 use crate::storage::generation::Generation;
 use crate::util::clock;
 
@@ -31,6 +32,9 @@ impl Driver {
         for (requester, result) in self.files.poll_durable(&mut self.agent) {
             self.send_reply(requester, result);
         }
+
+        let unsaved = self.files.unsaved_records();
+        self.context.warnings.set_all(&RECORD_NOT_SAVED, unsaved);
     }
 
     /// Stores the latest findings, because this process is about to end.

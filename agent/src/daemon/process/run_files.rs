@@ -85,7 +85,9 @@ impl RunFiles {
         replies.extend(self.last_active.poll());
 
         // With an outdated record, the former primary would resume after a blackout.
-        self.last_active.retry_failed_write(clock::now());
+        let now = clock::now();
+        self.bars.retry_failed_write(now);
+        self.last_active.retry_failed_write(now);
 
         // The status shows what a reboot will do, and a repeated command writes the file again.
         if let Some(stored) = self.drain.contents_after_failure().cloned() {
@@ -93,6 +95,14 @@ impl RunFiles {
             self.drain.set(stored);
         }
         replies
+    }
+
+    /// Returns a warning for each record of the database's primary that could not be written.
+    pub fn unsaved_records(&self) -> impl Iterator<Item = LocalFault> {
+        self.bars
+            .fault()
+            .into_iter()
+            .chain(self.last_active.fault())
     }
 
     fn update_durable(&mut self, agent: &Agent) {

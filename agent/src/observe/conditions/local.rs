@@ -45,6 +45,11 @@ pub enum LocalFault {
     OverridesNotSaved {
         error: String,
     },
+    RecordNotSaved {
+        subject: &'static str,
+        file: PathBuf,
+        error: String,
+    },
     RecordingStopped {
         file: PathBuf,
         cause: RecordingFailure,
@@ -118,6 +123,7 @@ impl LocalFault {
             Self::CheckpointNotSaved { .. }
             | Self::CheckpointStale { .. }
             | Self::OverridesNotSaved { .. } => &host::STATE_NOT_SAVED,
+            Self::RecordNotSaved { .. } => &host::RECORD_NOT_SAVED,
             Self::RecordingStopped { .. } => &host::RECORDING_STOPPED,
             Self::MemoryNotLocked { .. } => &host::MEMORY_NOT_LOCKED,
             Self::ThreadRestarted { .. } => &host::THREAD_RESTARTED,
@@ -210,6 +216,20 @@ impl LocalFault {
                      the agent restarts: {error}"
                 ),
                 "free space in the run directory, then repeat the command",
+            ),
+            Self::RecordNotSaved {
+                subject,
+                file,
+                error,
+            } => Text::new(
+                format!(
+                    "cannot write {}: {error}; a reboot would undo the latest change to {subject}",
+                    file.display()
+                ),
+                format!(
+                    "make {} writable and free space there before this host reboots",
+                    directory(file)
+                ),
             ),
             Self::RecordingStopped { file, cause } => {
                 let cause = match cause {

@@ -467,7 +467,7 @@ fn awaits_possible_successors(service: &str, host: &str, awaited: &[String]) -> 
     Text::new(
         format!(
             "{host} has booted and does not take over service {service} until it knows that \
-             {others} {verb} not been active since"
+             {others} {verb} not been active in the meantime"
         ),
         format!(
             "make sure that onemac runs on {others}. If that is impossible or does not help, and \

@@ -61,6 +61,7 @@ fn local_faults() -> Vec<LocalFault> {
         RunDirectorySlow { took: Duration::from_secs(1) },
         CheckpointNotSaved { file: PathBuf::new(), error: text() },
         OverridesNotSaved { error: text() },
+        RecordNotSaved { subject: "", file: "/r".into(), error: text() },
         RecordingStopped { file: PathBuf::new(), cause: RecordingFailure::SlowDisk },
         MemoryNotLocked { error: text(), environment: Environment::Host },
         ThreadRestarted { thread: text() },

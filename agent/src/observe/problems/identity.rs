@@ -156,6 +156,9 @@ impl<'a> Scope<'a> {
             } => whole.service(service).subject(server),
 
             Condition::Local(LocalFault::ScriptRefused(command)) => whole.subject(&command.file),
+            Condition::Local(LocalFault::RecordNotSaved { file, .. }) => {
+                whole.subject(&file.to_string_lossy())
+            }
             Condition::Client(ClientFault::ServiceRoute { route, .. }) => whole.subject(route),
             Condition::Client(ClientFault::ServiceAddress(fault)) => Scope {
                 subject: fault.address().map(|address| address.to_string()),

@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Lab, Plan};
+use onemac_test_env::{Lab, Plan, has_warning};
 
 use super::database::{self, fail_check, pass_check, wait_until_recorded};
 use super::{PATIENCE, run, serving_host, wait_for_clients};
@@ -15,6 +15,8 @@ use super::{PATIENCE, run, serving_host, wait_for_clients};
 const BAR_DELAY: Duration = Duration::from_secs(30 + 2 * 10);
 /// Several times what a move takes once the hosts know that a check passes.
 const MOVE_ALLOWANCE: Duration = Duration::from_secs(2);
+/// How soon the agent repeats a failed write of its bars.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Waits until h2 shows this state for the check of the host with this number.
 fn wait_for_check(lab: &Lab, host: usize, state: &str) -> Result<()> {
@@ -79,6 +81,13 @@ fn former_primary_is_barred_until_a_switchover() -> Result<()> {
     fs::create_dir(&file)?;
     let refusal = promoted.onemac(&["switchover", "h1"])?.stderr;
     ensure!(refusal.contains("a reboot will undo this"), "{refusal}");
+
+    let is_unsaved = || Ok(has_warning(&former.status()?, "record-not-saved"));
+    lab.wait_until("a warning about the file", PATIENCE, is_unsaved)?;
+    fs::remove_dir(&file)?;
+    lab.wait_until("the next attempt", RETRY_DELAY + PATIENCE, || {
+        is_unsaved().map(|is_unsaved| !is_unsaved)
+    })?;
 
     wait_for_check(&lab, 1, "passing")?;
     let output = run(promoted, &["switchover", "h1"])?;

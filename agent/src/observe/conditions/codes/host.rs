@@ -162,6 +162,15 @@ codes! {
         "Free space in the run directory and make sure that it is writable, then repeat any drain \
          or weight command. Do not restart the agent until then.";
 
+    RECORD_NOT_SAVED "record-not-saved" ["record"]
+        { delay: None, effect: Harmless, nature: Cause, detection: Fast }
+        "A record of the primary cannot be saved beside the config file"
+        "The agent could not store which host was last active, or that this host is barred as a \
+         second primary. Clients are not affected now, but after a reboot an outdated primary \
+         could take them."
+        "Make the config file's directory writable, and free space there. The agent tries again \
+         every ten seconds.";
+
     THREAD_RESTARTED "thread-restarted" ["thread"]
         { delay: None, effect: Harmless, nature: Cause, detection: Fast }
         "A thread of the agent has crashed and restarted"
