@@ -343,4 +343,11 @@ impl HostState {
     pub fn is_serving(self) -> bool {
         matches!(self, HostState::Serving | HostState::Draining)
     }
+
+    /// Returns whether the host's claims mean that it has clients. A joining host claims its old
+    /// slices until its kernel has dropped them, and a host that has left keeps the claims that it
+    /// could not hand over.
+    pub fn is_member(self) -> bool {
+        !matches!(self, HostState::Joining | HostState::Left)
+    }
 }

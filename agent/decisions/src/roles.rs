@@ -177,11 +177,7 @@ impl Roles {
     pub fn update(&mut self, local: LocalState) -> Vec<Transition> {
         let LocalState { node, config, .. } = local;
         let claims = LazyCell::new(|| node.own_claims());
-        // A joining host has no lease, although it claims its old slices until its kernel has
-        // dropped them.
-        // A host that has left keeps the claims that it could not hand over, and in relay mode its
-        // agent keeps running.
-        let is_member = !matches!(node.state(), HostState::Joining | HostState::Left);
+        let is_member = node.state().is_member();
         let serves = |service: &str| holds(&claims, service) && is_member;
         let has_all_slices = |service: &str| holds_all(&claims, config, service);
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_config::{ClusterConfig, Service};
 use onemac_core::node::{Input, Node, Sources};
-use onemac_core::report::{HostState, LastActive};
+use onemac_core::report::LastActive;
 
 use super::last_active::{BootWait, Contact, Facts, Peer};
 use super::{HealthTracker, healthy_input};
@@ -160,9 +160,7 @@ fn listed_hosts<'a>(config: &'a ClusterConfig, service: &Service) -> Vec<&'a str
 /// Slices that a previous agent or another service has left behind do not count, and nor do those
 /// that a host which has left could not hand over.
 fn is_active(node: &Node, roles: &Roles, service: &str) -> bool {
-    !matches!(node.state(), HostState::Joining | HostState::Left)
-        && holds(&node.own_claims(), service)
-        && !roles.is_undecided(service)
+    node.state().is_member() && holds(&node.own_claims(), service) && !roles.is_undecided(service)
 }
 
 fn peers<'a>(node: &'a Node, config: &'a ClusterConfig, me: &str, service: &str) -> Vec<Peer<'a>> {
