@@ -159,6 +159,9 @@ impl Block {
         if service.forwarded {
             self.line(4, "forwarded", true);
         }
+        if !service.early_takeover {
+            self.line(4, "early_takeover", false);
+        }
         if !service.vips.is_empty() {
             let vips = service.vips.iter().copied().map(address);
             self.line(4, "vips", list(vips));

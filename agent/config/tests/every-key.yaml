@@ -90,6 +90,7 @@ services:
     check: [{ type: tcp, active_only: true, start_period: 1m }, { type: smtp }]
   - name: resolver
     ports: [5353]
+    early_takeover: false
     slow_start: 1m
     balance: load
     load_signal: { command: [/usr/local/bin/load], user: nobody, timeout: 2s }

@@ -75,3 +75,29 @@ fn random_label_needs_room_in_the_name() {
         assert_eq!(parse("", &config(&check)).is_ok(), fits, "{last_label}");
     }
 }
+
+#[test]
+fn early_takeover_applies_to_active_active_nameservers() {
+    let dns = "protocols: [udp, tcp], check: { type: dns, query: example.org }";
+    for (keys, applies) in [
+        ("", true),
+        ("early_takeover: true", true),
+        ("early_takeover: false", false),
+        ("mode: single", false),
+        ("mode: off, early_takeover: true", false),
+        ("track: sessions", false),
+    ] {
+        let service = service(&format!("{dns}, {keys}"));
+        assert_eq!(service.takes_over_early(), applies, "{keys}");
+    }
+    assert!(!service("protocols: [udp]").takes_over_early());
+}
+
+#[test]
+fn early_takeover_is_printed_only_when_false() {
+    let dns = "protocols: [udp], check: { type: dns, query: example.org }";
+    let printed = |keys: &str| accept(&config(keys)).to_yaml();
+
+    assert!(!printed(&format!("{dns}, early_takeover: true")).contains("early_takeover"));
+    assert!(printed("mode: single, early_takeover: false").contains("early_takeover: false"));
+}

@@ -102,6 +102,13 @@ impl Service {
         self.check.iter().any(|check| check.role.is_some())
     }
 
+    /// Whether one of the service's checks is a DNS check.
+    #[must_use]
+    pub fn has_dns_check(&self) -> bool {
+        let mut checks = self.check.iter();
+        checks.any(|check| matches!(check.kind, CheckKind::Dns { .. }))
+    }
+
     /// Whether one of the service's checks tests for the primary.
     #[must_use]
     pub fn has_primary_check(&self) -> bool {

@@ -259,6 +259,9 @@ pub struct Service {
     /// Whether another program on each host, such as kube-proxy, forwards the service. `track` is
     /// then [`Track::Always`] or [`Track::Sessions`].
     pub forwarded: bool,
+    /// Whether other hosts may answer the DNS queries of a host that is in doubt. It is also true
+    /// where it cannot apply, so use [`Service::takes_over_early`].
+    pub early_takeover: bool,
     /// The time over which a host that starts, recovers or is resumed takes its share, 1 s to 1 h.
     pub slow_start: Option<Duration>,
     /// Whether the hosts' shares follow their load.
@@ -298,6 +301,29 @@ impl Service {
             && self.protocols.contains(&Protocol::Udp)
             && self.backends.is_none()
             && self.affinity != Affinity::ClientPort
+    }
+
+    /// Whether other hosts answer the service's DNS queries while their owner is in doubt.
+    #[must_use]
+    pub fn takes_over_early(&self) -> bool {
+        self.early_takeover && self.mode == Mode::Shared && self.early_takeover_obstacle().is_none()
+    }
+
+    /// Names the setting that rules out early takeover, in words that follow "has no effect".
+    pub(crate) fn early_takeover_obstacle(&self) -> Option<&'static str> {
+        if !self.has_dns_check() {
+            Some("without a `dns` check")
+        } else if !self.checked_protocols().contains(&Protocol::Udp) {
+            Some("without `udp` in `protocols`")
+        } else if self.mode == Mode::Single {
+            Some("with `mode: single`")
+        } else if self.backends.is_some() {
+            Some("with `backends`")
+        } else if self.track == Track::Sessions {
+            Some("with `track: sessions`")
+        } else {
+            None
+        }
     }
 
     /// Returns the interfaces whose link the service needs: those in `track_interfaces` and those
@@ -354,6 +380,7 @@ impl Default for Service {
             affinity: Affinity::Client,
             track: Track::Auto,
             forwarded: false,
+            early_takeover: true,
             slow_start: None,
             balance: Balance::Fixed,
             load_signal: None,

@@ -406,6 +406,7 @@ pub(crate) static SERVICE: Section = Section {
             "`auto`, `always`, `sessions` or `never`",
         ),
         optional("forwarded", Boolean, "`true` or `false`"),
+        optional("early_takeover", Boolean, "`true` or `false`"),
         optional(
             "slow_start",
             Millis(SECOND, HOUR),

@@ -131,6 +131,7 @@ impl<'a> LocalAccess<'a> {
             affinity: _,
             track: _,
             forwarded: _,
+            early_takeover: _,
             slow_start: _,
             balance: _,
             vips: _,
