@@ -151,9 +151,14 @@ pub fn table(config: &ClusterConfig, service: &str, alive: &[String]) -> Table {
         .iter()
         .filter(|h| may_serve && alive.contains(&h.name));
 
-    let members = live_hosts
-        .map(|host| (host.name.clone(), healthy_member(host)))
-        .collect();
+    let mut members = BTreeMap::new();
+    for host in live_hosts {
+        let mut member = healthy_member(host);
+        if host.weight == 0 {
+            member.set_last_resort();
+        }
+        members.insert(host.name.clone(), member);
+    }
     core_service(config, service).table(&cluster, &members)
 }
 
