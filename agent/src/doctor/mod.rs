@@ -26,6 +26,7 @@ mod unit;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use nix::unistd::geteuid;
 use onemac_config::{ClusterConfig, ConfigFile, Host};
@@ -44,6 +45,7 @@ use crate::control::client;
 use crate::control::messages::{Status, Warning};
 use crate::kernel::interfaces::link::{Links, ServiceInterface};
 use crate::observe::conditions::{Condition, FirewallFault, KernelFault, Text};
+use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
 /// Result of one check.
@@ -80,6 +82,9 @@ pub struct Report {
     /// The VIPs of the running agent, which determine the IP versions that are probed.
     #[serde(skip)]
     pub vips: Vec<IpAddr>,
+    /// How long the agent has been running.
+    #[serde(skip)]
+    pub agent_uptime: Duration,
     /// The first firewall rule that hides a service's connections from conntrack.
     #[serde(skip)]
     pub notrack_rule: Option<KernelFault>,
@@ -349,6 +354,9 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
         )
     })?;
     report.vips.clone_from(&status.vips);
+    let started = Duration::from_secs(status.counters.started_s);
+    report.agent_uptime = Duration::from_nanos(clock::unix_ns()).saturating_sub(started);
+
     let drift = crate::control::config_drift::note(run_dir, &status).await;
     status.notes.extend(drift);
 

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 
@@ -9,6 +10,9 @@ use crate::doctor::{self, Finding, Report};
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
 use crate::util::stdout::print_json;
+
+/// How long a new agent may need to exchange probes with all other hosts.
+const FIRST_PROBES: Duration = Duration::from_secs(10);
 
 pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: bool) -> Result<()> {
     let examination = runtime()?.block_on(async {
@@ -62,7 +66,7 @@ fn text(report: &Report) -> String {
     for finding in report.findings.iter().filter(|finding| finding.is_ok()) {
         text += &format!("ok  {}\n", finding.what);
     }
-    text + &probes(&report.probe_ages, &report.vips)
+    text + &probes(&report.probe_ages, &report.vips, report.agent_uptime)
 }
 
 fn problems_and_notes(report: &Report) -> String {
@@ -86,7 +90,7 @@ fn format_finding(label: &str, finding: &Finding) -> String {
 }
 
 /// Describes which delivery probes arrive, for the IP versions that have a VIP.
-fn probes(ages: &Map<String, Value>, vips: &[IpAddr]) -> String {
+fn probes(ages: &Map<String, Value>, vips: &[IpAddr], agent_uptime: Duration) -> String {
     let mut versions = Vec::new();
     if vips.iter().any(IpAddr::is_ipv4) {
         versions.push(("IPv4", "v4_ms"));
@@ -111,6 +115,11 @@ fn probes(ages: &Map<String, Value>, vips: &[IpAddr]) -> String {
         }
     }
 
+    if !text.is_empty() && agent_uptime < FIRST_PROBES {
+        text += "This is normal while the agent has only just started. Run `onemac doctor` again \
+                 in ten seconds.\n";
+    }
+
     match ages.len() {
         0 | 1 => String::new(),
         _ if text.is_empty() => {
@@ -131,8 +140,13 @@ mod tests {
     #[test]
     fn probes_are_listed_only_if_they_are_missing() {
         let ages = json!({ "a": { "b": { "v4_ms": 149, "v6_ms": null } }, "b": { "a": { "v4_ms": 20, "v6_ms": 20 } } });
-        let text = |vip: &str| probes(ages.as_object().unwrap(), &[vip.parse().unwrap()]);
-        assert!(text("192.0.2.1").starts_with("ok  every host receives"));
-        assert!(text("2001:db8::1").ends_with(":\n  a receives no IPv6 probes from b\n"));
+        let text =
+            |vip: &str, uptime| probes(ages.as_object().unwrap(), &[vip.parse().unwrap()], uptime);
+
+        assert!(text("192.0.2.1", Duration::ZERO).starts_with("ok  every host receives"));
+        assert!(
+            text("2001:db8::1", FIRST_PROBES).ends_with(":\n  a receives no IPv6 probes from b\n")
+        );
+        assert!(text("2001:db8::1", Duration::ZERO).contains("only just started"));
     }
 }
