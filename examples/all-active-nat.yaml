@@ -3,7 +3,7 @@
 
 cluster: nat
 secret_file: secret.key
-vips: [192.0.2.53, "2001:db8:0:1::53"]
+vips: [192.0.2.53]
 hosts:
   - { name: d1, gossip: "192.0.2.11:7953", interface: eth0 }
   - { name: d2, gossip: "192.0.2.12:7953", interface: eth0 }

@@ -9,3 +9,9 @@ hosts:
   - { name: ns1, gossip: "192.0.2.11:7953", interface: eth0 }
   - { name: ns2, gossip: "192.0.2.12:7953", interface: eth0 }
   - { name: ns3, gossip: "192.0.2.13:7953", interface: eth0 }
+services:
+  - { name: default, follows: dns }    # all other ports fail over with DNS
+  - name: dns
+    ports: [53]
+    protocols: [udp, tcp]
+    check: { type: dns, query: example.org, record: SOA }

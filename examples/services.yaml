@@ -19,7 +19,7 @@ services:
     check: { type: http, port: 80, path: /healthz, host: www.example.org, status: 200 }
   - name: upload
     ports: [8000-8010]
-    mode: single                            # active-passive: the first healthy host in the list serves
+    mode: single                            # active/standby: the first healthy host in the list serves
     hosts: [n2, n1]
     preempt: true                           # fail back to n2 when it recovers
     check: { type: tcp }

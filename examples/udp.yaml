@@ -17,8 +17,10 @@ services:
   - name: syslog
     ports: [514]
     protocols: [udp, tcp]
+    check: { type: tcp }              # syslog sends no replies, so test the TCP port of the same server
   - name: radius
     ports: [1812-1813]
     protocols: [udp]
-    # Long requests, as in certificate logins, arrive as IP fragments, which belong to the service `default`.
-    follows: default
+    check: { type: exec, command: [/usr/bin/pgrep, --exact, freeradius], interval: 2s, timeout: 2s }
+  # Long requests, as in certificate logins, arrive as IP fragments, which belong to the service `default`.
+  - { name: default, follows: radius }

@@ -13,5 +13,7 @@ hosts:
 services:
   - name: web
     ports: [80, 443]
+    check: { type: http, status: 200-499, interval: 2s, timeout: 2s }
   - name: mail
     ports: [25, 465, 587]
+    check: { type: smtp, interval: 5s, timeout: 5s }    # Postfix logs every check

@@ -16,7 +16,13 @@ hosts:
   - name: small                     # 1/7 of the clients (the default weight is 1)
     gossip: 198.51.100.13:7953
     interface: eth0
-  - name: spare                     # a member that gets no clients until its weight is raised
+  - name: spare                     # gets clients only if no other host can serve them
     gossip: 198.51.100.14:7953
     interface: eth0
     weight: 0
+services:
+  - { name: default, follows: dns }    # all other ports fail over with DNS
+  - name: dns
+    ports: [53]
+    protocols: [udp, tcp]
+    check: { type: dns, query: example.org, record: SOA }

@@ -1,4 +1,4 @@
-# An active-passive WireGuard gateway.
+# An active/standby WireGuard gateway.
 #
 # `mode: single` makes one host serve all clients, because the networks behind the tunnel need a single return path. Both hosts
 # have the same private key, peers and tunnel address. When the active host fails, the standby takes over and clients perform a new
@@ -12,8 +12,12 @@ hosts:
   - { name: vpn1, gossip: "192.0.2.11:7953", interface: eth0 }
   - { name: vpn2, gossip: "192.0.2.12:7953", interface: eth0 }
 services:
+  # Large datagrams arrive as IP fragments, which belong to the service `default`.
+  - { name: default, follows: wireguard }
   - name: wireguard
     ports: [51820]
     protocols: [udp]
     mode: single
     hosts: [vpn1, vpn2]               # vpn1 is preferred; there is no failback without `preempt`
+    # WireGuard ignores this byte. The check fails if the kernel reports that the port is closed.
+    check: { type: udp, send: "00" }

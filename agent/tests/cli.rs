@@ -289,6 +289,33 @@ fn owner_agrees_with_the_plan() {
 }
 
 #[test]
+fn spare_with_weight_0_serves_only_as_last_resort() {
+    let dir = Dir::new();
+    let text = config().replace("name: ns4,", "name: ns4, weight: 0,");
+    let file = dir.write("spare.yaml", &text, 0o644);
+
+    for (alive, expected_owner, spare_slices) in [("ns1,ns4", "ns1", 0), ("ns4", "ns4", 1024)] {
+        let owner = json(&[
+            "owner",
+            "192.0.2.1",
+            "--config",
+            &file,
+            "--alive",
+            alive,
+            "--json",
+        ]);
+        assert_eq!(owner["owner"], expected_owner, "{alive}");
+
+        let plan = json(&["plan", &file, "--host", "ns4", "--alive", alive, "--json"]);
+        assert_eq!(
+            plan["owned"].as_array().unwrap().len(),
+            spare_slices,
+            "{alive}"
+        );
+    }
+}
+
+#[test]
 fn plan_warns_but_succeeds_without_secret() {
     let dir = Dir::new();
     fs::remove_file(dir.file("secret.key")).unwrap();
@@ -617,18 +644,53 @@ fn help_manual_and_completions_cover_every_command() {
     ));
 }
 
+/// Returns the config files in `examples` and its folders. Other YAML files there end in `.yml`.
+fn example_configs() -> Vec<PathBuf> {
+    let mut pending = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples")];
+    let mut configs = Vec::new();
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(
+                fs::read_dir(path)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
+        } else if path.extension() == Some("yaml".as_ref()) {
+            configs.push(path);
+        }
+    }
+
+    assert!(configs.len() >= 20, "{configs:?}");
+    configs
+}
+
+#[test]
+fn examples_have_a_health_check_and_get_no_note() {
+    let dir = Dir::new();
+    for example in example_configs() {
+        let text = fs::read_to_string(&example).unwrap();
+        let shown = example.display();
+
+        // `check` does not ask for a health check if there is only one host.
+        let config = onemac_config::parse("example.yaml", &text).unwrap();
+        assert!(
+            config.to_yaml().contains("check:"),
+            "{shown} has no health check"
+        );
+
+        // The copy has a secret file next to it.
+        let out = onemac(&["check", &dir.write("example.yaml", &text, 0o644)]);
+        let output = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
+        assert!(
+            out.status.success() && !output.contains("note:"),
+            "{shown}: {output}"
+        );
+    }
+}
+
 #[test]
 fn examples_can_be_planned() {
-    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
-    let yaml = |dir: &Path| -> Vec<PathBuf> {
-        let entries = fs::read_dir(dir).unwrap().map(|e| e.unwrap().path());
-        entries
-            .filter(|p| p.extension().is_some_and(|e| e == "yaml"))
-            .collect()
-    };
-    let ready = [yaml(&examples), yaml(&examples.join("lvs"))].concat();
-    assert!(ready.len() >= 10);
-    for file in ready {
+    for file in example_configs() {
         let file = file.display().to_string();
         let names = json(&["plan", &file, "--host", &first_host(&file), "--json"])["alive"].clone();
         for host in names.as_array().unwrap() {

@@ -19,3 +19,4 @@ services:
       persistence: 360s
       servers:
         - { address: 10.0.1.5 }
+      check: { type: smtp, interval: 2s, timeout: 2s }

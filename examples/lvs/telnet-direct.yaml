@@ -9,6 +9,7 @@ hosts:
   - { name: d1, gossip: "172.26.20.111:7953", interface: eth0 }
   - { name: d2, gossip: "172.26.20.114:7953", interface: eth0 }
 services:
+  - { name: default }                     # a drain keeps connections to the other ports, such as SSH
   - name: telnet
     ports: [23]
     backends:
@@ -17,3 +18,4 @@ services:
       scheduler: wlc
       servers:
         - { address: 172.26.20.112 }
+      check: { type: tcp, interval: 2s, timeout: 2s }

@@ -21,3 +21,4 @@ services:
         - { address: 10.1.1.4 }
         - { address: 10.1.1.5 }
         - { address: 10.1.1.6 }
+      check: { type: http, status: 200-499, interval: 2s, timeout: 2s }

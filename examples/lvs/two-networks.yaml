@@ -9,6 +9,7 @@ hosts:
   - { name: d1, gossip: "202.103.106.11:7953", interface: eth0 }
   - { name: d2, gossip: "202.103.106.12:7953", interface: eth0 }
 services:
+  - { name: default }                     # a drain keeps connections to the other ports, such as SSH
   - name: web
     ports: [80]
     backends:
@@ -18,3 +19,4 @@ services:
       servers:
         - { address: 202.103.107.2 }
         - { address: 202.103.106.3, weight: 2 }
+      check: { type: http, status: 200-499, interval: 2s, timeout: 2s }

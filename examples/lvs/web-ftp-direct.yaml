@@ -11,6 +11,7 @@ hosts:
   - { name: d1, gossip: "202.103.106.11:7953", interface: eth0 }
   - { name: d2, gossip: "202.103.106.12:7953", interface: eth0 }
 services:
+  - { name: default }                     # a drain keeps connections to the other ports, such as SSH
   - name: web-ftp
     ports: [20, 21, 80, 443, 30000-30099]
     backends:
@@ -22,3 +23,4 @@ services:
       servers:
         - { address: 202.103.106.2 }
         - { address: 202.103.106.3 }
+      check: { type: http, port: 80, status: 200-499, interval: 2s, timeout: 2s }

@@ -17,6 +17,7 @@ services:
       servers:
         - { address: 172.16.0.2 }
         - { address: 172.16.0.3, port: 8000, weight: 2 }
+      check: { type: http, status: 200-499, interval: 2s, timeout: 2s }
   - name: ftp
     ports: [21]
     backends:
@@ -25,3 +26,4 @@ services:
       scheduler: wrr
       servers:
         - { address: 172.16.0.3 }
+      check: { type: tcp, interval: 2s, timeout: 2s }

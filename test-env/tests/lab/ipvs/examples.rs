@@ -21,6 +21,9 @@ use super::{clients, ftp, table};
 /// How long the default health check takes to detect a failure.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 
+/// The lab's real servers speak HTTP on every port.
+const NO_SMTP: (&str, &str) = ("type: smtp", "type: http");
+
 /// Returns a plan with the services of an example, after these replacements.
 pub fn example(name: &str, directors: u8, replacements: &[(&str, &str)]) -> Result<Plan> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../examples/lvs/{name}.yaml"));
@@ -205,7 +208,7 @@ fn add_link_to_clients(lab: &Lab, server: &RealServer) -> Result<()> {
 #[test]
 #[ignore = "needs root and IPVS"]
 fn mail_persistent() -> Result<()> {
-    let lab = site::build(&example("mail-persistent", 2, &[])?)?;
+    let lab = site::build(&example("mail-persistent", 2, &[NO_SMTP])?)?;
     let servers = site::start_servers(&lab, Lan, &[1], &[25])?;
 
     // The server is in another subnet on the same segment.
@@ -231,7 +234,8 @@ fn mail_persistent() -> Result<()> {
 #[test]
 #[ignore = "needs root and IPVS"]
 fn mail_nat() -> Result<()> {
-    let lab = site::build(&example("mail-nat", 1, &[("10.0.1.5", "10.77.0.151")])?)?;
+    let replacements = [("10.0.1.5", "10.77.0.151"), NO_SMTP];
+    let lab = site::build(&example("mail-nat", 1, &replacements)?)?;
     let servers = site::start_servers(&lab, BehindDirectors, &[1], &[25])?;
 
     // Only the replies to clients go through the director.
@@ -256,10 +260,7 @@ fn local_node() -> Result<()> {
     let replacements = [
         ("192.168.1.2", "192.0.2.151"),
         ("192.168.1.3", "192.0.2.152"),
-        (
-            "servers:",
-            "check: { type: http, timeout: 900ms }\n      servers:",
-        ),
+        ("interval: 2s, timeout: 2s", "timeout: 900ms"),
     ];
     let lab = site::build(&example("local-node", 2, &replacements)?)?;
     let _servers = site::start_prepared_servers(&lab, "web", &[1, 2], &[])?;

@@ -175,7 +175,8 @@ fn web_and_mail_example_works() -> Result<()> {
         servers.push(start_postfix(host)?);
     }
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("web")?;
+    lab.wait_passing("mail")?;
     let mail = lab.dir().join("mail");
     fs::write(&mail, "Subject: a try\n\nText.\n")?;
     let mail = mail.display().to_string();
@@ -273,7 +274,7 @@ fn udp_syslog_example_works() -> Result<()> {
         })?;
     }
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("syslog")?;
     let mut expected: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (client, vip) in clients(8) {
         let socket = lab.clients().within(|| Ok(UdpSocket::bind((client, 0))?))?;
@@ -363,6 +364,13 @@ fn wireguard_example_fails_over_to_standby() -> Result<()> {
         )?);
     }
     lab.start_agents()?;
+    lab.wait_passing("wireguard")?;
+    // The host whose check has passed first is active.
+    lab.wait_until("h1 to be active", PATIENCE, || {
+        lab.host(1)
+            .onemac(&["switchover", "h1", "--service", "wireguard"])?;
+        Ok(owner(&lab, addr::NEIGHBOUR4.into(), "wireguard")? == "h1")
+    })?;
     lab.wait_settled()?;
     tunnels.push(start_tunnel(
         lab.clients(),
@@ -386,7 +394,7 @@ fn wireguard_example_fails_over_to_standby() -> Result<()> {
     lab.host(1).stop_agent()?;
     served_by("10.9.0.12", "10.9.0.11")?;
     lab.host(1).start_agent()?;
-    lab.wait_settled()?;
+    lab.wait_passing("wireguard")?;
     ensure!(
         owner(&lab, addr::NEIGHBOUR4.into(), "wireguard")? == "h2",
         "h1 has taken over again"
