@@ -81,6 +81,17 @@ make_rpm() (
     realpath "$3/${package##*/}"
 )
 
+# set_aside_packages DIRECTORY
+# Moves earlier builds to DIRECTORY-earlier. A rollback needs them, but a pattern such as DIRECTORY/*.deb must find only the new package.
+set_aside_packages() {
+    local package
+    for package in "$1"/*; do
+        [ -f "$package" ] || continue
+        mkdir -p "$1-earlier"
+        mv -f "$package" "$1-earlier/"
+    done
+}
+
 # generate_files BINARY DIRECTORY [EMULATOR...]
 generate_files() {
     local to=$2 shell
