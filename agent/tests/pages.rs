@@ -197,7 +197,18 @@ fn files_below(path: PathBuf) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Messages, man pages, examples and alert rules send their readers to the manual.
+/// Returns the anchor of each heading.
+fn anchors(text: &str) -> impl Iterator<Item = String> {
+    let headings = lines(text, false).filter(|line| line.starts_with('#'));
+    headings.map(|heading| {
+        let title = heading.trim_start_matches(['#', ' ']).to_lowercase();
+        title
+            .replace(' ', "-")
+            .replace(|c: char| !c.is_alphanumeric() && c != '-', "")
+    })
+}
+
+/// Messages, `--help`, man pages, examples and alert rules send their readers to the manual.
 #[test]
 fn pages_named_in_the_source_exist() {
     let folders = ["agent", "rules", "examples", "packaging"].map(|name| root().join(name));
@@ -212,13 +223,17 @@ fn pages_named_in_the_source_exist() {
             .skip(1)
             .filter_map(|rest| rest.split_once(".md"));
 
-        for (name, _) in candidates.filter(|(name, _)| name.chars().all(is_path_character)) {
+        for (name, rest) in candidates.filter(|(name, _)| name.chars().all(is_path_character)) {
             let page = format!("docs/{name}.md");
-            assert!(
-                root().join(&page).exists(),
-                "{} names {page}",
-                file.display()
-            );
+            let Ok(contents) = fs::read_to_string(root().join(&page)) else {
+                panic!("{} names {page}", file.display());
+            };
+
+            if let Some(fragment) = rest.strip_prefix('#') {
+                let anchor = fragment.split(|c| !is_path_character(c)).next().unwrap();
+                let exists = anchors(&contents).any(|heading| heading == anchor);
+                assert!(exists, "{} names {page}#{anchor}", file.display());
+            }
             found += 1;
         }
     }
@@ -343,10 +358,21 @@ fn sockets_and_variables_are_listed() {
 #[test]
 #[ignore = "needs root"]
 fn readme_quick_start_works() {
+    run_guide_script("quickstart.py");
+}
+
+/// Pastes the blocks that add a host and rotate the secret, also while a host fails half-way.
+#[test]
+#[ignore = "needs root"]
+fn blocks_with_ssh_loops_work() {
+    run_guide_script("ssh_loops.py");
+}
+
+fn run_guide_script(name: &str) {
     let mut script = Command::new("python3");
     script
         .arg("-B")
-        .arg(root().join("test-env/guides/quickstart.py"))
+        .arg(root().join("test-env/guides").join(name))
         .arg(env!("CARGO_BIN_EXE_onemac"));
     let output = script.output().unwrap();
     let (stdout, stderr) = (

@@ -23,6 +23,7 @@ ADDRESSES = {
     "workstation": "192.0.2.40",
     "fw1": "192.0.2.2",
     "fw2": "192.0.2.3",
+    "web4": "192.0.2.15",
 }
 VIP = "192.0.2.80"
 # The secret, and so the client hash, is random. With this many clients, every server is sure to get some.
