@@ -1,4 +1,8 @@
 //! Compares what real clients get during an incident with what onemac says about it.
+//!
+//! Within a minute of a fault, every host that can know about the fault must give the expected
+//! verdict, name the cause first, and record a start event. After the repair, every host must
+//! return to OK and record the end. Tests that make the agent panic need a debug build.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

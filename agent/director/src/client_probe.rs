@@ -1,5 +1,11 @@
 //! Decides which real servers are probed through the forwarding path, as a client would reach them,
 //! how often, and how the results count.
+//!
+//! A server whose health check has a `healthy_interval` may limit the rate of connections, so it
+//! gets fewer probes. A probe that passes is repeated once a minute, and after a reload that
+//! changes the service. One that fails is repeated once a second for `fall` times, and then less
+//! and less often, down to once a minute. The probes pause while the health check fails, and resume
+//! within 10 s of its next success.
 
 use std::time::Duration;
 

@@ -107,6 +107,10 @@ pub enum Command {
     /// for its connections to close (at most for `timing.stop_timeout`, 30 seconds by default),
     /// closes the rest, and removes its rules and interfaces. A second SIGTERM ends the wait.
     ///
+    /// Under systemd, SIGINT is the first half of `systemctl restart`: the agent normally exits
+    /// without handing its clients over, so that the next agent can resume. Elsewhere, SIGINT has
+    /// the same effect as SIGTERM.
+    ///
     /// If the agent is killed, the kernel keeps accepting traffic until the lease expires. An agent
     /// that starts before then continues without interruption; a later one rejoins the cluster.
     /// `onemac clean` removes anything left behind.
@@ -372,7 +376,10 @@ pub enum Command {
     ///
     /// The service is drained on the hosts that are in the way, and resumed there afterwards. With
     /// `preempt`, it stays drained on the more preferred hosts, if they would otherwise take it
-    /// back. A bar on the chosen host is lifted, and its wait after a boot ends.
+    /// back.
+    ///
+    /// If the chosen host is kept out of the service as a second primary, or is waiting for another
+    /// host after a boot, the command ends that. Make sure first that its data is current.
     ///
     /// The command then waits for the role hooks of both hosts, and exits with 1 if one has failed.
     Switchover {
@@ -427,8 +434,10 @@ pub enum Command {
     /// Distribute a config file to all running hosts and activate it on all of them or none.
     ///
     /// Each host keeps its previous file as cluster.yaml.former. If any host rejects the new file,
-    /// the others roll back. The secret is not distributed. Other hosts reject a file that adds a
-    /// hook or an `exec` check; copy such a file manually and run `onemac reload`.
+    /// the others roll back. The secret is not distributed. Other hosts reject a file that adds or
+    /// changes a command (`on_event`, `role_hooks`, `load_signal` or an `exec` check) or a TLS file
+    /// (`ca`, `client_cert` or `client_key`). Copy such a file to every host yourself, and run
+    /// `onemac reload` there.
     Apply {
         /// The config file; `--config FILE` works too.
         #[arg(default_value = DEFAULT_CONFIG)]
@@ -501,10 +510,12 @@ pub enum Command {
     },
     /// Convert a keepalived or ipvsadm configuration to a onemac config file.
     ///
-    /// The result is written to standard output and passes `onemac check`. Notes on standard error
-    /// mark values to check (`review`), behaviour that will change (`differs`) and settings that
-    /// were not recognised (`unknown`). The exit code is 1 if any note is marked `differs` or
-    /// `unknown`.
+    /// The result is written to standard output. If the input does not give a host's address, the
+    /// result has a placeholder, which you must replace before `onemac check` accepts the file.
+    ///
+    /// Notes on standard error mark values to check (`review`), behaviour that will change
+    /// (`differs`) and settings that were not recognised (`unknown`). The exit code is 1 if any
+    /// note is marked `differs` or `unknown`.
     Import {
         /// The format of the input.
         #[command(subcommand)]

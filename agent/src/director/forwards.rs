@@ -1,4 +1,8 @@
 //! The nft engine, which converts a service and its real servers into forwarding rules.
+//!
+//! With `direct`, a director remembers at least 262,144 connections, and up to 4,194,304 if it has
+//! enough RAM. A reload, `onemac restart` and a restart after a crash keep the size of that table,
+//! so RAM that is added to a running director counts only after a stop and a start of its agent.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -6,6 +6,10 @@
 //!
 //! The kernel also drops connections if its hash chains get too long, so the buckets have to grow
 //! with the limit, whether the agent or the operator has set it.
+//!
+//! The new limit is one entry per 8 KB of RAM, and at most 1,048,576. A limit that equals
+//! `nf_conntrack_buckets` is taken for the kernel's default. Any other is the operator's, and is
+//! left alone.
 
 use std::path::Path;
 

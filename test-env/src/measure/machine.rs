@@ -1,5 +1,14 @@
 //! Detects a slow test machine, and its stalls and packet drops, and retries the tests that those
 //! disturbed.
+//!
+//! `retry_on_disturbance` makes up to four attempts. It retries only if all of these are true:
+//!
+//! - The attempt failed with `LossOrDelay`. `Log::ensure_answered_once` returns that for lost
+//!   queries, and `ensure_on_time!` for other checks.
+//! - During the attempt, a CPU stalled for more than 400 ms or the kernel's backlog queue dropped
+//!   frames.
+//! - No client saw a duplicate reply or a broken connection, even one that the test had not checked
+//!   for yet.
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -8,6 +8,10 @@
 //!
 //! The host sends no reports meanwhile, so to its peers it simply starts later. A peer that has
 //! started at the same time listens for more than two leases, and does not take the host's place.
+//!
+//! A restart that resumes does not wait. A host that leaves the role `fault` stays a standby for
+//! the same time, unless `all_failed: serve` makes it the last resort. Hosts that recover together
+//! wait for the preferred one.
 
 use onemac_core::node::Input;
 use onemac_core::time::Time;

@@ -2,6 +2,14 @@
 //!
 //! A session's own datagrams keep its conntrack entry alive, and no reset ends it. The clients of a
 //! failed server would therefore stay on it until `drain_timeout`.
+//!
+//! If the check of the service or its leader fails and the slices move to a healthy host, the
+//! sessions follow after two more check intervals, plus any `healthy_interval`. They stay if the
+//! check fails on every host, and TCP connections stay in any case.
+//!
+//! In a slice that also has TCP connections of the same service, new sessions wait for that time
+//! too. If such a slice had moved before the check failed, as in a drain, its sessions follow only
+//! when those connections have ended.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

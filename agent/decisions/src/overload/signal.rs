@@ -2,6 +2,17 @@
 //!
 //! The signal overstates a host's loss if most of a UDP socket's traffic goes to the host's own
 //! address. A server that listens on each address separately avoids that.
+//!
+//! The built-in signal has three sources:
+//!
+//! - The kernel drops datagrams at a full UDP receive buffer. The signal is their share of the
+//!   service's packets.
+//! - A TCP accept queue overflows. The signal is 20 %.
+//! - The busy server repeatedly lets its check time out, or drops the first query of a DNS check.
+//!   The signal is 20 %.
+//!
+//! The 20 % is a constant rather than a measurement, so the status and the metrics do not show it
+//! as a loss.
 
 use std::fmt;
 

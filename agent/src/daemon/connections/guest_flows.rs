@@ -3,6 +3,10 @@
 //! Conntrack decides about NAT once for each flow, so the rules keep a guest's tracked flow on the
 //! host where it began. One with a fixed source port would stay there for good. Without its entry,
 //! its next datagram begins a flow to a host that serves.
+//!
+//! Such a flow reaches its own host for about two seconds after that host has stopped serving. With
+//! `track: sessions` or `forwarded`, or on a host without stateful or NAT rules, it can stay until
+//! its conntrack entry expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,7 @@
 //! Evaluates the firewall for the packets of one client, for `onemac owner`.
+//!
+//! The evaluation covers nftables and iptables-nft rules, for up to 64 ports that are in use. It
+//! cannot see ipset, legacy iptables, netdev chains or forward chains.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};

@@ -1,5 +1,14 @@
 //! Checks that the local firewalls accept the required inbound packets and their replies, and that
 //! NAT rules see the packets they are meant to translate.
+//!
+//! A chain is reported only if it is certain to drop gossip, a service or its replies. The test
+//! cannot read iptables-legacy rules, or judge rules that match on marks or address types. On a
+//! `nat` director with the `nft` engine, it follows the clients' requests through the forward
+//! chains, but not the replies.
+//!
+//! A container with a newer nft can add a rule that the host's libnftnl cannot parse. That can
+//! prevent the whole test, which `onemac doctor` then reports. The agent assumes that such a rule
+//! can drop packets and needs conntrack.
 
 mod catch_all;
 pub mod client;

@@ -1,5 +1,8 @@
 //! Finds the services that nothing on this host serves, such as one that only chooses the host for a
 //! cron job. A firewall that closes their ports loses no client.
+//!
+//! A service counts as unused if it has no `check` and no `backends`, no server listens on any of
+//! its ports, and no DNAT rule publishes one.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -3,6 +3,17 @@
 //!
 //! A subsystem *raises* a fault of its own and clears it again. The other problems are *detected*
 //! anew every second from the state of the cluster.
+//!
+//! The status shows a problem at once, but its events can be delayed:
+//!
+//! - A fault on this host, a host that is down or a failed health check is reported at once. Most
+//!   other problems are reported after five seconds.
+//! - A problem that is normal during planned work, such as a pending configuration or a rotation of
+//!   the secret, is reported after a minute.
+//! - If a problem keeps coming back, the event for its end is delayed by up to 30 minutes, and says
+//!   how often the problem occurred.
+//! - A restart of the agent ends no problem. If the new agent does not detect a problem again, it
+//!   reports the end after 30 s, or after 130 s for a problem that is slow to detect.
 
 mod identity;
 mod raised;

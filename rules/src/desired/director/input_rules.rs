@@ -33,6 +33,9 @@
 //!   output rules overwrite both its priority and its mark, because these carry the tag.
 //! - A SYN proxy does not work, because it would have to see the replies and stay with the
 //!   connection.
+//!
+//! A rule that is too new for the host's libnftnl counts as one that can refuse a packet. The agent
+//! notices a new firewall within 15 s.
 
 use super::forward::{Forward, Forwarding, RealServer, ServerLocation};
 use crate::desired::local::bridge::had_early_pass;

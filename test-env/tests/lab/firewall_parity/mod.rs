@@ -2,6 +2,9 @@
 //!
 //! Each flow is opened twice, once to a VIP and once to an address of h1, and the outcomes must
 //! agree. Nothing here predicts what a firewall does. `differences` lists the exceptions.
+//!
+//! The VIP is also compared with the host's address as a forged source. The labs send no fragments,
+//! and have no clients on the hosts themselves.
 
 mod comparison;
 mod differences;

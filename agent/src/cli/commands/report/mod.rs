@@ -2,6 +2,22 @@
 //!
 //! A section that cannot be collected says why, and never fails the report. All sections pass
 //! through the same [`Masker`].
+//!
+//! The sections are:
+//!
+//! - The versions of the binary, the running agent, the distribution, the kernel and nft.
+//! - The parsed config file, followed by the active configuration if that differs. An invalid file
+//!   is left out, and its errors are masked apart from their position.
+//! - The output of `onemac status --verbose` and `onemac doctor`. If no agent is running, `doctor`
+//!   checks the config file instead, and runs the health checks that it defines.
+//! - The recent events, even if no agent is running.
+//! - The unit's last 500 journal entries.
+//! - onemac's nftables tables, or the output of `onemac plan` if `nft` is not installed.
+//!
+//! Besides the values that `--help` lists, URL paths and words of the form `NAME=value` are masked.
+//! The hash seed is masked because it would let an attacker choose addresses that all reach one
+//! host. The output of checks and hooks is left out, because it may hold credentials that onemac
+//! cannot know.
 
 mod config;
 mod masker;
