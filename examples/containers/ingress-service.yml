@@ -1,4 +1,4 @@
-# A Service for an ingress controller at a onemac VIP. docs/how-to/kubernetes-ingress.md has the matching config file.
+# A Service for an ingress controller at a onemac VIP. docs/how-to/kubernetes.md#a-vip-for-an-ingress has the matching config file.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs docs/how-to/kubernetes-ingress.md with an API server and kube-proxy. test-env/release-tests/kubernetes calls this.
+"""Runs the ingress of docs/how-to/kubernetes.md with an API server and kube-proxy. test-env/release-tests/kubernetes calls this.
 
 There is no kubelet: pods are network namespaces, and this script maintains their EndpointSlice.
 """
@@ -29,9 +29,10 @@ from lab import (
     wait_for,
 )
 
-GUIDE = "kubernetes-ingress.md"
-(CONFIG,) = guides.blocks(GUIDE, "yaml")
-(NFTABLES_OPTION,) = re.findall(r"`(--nodeport-addresses=\S+)`", guides.read(GUIDE))
+GUIDE = guides.sections("kubernetes.md")["A VIP for an ingress"]
+(CONFIG,) = guides.fenced(GUIDE, "yaml")
+(COMMANDS,) = guides.fenced(GUIDE, "sh")
+(NFTABLES_OPTION,) = re.findall(r"`(--nodeport-addresses=\S+)`", GUIDE)
 PROXY_MODES = {"web1": "iptables", "web2": "nftables", "web3": "nftables"}
 POD_NETWORKS = {"web1": "10.244.1", "web2": "10.244.2", "web3": "10.244.3"}
 FETCH = f"curl --silent --max-time 5 http://{VIP}/"
@@ -152,7 +153,7 @@ class Cluster:
 
 def set_up(cluster: Cluster) -> None:
     cluster.start_api_server()
-    for command in guides.commands(GUIDE):
+    for command in COMMANDS.splitlines():
         cluster.client.run(f"cd {guides.ROOT}/examples/containers && {command}")
     for node in PROXY_MODES:
         cluster.add_node(node)

@@ -21,8 +21,8 @@ from control_plane import ETCD, ControlPlane
 from lab import ADDRESSES, CLIENTS, TIMEOUT_S, VIP, Lab, Machine, expect, wait_for
 
 NODES = {"cp1", "cp2", "cp3"}
-IMPORT, SECRET, INSTALL, _, STATUS, DRAIN, RESUME = guides.commands("kubernetes.md")
-(CONFIG,) = guides.blocks("kubernetes.md", "yaml")
+IMPORT, SECRET, INSTALL, _, STATUS, DRAIN, RESUME, *_INGRESS = guides.commands("kubernetes.md")
+(CONFIG,) = guides.fenced(guides.sections("kubernetes.md")["Set up the nodes"], "yaml")
 (PING_SETTING,) = guides.blocks("kubernetes.md", "text")
 
 

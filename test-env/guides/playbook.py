@@ -3,11 +3,12 @@
 import json
 
 import booted
-from guides import blocks
+from guides import ROOT, blocks
 from lab import ADDRESSES, Lab, Machine, expect, wait_for
 
 GUIDE = "ansible.md"
-TEMPLATE = "templates/cluster.yaml.j2"
+EXAMPLES = ROOT / "examples/ansible"
+TEMPLATE = "cluster.yaml.j2"
 MAKE_OLDER_PACKAGE = (
     "dpkg-deb --raw-extract files/onemac.deb older && sed -i '/^Version:/s/$/~older/' older/DEBIAN/control"
     " && dpkg-deb -Znone --build older files/onemac.deb"
@@ -25,13 +26,13 @@ def run_guide(lab: Lab) -> None:
     hosts = web1, web2, _ = [booted.boot_web_server(lab, name) for name in ("web1", "web2", "web3")]
     control = booted.boot_workstation(lab, hosts)
     create_secret, run_playbook, restart = (block.replace(" --ask-vault-pass", "") for block in blocks(GUIDE, "sh"))
-    (inventory,), (template,), (refusal,) = (blocks(GUIDE, language) for language in ("ini", "jinja", "text"))
+    (refusal,) = blocks(GUIDE, "text")
+    template = (EXAMPLES / TEMPLATE).read_text()
     control.write("ansible.cfg", "[defaults]\nvault_password_file = password\n[connection]\npipelining = true\n")
     control.write("password", "example\n")
     control.write("files/onemac.deb", booted.package(lab))
-    control.write("onemac.yml", *blocks(GUIDE, "yaml"))
-    control.write("inventory.ini", inventory)
-    control.write(TEMPLATE, template)
+    for file in EXAMPLES.iterdir():
+        control.write(file.name, file.read_text())
     control.run(create_secret)
 
     def play(what: str, serving: set[str], exit_code: int = 0, output: str = "") -> None:
