@@ -14,7 +14,18 @@ import tempfile
 from typing import Any
 
 import guides
-from lab import ADDRESSES, TIMEOUT_S, VIP, Lab, Machine, expect, pasting, token_in, use_binary, wait_for
+from lab import (
+    ADDRESSES,
+    TIMEOUT_S,
+    VIP,
+    Lab,
+    Machine,
+    expect,
+    pasting,
+    token_in,
+    use_binary,
+    wait_for,
+)
 from remote import Remote
 
 ALL = {"web1", "web2", "web3", "web4"}
