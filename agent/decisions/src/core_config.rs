@@ -194,11 +194,15 @@ pub fn timing(config: &ClusterConfig) -> Timing {
 ///
 /// Services with `track: never` are excluded, and UDP-only services are included only with
 /// `track: sessions`. An implicit `default` service is tracked whenever another service is, because
-/// conntrack is then active for the whole host.
+/// conntrack is then active for the whole host. A service without any address has nothing to track.
 pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
     let mut services = BTreeSet::new();
     let mut sessions = BTreeSet::new();
     for service in &config.services {
+        if config.active_addresses_of(service).is_empty() || is_unused_default(config, service) {
+            continue;
+        }
+
         // The sessions of a forwarded service are held by its real servers.
         let keeps_sessions = service.track == Track::Sessions
             && service.backends.is_none()
@@ -213,7 +217,7 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
 
     let is_default_implicit = config.service(DEFAULT_SERVICE).is_none();
     let uses_conntrack = config.services.is_empty() || config.router || !services.is_empty();
-    if is_default_implicit && uses_conntrack {
+    if is_default_implicit && uses_conntrack && !config.vips.is_empty() {
         services.insert(DEFAULT_SERVICE.into());
     }
 
@@ -235,6 +239,12 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
         drain_timeout: config.timing.drain_timeout,
         reset_after,
     }
+}
+
+/// Returns whether this is a `default` that gets no traffic. Without VIPs, every port of an address
+/// belongs to the service that lists the address, or to one that lists the port.
+fn is_unused_default(config: &ClusterConfig, service: &onemac_config::Service) -> bool {
+    service.name == DEFAULT_SERVICE && config.vips.is_empty() && service.addresses.is_empty()
 }
 
 /// Returns whether a host that is in service keeps a tracked service's connections without a limit.
@@ -336,27 +346,61 @@ pub fn sources(before: &ClusterConfig, after: &ClusterConfig) -> Sources {
             }
         }
     }
+
+    // A floating address is served and fenced as a whole, whatever the ports are.
+    for (new, entry) in after.floating_addresses() {
+        if let Some(old) = before.floating_owner(entry.address)
+            && old.name != new.name
+        {
+            let old_services = sources.entry(new.name.clone()).or_default();
+            old_services.insert(old.name.clone());
+        }
+    }
     sources
 }
 
-/// Returns the service that handles this port of a VIP. Traffic that is forwarded to other
-/// addresses belongs to `default`.
+/// Returns the service that handles this port of a VIP or a floating address. Traffic that is
+/// forwarded to other addresses belongs to `default`.
 pub fn service_at(config: &ClusterConfig, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
-    if !config.vips.contains(&vip) {
-        return DEFAULT_SERVICE;
-    }
-
-    let service = config.services.iter().find(|service| {
-        service.uses_vip(vip)
-            && service.protocols.contains(&protocol)
-            && service.ports.iter().any(|range| range.contains(port))
-    });
+    let service = if config.vips.contains(&vip) {
+        let mut services = config.services.iter();
+        services.find(|service| service.uses_vip(vip) && service.has_port(protocol, port))
+    } else {
+        config.floating_service_at(vip, protocol, port)
+    };
     service.map_or(DEFAULT_SERVICE, |service| &service.name)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns a config without VIPs, in which one service has a floating address.
+    fn floating(service: &str, keys: &str) -> ClusterConfig {
+        let text = format!(
+            "{{ cluster: c, secret_file: s, link: relay,
+                hosts: [{{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}],
+                services: [{{ name: default, follows: {service} }}, {{ name: {service}, {keys},
+                    mode: single, addresses: [{{ address: 192.0.2.80, interface: eth0 }}] }}] }}"
+        );
+        onemac_config::parse("", &text).unwrap()
+    }
+
+    #[test]
+    fn default_without_an_address_needs_no_conntrack() {
+        let tracked = |keys| connection_tracking(&floating("web", keys)).services;
+
+        assert!(tracked("ports: [80], cut_connections: true").is_empty());
+        assert_eq!(Vec::from_iter(tracked("ports: [80]")), ["web"]);
+    }
+
+    #[test]
+    fn floating_address_has_a_source_only_if_its_service_changes() {
+        let before = floating("web", "ports: [80]");
+
+        assert!(sources(&before, &floating("web", "ports: [80, 443]")).is_empty());
+        assert!(sources(&before, &floating("www", "ports: [80]"))["www"].contains("web"));
+    }
 
     #[test]
     fn cut_connections_takes_precedence_over_sessions() {

@@ -257,7 +257,7 @@ async fn check_without_agent(run_dir: &Path, why: String) -> Report {
 
     let parsed = setup::load_config_file(&file);
     let advice = match &parsed {
-        Ok(parsed) if keepalived::manages(&parsed.config.vips) => format!(
+        Ok(parsed) if keepalived::serves(&parsed.config) => format!(
             "nothing until the cutover, because keepalived manages the VIPs; `onemac doctor {}` \
              rehearses it",
             file.display()
@@ -353,7 +353,7 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
              binary, `onemac restart` upgrades it"
         )
     })?;
-    report.vips.clone_from(&status.vips);
+    report.vips = status.vips_of_every_host();
     let started = Duration::from_secs(status.counters.started_s);
     report.agent_uptime = Duration::from_nanos(clock::unix_ns()).saturating_sub(started);
 

@@ -122,6 +122,7 @@ fn probes(ages: &Map<String, Value>, vips: &[IpAddr], agent_uptime: Duration) ->
 
     match ages.len() {
         0 | 1 => String::new(),
+        _ if vips.is_empty() => String::new(),
         _ if text.is_empty() => {
             "ok  every host receives the probes that the other hosts send to the VIPs\n".into()
         }
