@@ -126,7 +126,7 @@ def units(pair: Pair) -> None:
     web1.run("".join(fenced(bgp, "sh")))
 
     conntrack = sections("nameservers.md")["Conntrack"]
-    web1.write("/etc/onemac/notrack.nft", fenced(conntrack, "text")[0])
+    web1.write("/etc/onemac/notrack.nft", (ROOT / "examples/nameservers/notrack.nft").read_text())
     web1.run("".join(fenced(conntrack, "sh")))
 
     pair.reboot()

@@ -11,7 +11,7 @@ import textwrap
 import uuid
 from collections.abc import Callable
 
-from guides import fenced, named_file, sections
+from guides import ROOT, fenced, named_file, sections
 from lab import (
     ADDRESSES,
     CLIENTS,
@@ -186,23 +186,23 @@ def connect_ipv6(lab: Lab) -> None:
         lab.machines[name].run(f"ip route add default via {address6('router')}")
 
 
-def add_ipv6(lab: Lab, heading: str, service: str) -> None:
-    """Appends a server's complete configuration, and adds the IPv6 VIP."""
-    introduction, *servers = GUIDE["Complete configurations"].split("\n### ")
-    (section,) = (text for text in servers if text.startswith(f"{heading}\n"))
-    path, block = named_file(section)
+def add_ipv6(lab: Lab, service: str) -> None:
+    """Installs a server's complete configuration, and adds the IPv6 VIP."""
+    section = GUIDE["Complete configurations"]
+    ((example, path),) = re.findall(rf"`(examples/\S+)` \| `(/etc/{service}/\S+)`", section)
+    config = (ROOT / example).read_text()
 
     connect_ipv6(lab)
     for name in HOSTS:
         host = lab.machines[name]
-        write(host, path, host.run(f"cat {path}") + for_host(block, name))
+        write(host, path, for_host(config, name))
         key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key"
         host.run(f"cd /etc/{service} && openssl req -x509 {key} -subj /CN=ns.example.org -out tls.pem")
         run_command(lab, host, f"systemctl restart {service}")
     wait_until_healthy(lab)
 
     ns1 = lab.machines["ns1"]
-    (vips,) = re.findall(r"`(vips: .*?)`", introduction)
+    (vips,) = re.findall(r"`(vips: .*?)`", section)
     ns1.run(f"sed -i 's/^vips:.*/{vips}/' {CONFIG} && onemac apply")
     wait_until_served_by(lab, HOSTS, VIP6)
     expect_passing_checks(lab, "the checks pass with IPv6")
@@ -239,7 +239,7 @@ def check_examples(host: Machine) -> None:
 def check_notrack(lab: Lab) -> None:
     host = lab.machines["ns1"]
     upstream_entries = "-p udp --dport 53"
-    write(host, "/run/notrack.nft", fenced(GUIDE["Conntrack"], "text")[1])
+    write(host, "/run/notrack.nft", (ROOT / "examples/nameservers/notrack-upstream.nft").read_text())
     # The deletion fails if the cache misses have made no entries so far.
     host.run(f"nft -f /run/notrack.nft && conntrack -D {upstream_entries}")
 
@@ -258,6 +258,12 @@ def cut_off_ns3(lab: Lab) -> None:
 
 
 def expect_failover_from_ns3(lab: Lab) -> None:
+    def has_no_slices() -> bool:
+        hosts = json.loads(lab.machines["ns1"].run("onemac status --json"))["hosts"]
+        return not any(host["slices"].get("dns") for host in hosts if host["name"] == "ns3")
+
+    # Early answers alone are no failover.
+    wait_for("ns3 to give up its slices", has_no_slices)
     wait_until_served_by(lab, ["ns1", "ns2"])
 
     warnings = json.loads(lab.machines["ns1"].run("onemac status --json"))["warnings"]
@@ -269,7 +275,7 @@ def authoritative(lab: Lab) -> None:
     follow(lab, "Authoritative servers")
     follow(lab, "Test the cluster")
     check_examples(lab.machines["ns1"])
-    add_ipv6(lab, "Knot DNS", "knot")
+    add_ipv6(lab, "knot")
     cut_off_ns3(lab)
 
 
@@ -278,7 +284,7 @@ def resolvers(lab: Lab) -> None:
     follow(lab, "Resolvers")
     follow(lab, "Test the cluster")
     check_examples(lab.machines["ns1"])
-    add_ipv6(lab, "Unbound", "unbound")
+    add_ipv6(lab, "unbound")
     check_notrack(lab)
     cut_off_ns3(lab)
 

@@ -10,7 +10,7 @@ use onemac_test_env::{
     Host, Lab, PATIENCE, Plan, addr, client_v4, client_v6, query_udp, warning_says,
 };
 
-const GUIDE: &str = include_str!("../../../../docs/how-to/nameservers.md");
+const NOTRACK_EXAMPLE: &str = include_str!("../../../../examples/nameservers/notrack.nft");
 
 /// The time within which the manual says that an agent notices a firewall.
 const NOTICE: Duration = Duration::from_secs(15);
@@ -174,10 +174,7 @@ fn nameserver_guides_rule_exempts_the_queries() -> Result<()> {
     prober.udp()?.ensure_answered_once("without the rule")?;
     ensure!(entries(host, 53)?.len() >= 20, "queries are not tracked");
 
-    let mut blocks = GUIDE.split("```text").flat_map(|rest| rest.split("```"));
-    let rules = blocks.find(|block| block.contains("table inet dns_notrack"));
-    let rules = rules
-        .context("the guide has no such table")?
+    let rules = NOTRACK_EXAMPLE
         .replace("192.0.2.53", &addr::VIP4.to_string())
         .replace("2001:db8::53", &addr::VIP6.to_string());
     nft(host, &rules)?;

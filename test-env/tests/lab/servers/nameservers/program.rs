@@ -113,8 +113,8 @@ impl Nameserver {
             command_with_mounts(host.netns(), &dir, &[self.etc, self.state], self.script)?;
         let etc = dir.join(self.etc.trim_start_matches('/'));
         for file in self.files {
-            let text =
-                on_host(&page::block(&format!("{}/{file}", self.etc))?, host).replace("1232", size);
+            let text = on_host(&page::example(&format!("{}/{file}", self.etc))?, host)
+                .replace("1232", size);
             let path = etc.join(file);
             fs::create_dir_all(path.parent().context("no directory")?)?;
             fs::write(path, text)?;
