@@ -41,7 +41,7 @@ pub use desired::{
     WILL_BE_MASKED, director_source_mac, gateway_mac, joined_group, macvlan_mac,
     placeholder_network, ruleset,
 };
-pub use desired::{ForwardingGuard, GuardedInterface};
+pub use desired::{EarlyTakeover, ForwardingGuard, GuardedInterface};
 pub use model::{MacAddr, PortRange, Protocol, TABLE};
 pub use running::ResetGuard;
 pub use running::{

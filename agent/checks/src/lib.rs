@@ -39,6 +39,7 @@ mod lasting;
 mod launch;
 mod local_output;
 mod own_address;
+mod own_target;
 mod permissions;
 mod request_first;
 mod runner;
@@ -63,11 +64,12 @@ pub use launch::{
 };
 pub use local_output::{LocalOutputs, Source, set_host_name};
 pub use own_address::{LOCAL_CHECK_GID, LOCAL_SOCKET_PRIORITY};
+pub use own_target::OwnTarget;
 pub use permissions::{Exposure, find_program, is_root};
 pub use runner::{Job, Outcome, Runner};
 pub use running::reap_inherited_children;
 pub use sandbox::{DROP_IN_ADVICE, UNRESTRICTED, is_unaffected};
-pub use sockets::{Overflow, OverflowMeter, ServicePorts};
+pub use sockets::{Overflow, OverflowMeter, PortWatch, ServicePorts};
 pub use zone::{ZoneVersion, checked_zone};
 
 #[cfg(fuzzing)]

@@ -184,6 +184,24 @@ impl Service {
         leader.mode != Mode::Off && leader.weight(cluster, &BTreeMap::new(), host).is_some()
     }
 
+    /// Returns whether a host is fit to serve, and would not do so merely as a last resort.
+    pub(crate) fn is_in_full_service(
+        &self,
+        cluster: &Cluster,
+        members: &BTreeMap<String, Member>,
+        host: &str,
+    ) -> bool {
+        let Some(member) = members.get(host) else {
+            return false;
+        };
+
+        let has_weight = self.leader(cluster).weight(cluster, members, host) > Some(0);
+        let is_withdrawn = !member.eligible || member.drained.contains(&self.name);
+        let has_fault =
+            member.no_delivery || member.is_held_down() || member.unhealthy.contains(&self.name);
+        has_weight && !is_withdrawn && !has_fault
+    }
+
     /// Returns the service whose mode, hosts and scores apply: the service that this one follows,
     /// or else this service itself.
     pub(crate) fn leader<'a>(&'a self, cluster: &'a Cluster) -> &'a Service {

@@ -12,7 +12,7 @@ use crate::generation::Generation;
 use crate::grade::Grade;
 use crate::load::{Loads, RetryTimes};
 use crate::probe_results::{DefaultRouter, ProbeResults};
-use crate::report::{Details, EncodedFault, LastActive, Stamp};
+use crate::report::{Details, EncodedFault, LastActive, NameserverState, Stamp};
 
 /// All fields, in their order on the wire.
 ///
@@ -36,6 +36,8 @@ pub struct Layout {
     last_active: BTreeMap<String, LastActive>,
     #[serde(default, deserialize_with = "crate::recording::appended")]
     awaited_hosts: BTreeMap<String, Vec<String>>,
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    nameservers: BTreeMap<String, NameserverState>,
 }
 
 /// The first group of fields. Old [recordings](crate::recording) store it as an input of its own.
@@ -74,6 +76,7 @@ impl From<Details> for Layout {
             pending_hooks,
             last_active,
             awaited_hosts,
+            nameservers,
         } = details;
 
         let v9 = V9Fields {
@@ -100,6 +103,7 @@ impl From<Details> for Layout {
             pending_hooks,
             last_active,
             awaited_hosts,
+            nameservers,
         }
     }
 }
@@ -125,6 +129,7 @@ impl From<Layout> for Details {
             pending_hooks,
             last_active,
             awaited_hosts,
+            nameservers,
         } = layout;
 
         Details {
@@ -143,6 +148,7 @@ impl From<Layout> for Details {
             pending_hooks,
             last_active,
             awaited_hosts,
+            nameservers,
         }
     }
 }

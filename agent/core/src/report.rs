@@ -264,6 +264,10 @@ pub struct Details {
     /// it waits for.
     #[serde(default, deserialize_with = "crate::recording::appended")]
     pub awaited_hosts: BTreeMap<String, Vec<String>>,
+    /// The state of the host's server in services with early takeover. A service is omitted while
+    /// neither state applies.
+    #[serde(default, deserialize_with = "crate::recording::appended")]
+    pub nameservers: BTreeMap<String, NameserverState>,
 }
 
 impl Details {
@@ -291,7 +295,17 @@ impl Details {
         pending_hooks: BTreeMap::new(),
         last_active: BTreeMap::new(),
         awaited_hosts: BTreeMap::new(),
+        nameservers: BTreeMap::new(),
     };
+}
+
+/// What a host's peers need to know about its DNS server for early takeover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NameserverState {
+    /// The host would answer the queries of a peer in doubt.
+    Ready,
+    /// The server has closed its port since it last passed a check.
+    PortClosed,
 }
 
 /// A record of the host that was last active for a service.

@@ -90,6 +90,12 @@ impl Timing {
         self.lease / 2
     }
 
+    /// Returns how long a peer's acknowledgements must be missing before other hosts answer its DNS
+    /// queries too. One lost heartbeat in either direction is not enough.
+    pub fn doubt_timeout(&self) -> Duration {
+        self.heartbeat * 5 / 2
+    }
+
     /// Returns how long a host may receive nothing from outside the cluster, while a peer is
     /// silent, before it stops serving. That peer may be running and waiting for its slices or, if
     /// it is joining, for its vote.

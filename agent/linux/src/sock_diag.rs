@@ -1,4 +1,4 @@
-//! Lists and resets sockets through sock_diag(7), like `ss -m` and `ss -K`. These calls block.
+//! Lists, looks up and resets sockets through sock_diag(7), like `ss -m` and `ss -K`. These calls block.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,6 +20,8 @@ const IPV6: u8 = libc::AF_INET6 as u8;
 /// An `inet_diag_sockid`.
 type SocketId = [u8; 48];
 const NO_ID: SocketId = [0; _];
+/// `INET_DIAG_NOCOOKIE`.
+const ANY_COOKIE: [u8; 8] = [0xff; _];
 
 /// Offsets in an `inet_diag_msg`.
 mod offset {
@@ -28,6 +30,7 @@ mod offset {
     pub const REMOTE_PORT: usize = 6;
     pub const LOCAL_ADDRESS: usize = 8;
     pub const REMOTE_ADDRESS: usize = 24;
+    pub const INTERFACE: usize = 40;
     pub const COOKIE: usize = 44;
     pub const RECEIVE_QUEUE: usize = 56;
     pub const LISTEN_BACKLOG: usize = 60;
@@ -159,6 +162,45 @@ fn try_visit(
         }
     }
     Ok(())
+}
+
+/// Looks up single UDP sockets, at a cost that does not depend on how many the host has.
+pub struct UdpLookup(Socket);
+
+impl UdpLookup {
+    /// Opens the netlink socket.
+    pub fn open() -> io::Result<Self> {
+        Socket::open(libc::NETLINK_SOCK_DIAG).map(UdpLookup)
+    }
+
+    /// Returns whether a socket would get a datagram for `address` that arrives on the interface
+    /// with this index. The result is also false if the kernel lacks the module `udp_diag`.
+    pub fn has_socket(&mut self, address: SocketAddr, interface: u32) -> io::Result<bool> {
+        let (family, octets) = match address.ip() {
+            IpAddr::V4(ip) => (IPV4, ip.octets().to_vec()),
+            IpAddr::V6(ip) => (IPV6, ip.octets().to_vec()),
+        };
+
+        let mut id = NO_ID;
+        let mut set_field = |offset: usize, bytes: &[u8]| {
+            id[offset - offset::ID..][..bytes.len()].copy_from_slice(bytes);
+        };
+        // For UDP, the kernel takes the local end from the fields of the remote one.
+        set_field(offset::REMOTE_PORT, &address.port().to_be_bytes());
+        set_field(offset::REMOTE_ADDRESS, &octets);
+        set_field(offset::INTERFACE, &interface.to_ne_bytes());
+        set_field(offset::COOKIE, &ANY_COOKIE);
+
+        let request = request(family, Transport::Udp, States::UNCONNECTED, &id);
+        match self
+            .0
+            .request(SOCK_DIAG_BY_FAMILY, Expect::Object, &request)
+        {
+            Ok(_) => Ok(true),
+            Err(Error::Kernel(Errno::ENOENT)) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
 }
 
 /// Resets connections, so that both ends get an error. Returns how many of them were reset.

@@ -6,7 +6,6 @@ mod disruptions;
 pub mod instance;
 pub mod keepalived;
 mod mistakes;
-mod nameservers;
 pub mod root_commands;
 pub mod secret;
 mod secret_mode;

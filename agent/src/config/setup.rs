@@ -15,6 +15,7 @@ pub use onemac_decisions::core_config::{
 };
 use onemac_decisions::core_config::{find_host, unknown_host_message, uses_nft_nat};
 pub use onemac_decisions::delivery::probe_port;
+use onemac_decisions::nameservers::{early_addresses, nameservers};
 use onemac_linux::release::{Feature, Release};
 use onemac_rules::{
     Affinity, ComparedPort, DesiredState, Gateway, MacAddr, PortRange, Probes, ServiceAddress,
@@ -22,7 +23,6 @@ use onemac_rules::{
 };
 
 use crate::config::instance::{self, names};
-use crate::config::nameservers::nameservers;
 use crate::config::secret::Secrets;
 use crate::util::addresses;
 use crate::util::error::{Failure, Result};
@@ -196,6 +196,7 @@ fn kernel_service(
         tracks_ipvs_for_firewall: has_untracked_ipvs && service.track != Track::Never,
         cut: service.cut_connections,
         forwarded: service.forwarded,
+        early: early_addresses(config, service).map(|_| Default::default()),
         ..catch_all
     }
 }
@@ -249,7 +250,7 @@ pub fn state_without_forwarding(
         seed: secrets.hash_seed(),
         services: kernel_services(config),
         nameservers: nameservers(config),
-        addresses: service_addresses(config),
+        addresses: service_addresses(config, host),
         forwards: Vec::new(),
         connections: 0,
         gateway: gateway(config),
@@ -292,16 +293,15 @@ pub fn kernel_port(port: &Port) -> ComparedPort {
     }
 }
 
-/// Returns the services' addresses on other interfaces. Each interface is assumed to exist until it
-/// is looked up.
-pub fn service_addresses(config: &ClusterConfig) -> Vec<ServiceAddress> {
+/// Returns the services' `addresses`. Each interface is assumed to exist until it is looked up.
+fn service_addresses(config: &ClusterConfig, host: &Host) -> Vec<ServiceAddress> {
     let entries = config
         .service_addresses()
         .map(|(service, entry)| ServiceAddress {
             service: service.name.clone(),
             address: entry.address,
             prefix_length: entry.prefix_length,
-            interface: entry.interface.clone(),
+            interface: config.interface_of(entry, host).into(),
             index: Some(0),
         });
     entries.collect()

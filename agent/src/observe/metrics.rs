@@ -189,6 +189,14 @@ const METRICS: &[Metric] = &[
         |status| plain(status.counters.slices_released),
     ),
     metric(
+        "onemac_early_takeovers_total",
+        "Number of times this host has begun to answer the DNS queries of a host in doubt",
+        |status| {
+            let counts = &status.counters.early_takeovers;
+            per_service(status, |service| counts.get(&service.name).copied())
+        },
+    ),
+    metric(
         "onemac_moved_connections",
         "Number of connections that remain on a host for slices that it has handed over",
         |status| per_host(status, |host| Some(host.connections)),

@@ -40,7 +40,7 @@ impl Plan<'_> {
         if !self.vips6.is_empty() {
             rules.push(self.neighbour_discovery_guard());
         }
-        rules.extend(self.notify_egress_rules());
+        rules.extend(self.unreachable_egress_rules());
         rules.extend(self.relay_guest_packets());
 
         rules.extend(self.clear_mask_mark());

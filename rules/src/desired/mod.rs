@@ -17,6 +17,7 @@ pub(crate) mod lease;
 pub(crate) mod local;
 mod mask_mark;
 mod multicast;
+mod nameservers;
 mod other_interfaces;
 mod own_traffic;
 mod priority_tags;
@@ -72,6 +73,8 @@ pub use self::relay::probe::{TEST_CLIENT4, TEST_CLIENT6};
 pub(crate) use self::reverse_path::REVERSE_PATH;
 pub(crate) use self::routed::TRANSIT;
 pub use self::service_addresses::ServiceAddress;
+pub use self::slices::early::EarlyTakeover;
+pub(crate) use self::slices::early::PASS_ON;
 pub(crate) use self::slices::lookup::INGRESS_PRIORITY;
 pub(crate) use self::slices::lookup_rules::FAST;
 use self::slices::lookup_rules::{FastLookup, SlowLookup, Source, drop_unmapped_slice};
@@ -164,9 +167,10 @@ pub struct DesiredState {
     pub seed: u32,
     /// The services and the states of their slices.
     pub services: Vec<Service>,
-    /// The VIPs and UDP ports whose DNS NOTIFY messages every host accepts, in any slice.
+    /// The VIPs and UDP ports whose DNS NOTIFY messages every host accepts, in any slice. Only their
+    /// queries are subject to [`Service::early`].
     pub nameservers: BTreeSet<SocketAddr>,
-    /// The services' addresses on other interfaces.
+    /// The addresses that only a service's active host has.
     pub addresses: Vec<ServiceAddress>,
     /// Services that are forwarded to real servers. All others are served locally.
     pub forwards: Vec<Forward>,
@@ -299,7 +303,7 @@ pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Ed
         let Some(old) = from.service_with_same_rules(new) else {
             return Err(new.name.clone());
         };
-        if old.slices != new.slices || old.routes != new.routes {
+        if old.slices != new.slices || old.routes != new.routes || old.early != new.early {
             let mut group = service::edits(old, new);
             group.extend(gateway::edit(to, old, new));
             group.extend(service_addresses::edits(to, old, new));
@@ -389,11 +393,13 @@ impl<'a> Plan<'a> {
         }
 
         chains.extend(self.notify_chains());
+        chains.extend(self.unreachable_chains());
         chains.extend(self.routed());
         chains.extend(self.address_chains());
         chains.extend(self.port_chains());
         chains.extend(self.services());
         chains.extend(self.relay_lookup_chains());
+        chains.extend(self.early_lookup_chains());
 
         chains.extend(self.slice_states());
         chains.extend(self.relay_chains());
@@ -592,10 +598,13 @@ pub(crate) mod tests {
 
     #[test]
     fn all_referenced_sets_and_chains_exist() {
-        for vips in ["192.0.2.1", "2001:db8::1", "192.0.2.1 2001:db8::1"] {
+        for vips in ["", "192.0.2.1", "2001:db8::1", "192.0.2.1 2001:db8::1"] {
             for tracked in [true, false] {
                 for routes in [None, Some(BTreeMap::new())] {
-                    let vips = vips.split(' ').map(|a| a.parse().unwrap()).collect();
+                    let vips = vips
+                        .split_whitespace()
+                        .map(|a| a.parse().unwrap())
+                        .collect();
                     let services = vec![Service {
                         routes,
                         ..Service::catch_all("default", tracked)

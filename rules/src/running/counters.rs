@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    desired::{DELIVERED, FAST, FOREIGN, RELAYS, REVERSE_PATH, SETTLED, STATES, kind_and_service},
+    desired::ServiceAddress,
+    desired::{
+        DELIVERED, FAST, FOREIGN, PASS_ON, RELAYS, REVERSE_PATH, SETTLED, STATES, kind_and_service,
+    },
     model::Family,
     netlink::{Error, Netfilter, read},
 };
@@ -16,7 +19,8 @@ pub struct PacketCounts {
     /// Packets that this host accepted, including segments of moved slices that conntrack drops
     /// afterwards.
     pub accepted: u64,
-    /// Packets that this host relayed to the owner of their slice.
+    /// Packets that this host relayed to the owner of their slice, or passed on while its DNS port
+    /// was closed.
     pub relayed: u64,
 }
 
@@ -66,12 +70,23 @@ impl Netfilter {
             table,
             None,
             &mut |chain, names, counter| {
+                if let (ServiceAddress::COUNTING_CHAIN, service) = kind_and_service(chain) {
+                    let counts = services.entry(service.to_owned()).or_default();
+                    // The rule before the lease check names that chain.
+                    match names {
+                        [] => counts.accepted += counter.packets,
+                        _ => counts.all += counter.packets,
+                    }
+                }
+
                 for name in names {
                     let (kind, service) = kind_and_service(name);
                     let is_lookup = matches!(kind, SETTLED | STATES) || kind.starts_with(FAST);
                     let count = match kind {
                         _ if is_lookup => &mut services.entry(service.to_owned()).or_default().all,
-                        RELAYS => &mut services.entry(service.to_owned()).or_default().relayed,
+                        RELAYS | PASS_ON => {
+                            &mut services.entry(service.to_owned()).or_default().relayed
+                        }
                         DELIVERED => {
                             // All services share the target, so the rule's own chain names the service.
                             let (_, service) = kind_and_service(chain);

@@ -20,22 +20,22 @@ const DESTINATION_OPTIONS: u8 = 60;
 
 /// Where the primary's packets have gone, with their source address intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+pub struct Seen {
     accepted: u64,
     broadcast: u64,
     to_owner: u64,
 }
 
-const NOWHERE: Seen = Seen {
+pub const NOWHERE: Seen = Seen {
     accepted: 0,
     broadcast: 0,
     to_owner: 0,
 };
-const ACCEPTED: Seen = Seen {
+pub const ACCEPTED: Seen = Seen {
     accepted: 1,
     ..NOWHERE
 };
-const TO_OWNER: Seen = Seen {
+pub const TO_OWNER: Seen = Seen {
     to_owner: 1,
     ..NOWHERE
 };
@@ -44,7 +44,7 @@ const EVERYWHERE: Seen = Seen {
     ..ACCEPTED
 };
 
-fn secondary(state: SliceState, adjust: impl FnOnce(&mut DesiredState)) -> Host {
+pub fn secondary(state: SliceState, adjust: impl FnOnce(&mut DesiredState)) -> Host {
     let mut host = Host::new(state, true);
     host.wanted = with_nameservers(host.wanted.clone());
     adjust(&mut host.wanted);
@@ -54,7 +54,7 @@ fn secondary(state: SliceState, adjust: impl FnOnce(&mut DesiredState)) -> Host 
     host
 }
 
-fn relaying_secondary(state: SliceState, adjust: impl FnOnce(&mut DesiredState)) -> Host {
+pub fn relaying_secondary(state: SliceState, adjust: impl FnOnce(&mut DesiredState)) -> Host {
     secondary(state, |wanted| {
         use_relay_mode(wanted);
         adjust(wanted);
@@ -112,7 +112,7 @@ fn send_all(host: &mut Host, frames: &[&[u8]]) -> Seen {
 }
 
 /// Sends each packet to a MAC address, and checks where it goes.
-fn assert_seen(host: &mut Host, to: MacAddr, packets: &[Vec<u8>], expected: Seen) {
+pub fn assert_seen(host: &mut Host, to: MacAddr, packets: &[Vec<u8>], expected: Seen) {
     let state = host.wanted.services[0].state(0);
     for packet in packets {
         let seen = send_all(host, &[&ethernet_ip(to.0, PROBE_MAC, packet)]);
@@ -121,7 +121,7 @@ fn assert_seen(host: &mut Host, to: MacAddr, packets: &[Vec<u8>], expected: Seen
 }
 
 /// Returns a datagram from the primary in each IP version.
-fn datagrams(port: u16, message: &[u8]) -> [Vec<u8>; 2] {
+pub fn datagrams(port: u16, message: &[u8]) -> [Vec<u8>; 2] {
     let datagram = udp(PRIMARY_PORT, port, message);
     [
         ip4(CLIENT4, VIP4, UDP, 0, &datagram),
@@ -156,25 +156,32 @@ fn notifies_with_options() -> [Vec<u8>; 3] {
 
 /// Returns packets that differ from a NOTIFY for a nameserver in one respect.
 fn lookalikes() -> Vec<Vec<u8>> {
+    let mut packets = lookalikes_of(NOTIFY);
+    packets.extend(datagrams(53, &QUERY));
+    packets
+}
+
+/// Returns packets that are neither a query nor a NOTIFY for a nameserver, but differ from `request`
+/// in only one respect.
+pub fn lookalikes_of(request: [u8; 12]) -> Vec<Vec<u8>> {
     let changed = |index: usize, byte: u8| {
-        let mut message = NOTIFY;
+        let mut message = request;
         message[index] = byte;
         datagrams(53, &message)
     };
-    let response = changed(2, 0xa4);
+    let response = changed(2, request[2] | 0x80);
     let update = changed(2, 0x28);
     let no_question = changed(5, 0);
     let mut packets = [
-        datagrams(53, &QUERY),
-        datagrams(443, &NOTIFY),
-        datagrams(53, &NOTIFY[..5]),
+        datagrams(443, &request),
+        datagrams(53, &request[..5]),
         response,
         update,
         no_question,
     ]
     .concat();
 
-    let datagram = udp(PRIMARY_PORT, 53, &[&NOTIFY[..], &[0; 4]].concat());
+    let datagram = udp(PRIMARY_PORT, 53, &[&request[..], &[0; 4]].concat());
     packets.push(ip4(CLIENT4, VIP4, TCP, 0, &datagram));
     packets.push(ip6(CLIENT6, VIP6, TCP, &datagram));
 

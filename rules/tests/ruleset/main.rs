@@ -13,6 +13,7 @@ mod connection_timeouts;
 mod connections;
 mod dns_notify;
 mod duplicates;
+mod early_takeover;
 mod firewall;
 mod handover;
 mod host_firewall;

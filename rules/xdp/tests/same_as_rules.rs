@@ -13,7 +13,8 @@ use std::time::Duration;
 use common::{frame::*, link::*, nameservers::*, *};
 use nix::libc;
 use onemac_rules::{
-    Affinity, DesiredState, PortRange, Protocol, Service, SliceState, netlink::Netfilter, ruleset,
+    Affinity, DesiredState, EarlyTakeover, PortRange, Protocol, Service, SliceState,
+    netlink::Netfilter, ruleset,
 };
 use onemac_testkit::Rng;
 use onemac_xdp::{Program, XdpFilter};
@@ -140,6 +141,43 @@ fn passes_a_dns_notify_in_a_foreign_slice() {
         assert_eq!(dropped(UDP, &QUERY), [true, true]);
         assert_eq!(dropped(UDP, &NOTIFY[..4]), [true, true]);
         assert_eq!(dropped(TCP, &NOTIFY), [true, true]);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn passes_the_queries_that_the_rules_answer_early() {
+    in_namespace(|| {
+        let mut wanted = with_nameservers(dual_stack());
+        wanted.services = vec![Service {
+            early: Some(EarlyTakeover {
+                slices: (0..wanted.slices).step_by(2).collect(),
+                ..EarlyTakeover::default()
+            }),
+            ..catch_all()
+        }];
+
+        let (mut reject, program) = XdpFilter::load().unwrap();
+        let mut netfilter = Netfilter::open().unwrap();
+        netfilter.install(&ruleset(&wanted)).unwrap();
+        reject.commit(&wanted).unwrap();
+        reject.renew(Duration::from_mins(10)).unwrap();
+
+        let mut frames = Vec::new();
+        for number in 0..64 {
+            let client = Ipv4Addr::new(198, 51, 100, number);
+            let query = ip4(client, VIP4, UDP, 0, &udp(4000, 53, &QUERY));
+            let mut frame = for_cluster(ETH_IP, &query);
+            link::tag_frame(&mut frame, number.into());
+            frames.push(frame);
+        }
+
+        let sent: Vec<&[u8]> = frames.iter().map(Vec::as_slice).collect();
+        let passed_rules = Link::new(&wanted).passed(&sent);
+        let passed_program = (0..sent.len()).filter(|n| !drops(&program, sent[*n]));
+
+        assert_eq!(Vec::from_iter(passed_program), passed_rules);
+        assert!((1..sent.len()).contains(&passed_rules.len()));
     });
 }
 

@@ -3,6 +3,7 @@
 mod overflows;
 #[cfg(test)]
 mod tests;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,6 +13,7 @@ use onemac_config::{ClusterConfig, PortRange, Protocol, Service};
 use onemac_linux::sock_diag::{self, SocketInfo, States, Transport};
 
 pub use self::overflows::{Overflow, OverflowMeter};
+pub use self::watch::PortWatch;
 
 /// Queues of this length are long, however much room they have left.
 const LONG_QUEUE_CONNECTIONS: u32 = 8;
@@ -43,7 +45,7 @@ impl ServicePorts {
         }
 
         Some(ServicePorts {
-            vips: config.vips_of(service).to_vec(),
+            vips: config.client_addresses_of(&service.name),
             ports,
             protocols,
         })

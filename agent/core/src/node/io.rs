@@ -221,6 +221,9 @@ pub enum Input {
         /// Whether it waits. It then sends no reports, and its listening period does not begin.
         is_pending: bool,
     },
+    /// The [`Details`] that the caller adds to this host's reports have changed, and the peers need
+    /// them before the next heartbeat.
+    DetailsChanged,
 }
 
 /// An action for the caller. Actions must be carried out in the order in which they are returned.

@@ -29,6 +29,7 @@ mod connections;
 mod damper;
 mod delivery;
 mod details;
+mod doubts;
 mod event;
 mod handover;
 mod io;
@@ -409,6 +410,7 @@ impl Node {
             Input::Barred(services) => self.set_barred(services),
             Input::StepDown { is_pending } => self.handle_step_down(is_pending),
             Input::FirstHooks { is_pending } => self.handle_first_hooks(now, is_pending),
+            Input::DetailsChanged => self.outbox.queue_broadcast(),
             Input::Scanned(scan) => self.handle_scan(&scan),
             Input::ConnectionsListed {
                 host,

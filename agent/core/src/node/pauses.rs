@@ -74,7 +74,7 @@ impl Node {
         let other_versions = self.other_versions.peers.values_mut();
 
         peers
-            .flat_map(|peer| [&mut peer.heard, &mut peer.served_at])
+            .flat_map(|peer| [&mut peer.heard, &mut peer.served_at, &mut peer.acked_at])
             .chain(unlisted.map(|host| &mut host.heard))
             .chain(other_versions.filter_map(|peer| peer.heard.as_mut()))
             .chain(&mut self.joining.candidate_since)

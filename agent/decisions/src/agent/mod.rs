@@ -4,6 +4,7 @@
 mod cutting;
 mod default_router;
 mod delivery;
+mod early_takeover;
 mod first_hooks;
 mod hook_order;
 mod inheritance;
@@ -43,6 +44,7 @@ use crate::configs::Configs;
 use crate::core_config;
 use crate::defect::Defect;
 use crate::delivery::{DeliveryMonitor, ProbeConfig, Round};
+use crate::early_takeover::{EarlyTakeoverRules, EarlyTakeovers};
 use crate::exchange::{Exchange, Outgoing, RunId, Unicast, Via};
 use crate::frames::Frames;
 use crate::health::{HealthTracker, SessionMoves, primary_services};
@@ -82,6 +84,9 @@ pub enum Output {
     Relay(RelayAction),
     /// Give the kernel these routes before the [`Action::Apply`] that follows.
     RoutesForChange(Routes),
+    /// Replace the kernel's state of early takeover, in order with its changes and configs. The
+    /// kernel of a starting agent must have none.
+    EarlyTakeover(EarlyTakeovers),
     /// Destroy the sockets of services with `cut_connections`, in order with the kernel's changes
     /// and configs.
     Cut(Cut),
@@ -144,6 +149,7 @@ pub struct Agent {
     delivery: DeliveryMonitor,
     resolution: ResolutionMonitor,
     relay: Relay,
+    early_takeover: EarlyTakeoverRules,
     faults: Vec<EncodedFault>,
     /// The services that this host and another were found to be serving at the same time.
     split_brains: SplitBrains,
@@ -198,6 +204,7 @@ impl Agent {
             delivery: DeliveryMonitor::new(now, ProbeConfig::new(configs.active())),
             resolution: ResolutionMonitor::default(),
             relay: Relay::default(),
+            early_takeover: EarlyTakeoverRules::default(),
             node,
             frames,
             exchange,
@@ -667,6 +674,8 @@ impl Agent {
             self.handle(now, Input::PrimaryServices(primaries));
         }
 
+        self.sync_early_takeover();
+
         let config = self.configs.active();
         self.overloads.sync(config, &self.configs.me.name);
 
@@ -687,6 +696,7 @@ impl Agent {
             pending_hooks: self.pending_hooks(),
             last_active: self.healths.last_active_hosts(),
             awaited_hosts: self.healths.awaited_hosts(),
+            nameservers: self.early_takeover.states(),
             ..self.node.own_details()
         }
     }

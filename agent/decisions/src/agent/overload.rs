@@ -18,6 +18,11 @@ impl Agent {
         result: Result<(), String>,
         attempt: Attempt,
     ) {
+        if result.is_ok() {
+            let config = self.configs.active();
+            self.early_takeover.record_pass(at, config, check);
+        }
+
         self.healths.record_run(check, result.is_ok());
         self.count_attempt(now, at, check, result, attempt);
     }
@@ -124,6 +129,10 @@ impl Agent {
         service: &str,
         reading: Result<SocketReading, SignalError>,
     ) {
+        if reading.as_ref().is_ok_and(|reading| reading.dropped > 0) {
+            self.early_takeover.record_drops(now, service);
+        }
+
         let Some(server) = self.overloads.server_mut(service) else {
             return;
         };

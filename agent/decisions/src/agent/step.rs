@@ -20,7 +20,7 @@ pub(super) enum Progress {
     /// The core is acting on the driver's inputs and the probes' results. An agent's first step
     /// begins here.
     Deciding,
-    /// Relay mode has run too, and only queued outputs remain.
+    /// Relay mode and early takeover have run too, and only queued outputs remain.
     Finishing,
 }
 
@@ -39,6 +39,9 @@ impl Agent {
 
             // Relay mode needs the lease and the claims that the core has just settled on.
             self.run_relay(now, sensors);
+            // This comes last, so that early answers end only after the kernel has the slices and
+            // routes that replace them.
+            self.update_early_takeover(now);
             self.progress = Progress::Finishing;
         }
 
@@ -105,12 +108,13 @@ impl Agent {
         }
     }
 
-    /// Returns when the core, the health checks or the commands need an [`Input::Tick`].
+    /// Returns when the core, the health checks, the commands or early takeover need an [`Input::Tick`].
     fn next_tick(&self) -> Time {
         self.healths
             .next_deadline()
             .into_iter()
             .chain(self.requests.due())
+            .chain(self.early_takeover.next_deadline(&self.node))
             .fold(self.node.next_deadline(), Time::min)
     }
 }

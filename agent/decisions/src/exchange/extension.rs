@@ -46,7 +46,7 @@ mod tests {
     use onemac_core::grade::Grade;
     use onemac_core::load::{ServiceLoad, Share};
     use onemac_core::probe_results::DefaultRouter;
-    use onemac_core::report::{LastActive, Stamp};
+    use onemac_core::report::{LastActive, NameserverState, Stamp};
 
     use super::*;
 
@@ -85,11 +85,11 @@ mod tests {
         list[1][0] = length + 1;
         assert_eq!(decode(&list), Some(EMPTY));
 
-        // The previous release ends before the last two fields.
-        list[1][0] = length - 2;
+        // The previous release ends before the last three fields.
+        list[1][0] = length - 3;
         assert_eq!(decode(&list), Some(EMPTY));
 
-        list[1][0] = length - 3;
+        list[1][0] = length - 4;
         assert_eq!(decode(&list), None);
     }
 
@@ -202,9 +202,25 @@ mod tests {
     }
 
     #[test]
+    fn nameservers_follow_the_awaited_hosts() {
+        let states = [
+            ("a".into(), NameserverState::Ready),
+            ("b".into(), NameserverState::PortClosed),
+        ];
+        let details = Details {
+            nameservers: states.into(),
+            ..EMPTY
+        };
+
+        let list = append(Vec::new(), details.clone());
+        assert_eq!(list.concat()[33..42], *b"\0\0\x02\x01a\0\x01b\x01");
+        assert_eq!(decode(&list), Some(details));
+    }
+
+    #[test]
     fn recorded_details_may_end_before_the_appended_fields() {
         let recorded = postcard::to_vec(&Details::UNKNOWN).unwrap();
-        for missing_bytes in 1..=10 {
+        for missing_bytes in 1..=11 {
             let older = &recorded[..recorded.len() - missing_bytes];
             assert_eq!(postcard::from_bytes(older), Ok(Details::UNKNOWN));
         }
@@ -223,7 +239,7 @@ mod tests {
         };
         assert_eq!(
             append(Vec::new(), Details { grade, ..EMPTY }).concat(),
-            b"onemac+8\x1a\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
+            b"onemac+8\x1b\0\x0f\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0"
         );
     }
 }

@@ -210,12 +210,18 @@ impl Exchange {
         self.protocol = protocol;
     }
 
+    /// Returns false if this agent emulates an earlier release.
+    pub(crate) fn has_current_protocol(&self) -> bool {
+        self.protocol >= PROTOCOL_VERSION
+    }
+
     /// Removes what an emulated release would not send or understand.
     fn limit_to_own_protocol(&self, mut details: Details) -> Details {
-        if self.protocol < PROTOCOL_VERSION {
+        if !self.has_current_protocol() {
             details.protocol = details.protocol.min(self.protocol);
             details.last_active.clear();
             details.awaited_hosts.clear();
+            details.nameservers.clear();
         }
         details
     }

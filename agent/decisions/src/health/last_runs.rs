@@ -71,6 +71,13 @@ impl HealthTracker {
         }
     }
 
+    /// Whether the last run of each of a service's checks has passed. A service stays healthy for
+    /// longer, until `fall` runs have failed.
+    pub(crate) fn have_checks_passed(&self, service: &str) -> bool {
+        let checks = self.checked.get(service);
+        checks.is_some_and(|checks| checks.iter().all(|state| state.last_run == Some(true)))
+    }
+
     /// Returns the results that the next agent must inherit.
     pub(crate) fn results(&self) -> CheckResults {
         let mut results = CheckResults::default();

@@ -260,6 +260,7 @@ fn describe(input: &Input) -> String {
         Input::DropObsoleteHolds => "a held service has changed its mode".into(),
         Input::StepDown { is_pending: true } => "another host may wait for role hooks".into(),
         Input::StepDown { is_pending: false } => "the awaited role hooks have ended".into(),
+        Input::DetailsChanged => "this host has news that cannot wait for a heartbeat".into(),
         Input::FirstHooks { is_pending: true } => "this host waits for its role hooks".into(),
         Input::FirstHooks { is_pending: false } => "the wait for the role hooks has ended".into(),
         Input::Scanned(scan) => {

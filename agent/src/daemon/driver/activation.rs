@@ -12,6 +12,7 @@ use onemac_config::{ClusterConfig, Host};
 use onemac_core::node::{Change, Input, Sources};
 use onemac_core::view::ConfigId;
 use onemac_decisions::agent::{Cut, Requester};
+use onemac_decisions::early_takeover::EarlyTakeovers;
 use onemac_decisions::refusal::CommandResult;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -19,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Driver;
 use crate::control::server::{ControlRequest, ReplySender};
 use crate::daemon::network::announcements::Announcements;
+use crate::daemon::network::slice_states;
 use crate::daemon::process::restart::Initiator;
 use crate::director::initial_state;
 use crate::kernel::netfilter::Routes;
@@ -45,6 +47,7 @@ pub(super) enum Ordered {
     Change(Change),
     Cut(Cut),
     Routes(Routes),
+    EarlyTakeover(EarlyTakeovers),
     Request(ControlRequest),
     RestartForSystemd,
     Reply(Requester, CommandResult),
@@ -132,6 +135,10 @@ impl Driver {
             Ordered::Change(change) => self.apply(change),
             Ordered::Cut(cut) => self.kernel.netfilter.cut(cut),
             Ordered::Routes(routes) => self.kernel.netfilter.set_routes(routes),
+            Ordered::EarlyTakeover(takeovers) => {
+                let takeovers = slice_states::early_takeovers(&self.context.config, &takeovers);
+                self.kernel.netfilter.set_early_takeovers(takeovers);
+            }
             Ordered::Request(request) => self.handle_request(request),
             Ordered::RestartForSystemd => self.request_restart(Initiator::Systemd),
             Ordered::Reply(requester, result) => self.reply(requester, result),
@@ -153,7 +160,7 @@ impl Driver {
 
         let hosts = new.config.hosts.iter().map(|host| host.gossip.ip());
         self.kernel
-            .set_external_addresses(wanted.vips.clone(), hosts.collect());
+            .set_external_addresses(wanted.client_addresses(), hosts.collect());
 
         // Other real servers count too, because they can need other sysctls. If the rules turn out
         // to be the same, no transaction is sent.

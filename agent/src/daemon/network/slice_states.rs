@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use onemac_config::ClusterConfig;
 use onemac_core::slice_states::{ServiceSlices, SliceState as CoreState, SliceStates};
-use onemac_rules::{MacAddr, Service, SliceState};
+use onemac_decisions::early_takeover::EarlyTakeovers;
+use onemac_decisions::nameservers::early_services;
+use onemac_rules::{EarlyTakeover, MacAddr, Service, SliceState};
 
 use crate::config::setup;
 
@@ -44,6 +46,32 @@ fn state(held: &ServiceSlices, slice: u32, mac_of: &dyn Fn(&str) -> Option<[u8; 
             mac_of(to).map_or(SliceState::Moving, |mac| SliceState::Relaying(MacAddr(mac)))
         }
     }
+}
+
+/// Converts the state of early takeover for the rules.
+pub fn early_takeovers(
+    config: &ClusterConfig,
+    takeovers: &EarlyTakeovers,
+) -> BTreeMap<String, EarlyTakeover> {
+    let mut converted = BTreeMap::new();
+    for (service, addresses) in early_services(config) {
+        let Some(takeover) = takeovers.get(&service) else {
+            continue;
+        };
+
+        let mut early = EarlyTakeover::default();
+        early.slices.extend(takeover.slices.iter());
+        for (&mac, slices) in &takeover.passed_on {
+            let routes = slices.iter().map(|slice| (slice, MacAddr(mac)));
+            early.passed_on.extend(routes);
+        }
+        if takeover.hides_closed_port {
+            let ports = addresses.iter().map(|address| address.port());
+            early.closed_ports.extend(ports);
+        }
+        converted.insert(service, early);
+    }
+    converted
 }
 
 /// Converts the slice states that a previous run left in the kernel for the core of a resuming

@@ -86,6 +86,7 @@ impl Snapshot<'_> {
         Counters {
             checks,
             datagrams: self.transports.socket.counts.list(),
+            early_takeovers: self.agent.early_takeover_counts(),
             checks_lost: self.checks.lost(),
             events_delivered: deliveries.delivered,
             events_undelivered: deliveries.undelivered,
@@ -179,9 +180,9 @@ impl Snapshot<'_> {
             interface: self.path.name.clone(),
             counters: self.counters(),
             mac: context.config.mac.to_string(),
-            vips: context.config.vips.clone(),
+            vips: context.config.client_addresses(),
             receivers: (context.config.link == onemac_config::Link::Relay)
-                .then(|| self.agent.relay().receivers().clone()),
+                .then(|| self.agent.client_address_receivers()),
             secrets: names(&context.secrets.ids()),
             process: context.process_info(),
             protocol,

@@ -1,4 +1,5 @@
-//! Carries slice states, routes and real servers over from one configuration to the next.
+//! Carries slice states, routes, early takeovers and real servers over from one configuration to the
+//! next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +33,14 @@ pub(super) fn inherit_routes(
         .chain(sources.into_iter().flatten());
     if let Some(former) = names.find_map(|name| find_service(before, name)) {
         service.routes.clone_from(&former.routes);
+    }
+}
+
+/// Gives a service with early takeover the state that it had before, if any.
+pub(super) fn inherit_early_takeover(before: &[Service], service: &mut Service) {
+    let former = find_service(before, &service.name).and_then(|former| former.early.as_ref());
+    if let Some((early, former)) = service.early.as_mut().zip(former) {
+        early.clone_from(former);
     }
 }
 

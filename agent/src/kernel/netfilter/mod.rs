@@ -27,8 +27,8 @@ use onemac_decisions::waking::closed::Closed;
 use onemac_linux::release::Release;
 use onemac_rules::netlink::Error;
 use onemac_rules::{
-    ComparedPort, DesiredState, Forward, HostFirewall, MacAddr, ProbeArrivals, Route, Service,
-    SliceState,
+    ComparedPort, DesiredState, EarlyTakeover, Forward, HostFirewall, MacAddr, ProbeArrivals,
+    Route, Service, SliceState,
 };
 use tokio::sync::{Notify, mpsc as async_mpsc, oneshot};
 
@@ -159,6 +159,8 @@ enum Request {
     RelayingHosts(BTreeSet<MacAddr>),
     /// Replace the routes of relay mode.
     Routes(Routes),
+    /// Replace the state of early takeover in all services.
+    EarlyTakeovers(BTreeMap<String, EarlyTakeover>),
     /// Replace the ports for which attempts are recorded.
     WatchPorts(BTreeSet<ComparedPort>),
     /// Set whether the network is routed.
@@ -341,6 +343,11 @@ impl Netfilter {
     /// Replaces the routes of relay mode.
     pub fn set_routes(&self, routes: Routes) {
         let _ = self.requests.send(Request::Routes(routes));
+    }
+
+    /// Replaces the state of early takeover. It ends in the services that are not listed.
+    pub fn set_early_takeovers(&self, takeovers: BTreeMap<String, EarlyTakeover>) {
+        let _ = self.requests.send(Request::EarlyTakeovers(takeovers));
     }
 
     /// Replaces the ports for which attempts are recorded (see [`DesiredState::watched`]).

@@ -35,6 +35,7 @@ impl Status {
     fn describe_vip(&self, vip: &IpAddr) -> String {
         let receivers = self.receivers.as_ref();
         match receivers.and_then(|receivers| receivers.get(vip)) {
+            Some(host) if self.service_with_address(*vip).is_some() => format!("{vip} on {host}"),
             Some(host) => format!("{vip} via {host}"),
             None => vip.to_string(),
         }
@@ -183,6 +184,8 @@ pub struct Counters {
     pub hosts_down: u64,
     pub slices_acquired: u64,
     pub slices_released: u64,
+    /// Number of times that this host has begun to answer a peer's DNS queries, by service.
+    pub early_takeovers: BTreeMap<String, u64>,
     pub commits: Commits,
     /// Gossip datagrams, by outcome.
     pub datagrams: BTreeMap<String, u64>,

@@ -5,9 +5,10 @@
 //! into the frame's destination address. Every state either drops the frame or overwrites that
 //! address. The packet mark would do too, but it may hold another program's value.
 
+use super::early::EARLY;
 use crate::desired::relay::chains::back;
 use crate::desired::terms::fields::{PLAIN4, RAW_SOURCE6};
-use crate::desired::terms::ip::IpTerms;
+use crate::desired::terms::ip::{IpTerms, V4, V6};
 use crate::desired::{FOREIGN, LEASED, Plan, Service, chain, drop, goto, join, jump, rule};
 use crate::model::*;
 
@@ -15,6 +16,8 @@ use crate::model::*;
 pub(crate) const FAST: &str = "fast";
 /// Name prefix of the chains that those jump to.
 const ASK: &str = "ask";
+/// Name prefix of the chains that follow a miss in `settled` with flooding and early takeover.
+const UNSETTLED: &str = "unsettled";
 
 /// A fast lookup by the source of the packets that `matching` selects. They must all be of one IP
 /// version.
@@ -69,6 +72,10 @@ impl Source {
         }
     }
 
+    fn version(self) -> IpTerms {
+        if self.is_v4 { V4 } else { V6 }
+    }
+
     fn chain(self, kind: &str, service: &Service) -> String {
         let version = if self.is_v4 { 4 } else { 6 };
         let hashes_port = self.has_port && service.hashes_port();
@@ -96,7 +103,7 @@ impl Plan<'_> {
             } else {
                 let client = lookup.source.hash_input(service);
                 statements.extend(self.apply_settled(service, client));
-                after_miss.push(self.unsettled_rule(service, lookup.matching, client));
+                after_miss.push(self.rule_after_miss(service, lookup.matching, lookup.source));
             }
             rules.push(rule(lookup.why, lookup.comment, statements));
         }
@@ -177,17 +184,14 @@ impl Plan<'_> {
     }
 
     fn relay_lookup(&self, service: &Service, source: Source) -> [Chain; 2] {
-        let client = source.hash_input(service);
-        let settled = self.apply_settled(service, client);
+        let settled = self.apply_settled(service, source.hash_input(service));
+        let mut rules = vec![rule("Own and foreign slices.", "", settled.into())];
+        rules.extend(self.unsettled_rules(service, source));
         let ask = chain(
             &source.chain(ASK, service),
             "looks up the slice, and returns if it is foreign",
             "The slice lookup of the fast path.",
-            vec![
-                rule("Own and foreign slices.", "", settled.into()),
-                self.unsettled_rule(service, Vec::new(), client),
-                drop_unmapped_slice(),
-            ],
+            rules,
         );
 
         let to_owner = goto(&service.object_name(FOREIGN));
@@ -209,6 +213,67 @@ impl Plan<'_> {
             Statement::Vmap(self.slice_of(client), service.settled_map()),
             goto(&service.object_name(LEASED)),
         ]
+    }
+
+    /// Builds the chains that only the lookups with early takeover have.
+    pub(crate) fn early_lookup_chains(&self) -> Vec<Chain> {
+        let mut chains = Vec::new();
+        for service in self.all() {
+            for version in self.versions() {
+                let source = Source::with_port(&version);
+                if !self.has_early_takeover(service, source) {
+                    continue;
+                }
+
+                let name = source.chain(EARLY, service);
+                let client = source.hash_input(service);
+                chains.push(self.early_chain(&name, service, &version, client));
+
+                if !self.wanted.is_relay_mode() {
+                    chains.push(chain(
+                        &source.chain(UNSETTLED, service),
+                        "slices in a handover or an early takeover",
+                        "Packets of the fast path whose slice is not settled.",
+                        self.unsettled_rules(service, source),
+                    ));
+                }
+            }
+        }
+        chains
+    }
+
+    /// Whether a lookup can get queries that are subject to early takeover. If a service hashes
+    /// ports, its lookup by address gets no whole datagram.
+    fn has_early_takeover(&self, service: &Service, source: Source) -> bool {
+        service.early.is_some()
+            && (source.has_port || !service.hashes_port())
+            && self.has_nameservers_in(&source.version())
+    }
+
+    /// Returns the one rule that follows a miss in `settled` with flooding. Packets that are meant
+    /// for later lookups pass it too, so the rules of early takeover have a chain of their own.
+    fn rule_after_miss(&self, service: &Service, matching: Vec<Statement>, source: Source) -> Rule {
+        if !self.has_early_takeover(service, source) {
+            return self.unsettled_rule(service, matching, source.hash_input(service));
+        }
+
+        rule(
+            "The slice is not settled.",
+            "slice in a handover or an early takeover",
+            join(matching, [goto(&source.chain(UNSETTLED, service))]),
+        )
+    }
+
+    /// Returns the rules that end a chain after a miss in `settled`.
+    fn unsettled_rules(&self, service: &Service, source: Source) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        if self.has_early_takeover(service, source) {
+            rules.push(self.jump_if_query(&source.chain(EARLY, service)));
+        }
+
+        rules.push(self.unsettled_rule(service, Vec::new(), source.hash_input(service)));
+        rules.push(drop_unmapped_slice());
+        rules
     }
 
     fn unsettled_rule(

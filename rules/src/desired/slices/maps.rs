@@ -61,6 +61,10 @@ impl Service {
     /// Returns a slice's element in `settled`, unless its packets need more than the lease check or
     /// the way to their owner.
     pub(crate) fn settled_element(&self, slice: u32) -> Option<Element> {
+        if self.is_early(slice) {
+            return None;
+        }
+
         let verdict = match self.handling(slice) {
             Handling::Own => Verdict::Continue,
             Handling::Drop => Verdict::Drop,

@@ -1,6 +1,7 @@
 //! Finds a packet's service and slice, and acts on the state of that slice.
 
 pub(super) mod addresses;
+pub(super) mod early;
 pub(super) mod lookup;
 pub(super) mod lookup_rules;
 pub(super) mod maps;

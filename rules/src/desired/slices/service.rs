@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::early::{EarlyTakeover, closed_ports_edit};
 use super::maps::Handling;
 use crate::HostFirewall;
 use crate::desired::Route;
@@ -116,6 +117,8 @@ pub struct Service {
     /// flood. Relay mode applies to all services or to none, and requires
     /// [`DesiredState::probes`](crate::desired::DesiredState::probes).
     pub routes: Option<BTreeMap<u32, Route>>,
+    /// The state of early takeover, or `None` if the service has none.
+    pub early: Option<EarlyTakeover>,
 }
 
 impl Service {
@@ -136,6 +139,7 @@ impl Service {
             affinity: Affinity::default(),
             slices: BTreeMap::new(),
             routes: None,
+            early: None,
         }
     }
 
@@ -170,13 +174,14 @@ impl Service {
 
     /// Whether the rules drop all packets of this slice unconditionally.
     pub fn rejects(&self, slice: u32) -> bool {
-        self.handling(slice) == Handling::Drop
+        self.handling(slice) == Handling::Drop && !self.is_early(slice)
     }
 
     /// Whether both services produce the same maps and chains.
     pub(crate) fn has_same_rules(&self, other: &Self) -> bool {
         self.name == other.name
             && self.routes.is_some() == other.routes.is_some()
+            && self.early.is_some() == other.early.is_some()
             && self.tracked == other.tracked
             && self.cut == other.cut
             && self.datagrams_tracked == other.datagrams_tracked
@@ -284,6 +289,14 @@ pub(crate) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
     for (index, map) in to.holder_maps().enumerate() {
         edits.push(change.edit(map, |service, slice| service.holder_element(index, slice)));
     }
+
+    if to.early.is_some() {
+        edits.push(change.edit(to.early_set(), Service::early_element));
+    }
+    if let Some(map) = to.pass_on_map() {
+        edits.push(change.edit(map, Service::pass_on_element));
+    }
+    edits.extend(closed_ports_edit(from, to));
     edits
 }
 
@@ -291,7 +304,7 @@ pub(crate) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
 struct ServiceChange<'a> {
     from: &'a Service,
     to: &'a Service,
-    /// The slices that have a state or a route in either. No others can differ.
+    /// The slices that have a state, a route or an early takeover in either. No others can differ.
     slices: BTreeSet<u32>,
 }
 
@@ -301,8 +314,13 @@ impl<'a> ServiceChange<'a> {
             .into_iter()
             .flat_map(|service| &service.routes)
             .flat_map(BTreeMap::keys);
+        let early = [from, to]
+            .into_iter()
+            .flat_map(|service| &service.early)
+            .flat_map(EarlyTakeover::affected_slices);
         let with_state = from.slices.keys().chain(to.slices.keys());
-        let slices = with_state.chain(routed).copied().collect();
+
+        let slices = with_state.chain(routed).chain(early).copied().collect();
         Self { from, to, slices }
     }
 

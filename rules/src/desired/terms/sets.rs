@@ -38,6 +38,7 @@ impl Plan<'_> {
         for service in self.all() {
             sets.extend(self.service_maps(service));
             sets.extend(self.holder_sets(service));
+            sets.extend(self.early_sets(service));
         }
         sets.extend(fingerprint_sets());
 
@@ -149,13 +150,27 @@ impl Plan<'_> {
         element: impl Fn(u32) -> Option<Element>,
     ) -> Set {
         Set {
+            data: Some(data),
+            ..self.slice_set(name, comment, why, element)
+        }
+    }
+
+    /// Like [`Self::slice_map`], for a set without data.
+    pub(crate) fn slice_set(
+        &self,
+        name: String,
+        comment: &str,
+        why: &str,
+        element: impl Fn(u32) -> Option<Element>,
+    ) -> Set {
+        Set {
             name,
             key: KeyType::Slice {
                 of: self.wanted.slices,
             },
             size: Some(self.wanted.slices),
             timeout: Timeout::Never,
-            data: Some(data),
+            data: None,
             filled: ElementSource::ByCommits,
             comment: comment.into(),
             why: why.into(),

@@ -1,6 +1,6 @@
-//! States in which every host gets the DNS NOTIFY messages, and such messages.
+//! States in which every host gets the DNS NOTIFY messages or answers queries early, and such messages.
 
-use onemac_rules::DesiredState;
+use onemac_rules::{DesiredState, EarlyTakeover};
 
 use super::*;
 
@@ -18,14 +18,24 @@ pub fn with_nameservers(wanted: DesiredState) -> DesiredState {
 }
 
 pub(super) fn examples() -> [(&'static str, DesiredState); 2] {
-    let flooding = with_nameservers(DesiredState {
+    let mut flooding = with_nameservers(DesiredState {
         services: services(),
         ..dual_stack()
     });
+    for service in &mut flooding.services {
+        service.early = (service.name != "web").then(|| EarlyTakeover {
+            slices: [20, 21].into(),
+            closed_ports: [53].into(),
+            ..EarlyTakeover::default()
+        });
+    }
 
     let mut relay = flooding.clone();
     for service in &mut relay.services {
         service.routes = Some(Default::default());
+        if let Some(early) = &mut service.early {
+            early.passed_on.insert(22, PEER);
+        }
     }
     [("nameservers", flooding), ("nameservers-relay", relay)]
 }

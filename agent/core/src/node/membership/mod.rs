@@ -69,6 +69,10 @@ pub(super) struct Peer {
     /// This is `None` if the peer had already acknowledged a later report, which means that the
     /// acknowledgement comes from a new agent that has barely heard from us.
     pub acked_seq: Option<u64>,
+    /// When the peer last showed that it [receives our reports](super::doubts), or was first heard
+    /// in this incarnation. This is advanced like `heard`. No decision of the core depends on it.
+    #[serde(skip)]
+    pub acked_at: Time,
     /// When we published the latest report that the peer has acknowledged. It will not declare us
     /// down until at least one expiry period later.
     pub basis: Option<Time>,
@@ -103,6 +107,7 @@ impl Peer {
             is_placeholder: true,
             heard: now - silent,
             served_at: now - silent,
+            acked_at: now,
             alive,
             basis,
             constant_since,
@@ -251,8 +256,12 @@ impl Node {
         peer.acked_seq = seq;
         peer.basis = seq.and_then(|seq| self.lease.time_of(seq));
         peer.constant_since = peer.heard;
+        peer.acked_at = peer.heard;
 
         let Some(before) = before else { return };
+        if seq <= before.acked_seq && seq != Some(self.stamp.seq) {
+            peer.acked_at = before.acked_at;
+        }
         if seq < before.acked_seq {
             peer.acked_seq = None;
         }

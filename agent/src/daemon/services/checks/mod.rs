@@ -1,5 +1,6 @@
 //! Manages the threads that check this host's services and measure their load.
 
+mod dns_ports;
 mod load_meter;
 mod permissions;
 mod zones;
@@ -14,6 +15,7 @@ use onemac_decisions::health::{HealthTracker, check_applies_to_host};
 use onemac_decisions::overload::{READING_INTERVAL, SignalError};
 use tokio::sync::mpsc::Receiver;
 
+use self::dns_ports::DnsPorts;
 use self::load_meter::Readings;
 use self::permissions::PermissionWatch;
 use self::zones::Zones;
@@ -31,6 +33,8 @@ pub enum Measurement {
     Check(Outcome),
     LoadCommand(Outcome),
     Sockets(Readings),
+    /// The DNS server of this service has closed its port.
+    ClosedPort(String),
 }
 
 impl Measurement {
@@ -63,6 +67,7 @@ impl Measurement {
                 };
                 agent.record_load_command(&outcome.service, percent);
             }
+            Self::ClosedPort(service) => agent.record_closed_port(now, &service),
             Self::Sockets(readings) => {
                 for (service, reading) in readings {
                     agent.record_sockets(now, &service, reading);
@@ -80,6 +85,7 @@ pub struct Checks {
     /// Every configured check.
     jobs: Vec<ConfiguredJob>,
     readings: Option<Receiver<Readings>>,
+    dns_ports: Option<DnsPorts>,
     permissions: PermissionWatch,
     pub zones: Zones,
 }
@@ -102,7 +108,8 @@ impl Checks {
             .services
             .iter()
             .filter(|service| check_applies_to_host(service));
-        let jobs = services.flat_map(|service| Job::for_service(config, service, base));
+        let jobs =
+            services.flat_map(|service| Job::for_service(config, &context.host, service, base));
         let commands = config
             .services
             .iter()
@@ -122,6 +129,7 @@ impl Checks {
         }
 
         self.readings = load_meter::start(config)?;
+        self.dns_ports = DnsPorts::start(context)?;
         self.send_jobs();
         Ok(())
     }
@@ -158,6 +166,7 @@ impl Checks {
     /// Waits for the next result. Never completes if there is nothing to check or measure.
     pub async fn next_measurement(&mut self) -> Result<Measurement> {
         let outcomes = self.thread.as_mut().map(|(_, outcomes)| outcomes);
+        let closed_ports = self.dns_ports.as_mut().map(|ports| &mut ports.closed);
         tokio::select! {
             outcome = next_current_outcome(outcomes, &self.jobs) => match outcome {
                 Some(outcome) if outcome.index == LOAD_COMMAND => {
@@ -165,11 +174,15 @@ impl Checks {
                 }
                 Some(outcome) => {
                     self.zones.record_check(&outcome);
+                    if let Some(ports) = &self.dns_ports {
+                        ports.record_check(&outcome);
+                    }
                     Ok(Measurement::Check(outcome))
                 }
                 None => Err(Failure::failed("the health check thread exited unexpectedly")),
             },
             Some(readings) = receive(self.readings.as_mut()) => Ok(Measurement::Sockets(readings)),
+            Some(service) = receive(closed_ports) => Ok(Measurement::ClosedPort(service)),
         }
     }
 
@@ -226,6 +239,7 @@ fn load_command(config: &ClusterConfig, service: &Service, base: &Path) -> Optio
             timeout: signal.timeout,
             base: base.to_owned(),
         },
+        own_addresses: None,
         watched: None,
     })
 }
@@ -241,7 +255,13 @@ mod tests {
              services: [{{ name: db, ports: [1], check: {check} }}] }}"
         );
         let config = onemac_config::parse("", &text).unwrap();
-        Job::for_service(&config, &config.services[0], Path::new("/")).remove(0)
+        Job::for_service(
+            &config,
+            &config.hosts[0],
+            &config.services[0],
+            Path::new("/"),
+        )
+        .remove(0)
     }
 
     #[tokio::test]

@@ -6,7 +6,7 @@ mod lists;
 mod repair;
 mod scheduling;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -16,14 +16,14 @@ use onemac_core::time::Time;
 use onemac_decisions::agent::Cut;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{
-    ComparedPort, DesiredState, Forwarding, Lease, MacAddr, ReadBack, Service, SliceState, Token,
-    ruleset,
+    ComparedPort, DesiredState, EarlyTakeover, Forwarding, Lease, MacAddr, ReadBack, Service,
+    SliceState, Token, ruleset,
 };
 use tokio::sync::{mpsc as async_mpsc, oneshot};
 
 use self::list_reader::ListReader;
 use self::list_steps::ListSteps;
-use super::inheritance::{inherit_routes, inherited, merge_forwards};
+use super::inheritance::{inherit_early_takeover, inherit_routes, inherited, merge_forwards};
 use super::lease::{self, LeaseHandle};
 use super::local_dnat::LocalDnat;
 use super::misdirected::MisdirectedTraffic;
@@ -217,6 +217,7 @@ impl State {
                 }),
                 Request::WatchPorts(ports) => self.watch_ports(ports),
                 Request::Routes(routes) => self.set_routes(routes),
+                Request::EarlyTakeovers(takeovers) => self.set_early_takeovers(takeovers),
                 Request::PacketsToRelay { done } => reply(done, self.rules.packets_to_relay().ok()),
                 Request::AllowProbesFrom(hosts) => self.allow_probes_from(hosts),
                 Request::RelayingHosts(hosts) => self.set_relaying_hosts(hosts),
@@ -386,6 +387,7 @@ impl State {
         for service in &mut wanted.services {
             service.slices = inherited(&self.wanted.services, service, sources.get(&service.name));
             inherit_routes(&self.wanted.services, service, sources.get(&service.name));
+            inherit_early_takeover(&self.wanted.services, service);
         }
 
         wanted.watched = std::mem::take(&mut self.wanted.watched);
@@ -432,12 +434,26 @@ impl State {
         }
     }
 
+    fn set_early_takeovers(&mut self, mut takeovers: BTreeMap<String, EarlyTakeover>) {
+        let from = self.wanted.clone();
+        for service in &mut self.wanted.services {
+            if let Some(early) = &mut service.early {
+                *early = takeovers.remove(&service.name).unwrap_or_default();
+            }
+        }
+
+        if self.wanted != from {
+            self.write(&from);
+        }
+    }
+
     /// Applies new slice states with the first step of their lists, and returns whether that
     /// succeeded.
     fn change(&mut self, mut services: Vec<Service>, lists: SuccessorLists) -> bool {
         let from = self.wanted.clone();
         for service in &mut services {
             inherit_routes(&from.services, service, None);
+            inherit_early_takeover(&from.services, service);
         }
         self.wanted.services = services;
         self.wanted.just_moved =

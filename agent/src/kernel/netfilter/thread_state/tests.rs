@@ -298,6 +298,47 @@ fn opened_with_long_list() -> State {
     state
 }
 
+#[test]
+#[ignore = "needs root"]
+fn early_takeover_outlasts_changes_and_reloads_but_not_its_agent() {
+    let services = |own: u32| {
+        vec![Service {
+            early: Some(EarlyTakeover::default()),
+            ..Service::catch_all("default", false).owning([own])
+        }]
+    };
+    let configured = || DesiredState {
+        services: services(0),
+        nameservers: ["192.0.2.53:53".parse().unwrap()].into(),
+        ..wanted()
+    };
+    let has_in_kernel = |state: &mut State, early: &EarlyTakeover| {
+        let mut expected = state.wanted.clone();
+        expected.services[0].early = Some(early.clone());
+        state.rules.verify(&ruleset(&expected)).unwrap().is_empty()
+    };
+    let early = EarlyTakeover {
+        slices: [5].into(),
+        closed_ports: [53].into(),
+        ..EarlyTakeover::default()
+    };
+
+    let mut state = opened(configured());
+    let lease_until = clock::now() + Duration::from_secs(50);
+    state.lease.set_deadline(Some(lease_until));
+    state.lease.flush().unwrap();
+
+    state.set_early_takeovers([("default".into(), early.clone())].into());
+    assert!(state.change(services(1), SuccessorLists::new()));
+    assert!(state.rebase(configured(), &Sources::new()));
+    assert!(has_in_kernel(&mut state, &early));
+
+    drop(state);
+    let mut next = started(configured(), Start::TakeOver);
+    assert_eq!(next.wanted.services[0].slices, services(1)[0].slices);
+    assert!(has_in_kernel(&mut next, &EarlyTakeover::default()));
+}
+
 /// Waits until the reads that are due have ended, and their outcome has been handled.
 fn finish_reading(state: &mut State) {
     while state.list_reader.is_busy() {

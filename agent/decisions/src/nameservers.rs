@@ -1,29 +1,56 @@
 //! Finds the VIPs and UDP ports on which the hosts run a nameserver. Every host gets the DNS NOTIFY
-//! messages for them.
+//! messages for them, and [early takeover](crate::early_takeover) applies to their queries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use onemac_config::{Check, CheckKind, ClusterConfig, Mode, Protocol, Service};
-use onemac_decisions::core_config::service_at;
+
+use crate::core_config::service_at;
 
 const DNS_PORT: u16 = 53;
 
 /// Returns the addresses of the services that have a DNS check and no real servers.
 pub fn nameservers(config: &ClusterConfig) -> BTreeSet<SocketAddr> {
-    let mut addresses = BTreeSet::new();
-    for service in config.services.iter().filter(|it| is_nameserver(it)) {
-        for &vip in config.vips_of(service) {
-            let ports = dns_ports(config, service, vip);
-            addresses.extend(ports.into_iter().map(|port| SocketAddr::new(vip, port)));
+    let services = config.services.iter().filter(|it| is_nameserver(it));
+    services
+        .flat_map(|service| dns_addresses(config, service))
+        .collect()
+}
+
+/// Returns the services to which early takeover applies, each with the addresses of its nameserver.
+pub fn early_services(config: &ClusterConfig) -> BTreeMap<String, BTreeSet<SocketAddr>> {
+    let mut services = BTreeMap::new();
+    for service in &config.services {
+        if let Some(addresses) = early_addresses(config, service) {
+            services.insert(service.name.clone(), addresses);
         }
+    }
+    services
+}
+
+/// Returns the addresses whose queries a service answers early, or `None` if there are none.
+pub fn early_addresses(config: &ClusterConfig, service: &Service) -> Option<BTreeSet<SocketAddr>> {
+    if !service.takes_over_early() || config.leader_of(service).mode != Mode::Shared {
+        return None;
+    }
+
+    let addresses = dns_addresses(config, service);
+    (!addresses.is_empty()).then_some(addresses)
+}
+
+fn dns_addresses(config: &ClusterConfig, service: &Service) -> BTreeSet<SocketAddr> {
+    let mut addresses = BTreeSet::new();
+    for &vip in config.vips_of(service) {
+        let ports = dns_ports(config, service, vip);
+        addresses.extend(ports.into_iter().map(|port| SocketAddr::new(vip, port)));
     }
     addresses
 }
 
 fn is_nameserver(service: &Service) -> bool {
     let is_served_here = service.backends.is_none() && service.mode != Mode::Off;
-    is_served_here && dns_checks(service).next().is_some()
+    is_served_here && service.has_dns_check()
 }
 
 fn dns_checks(service: &Service) -> impl Iterator<Item = &Check> {
@@ -49,15 +76,18 @@ fn dns_ports(config: &ClusterConfig, service: &Service, vip: IpAddr) -> Vec<u16>
 mod tests {
     use super::*;
 
-    /// Returns the nameservers' addresses. `DNS` in `services` stands for the keys of a DNS check.
-    fn addresses(services: &str) -> Vec<String> {
+    /// `DNS` in `services` stands for the keys of a DNS check.
+    fn config(services: &str) -> ClusterConfig {
         let services = services.replace("DNS", "type: dns, query: example.org");
         let text = format!(
             "{{ cluster: c, secret_file: s, vips: [192.0.2.1, '2001:db8::1'], services: [{services}],
                 hosts: [{{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }}] }}"
         );
-        let config = onemac_config::parse("", &text).unwrap();
-        nameservers(&config)
+        onemac_config::parse("", &text).unwrap()
+    }
+
+    fn addresses(services: &str) -> Vec<String> {
+        nameservers(&config(services))
             .iter()
             .map(|it| it.to_string())
             .collect()
@@ -102,6 +132,26 @@ mod tests {
              { name: other, vips: [192.0.2.1], ports: [53], protocols: [udp] }",
         );
         assert_eq!(found, ["[2001:db8::1]:53"]);
+    }
+
+    #[test]
+    fn early_takeover_needs_an_active_active_service_without_sessions() {
+        for (keys, is_early) in [
+            ("track: auto", true),
+            ("follows: web", true),
+            ("follows: db", false),
+            ("mode: single", false),
+            ("track: sessions", false),
+            ("early_takeover: false", false),
+        ] {
+            let config = config(&format!(
+                "{{ name: dns, ports: [53], protocols: [udp], check: {{ DNS }}, {keys} }}, \
+                 {{ name: web, ports: [80] }}, {{ name: db, ports: [5432], mode: single }}"
+            ));
+
+            let names = Vec::from_iter(early_services(&config).into_keys());
+            assert_eq!(names, Vec::from_iter(is_early.then_some("dns")), "{keys}");
+        }
     }
 
     #[test]

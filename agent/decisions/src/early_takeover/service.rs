@@ -1,0 +1,215 @@
+//! Decides which queries of one service this host answers early, and what it does with its own while
+//! its port is closed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use onemac_core::ownership::Table;
+use onemac_core::report::{NameserverState, Report};
+use onemac_core::slices::SliceSet;
+use onemac_core::time::Time;
+use onemac_core::view::ViewId;
+
+use super::doubts::Doubts;
+use super::{EarlyTakeover, Facts};
+use crate::roles::holds;
+
+/// A service with early takeover on this host.
+#[derive(Debug, Default)]
+pub(super) struct EarlyService {
+    name: String,
+    /// When the server's port was found closed, unless a check has passed since.
+    pub closed_at: Option<Time>,
+    pub dropping_until: Time,
+    /// How often this host has begun to answer early.
+    pub takeovers: u64,
+    is_ready: bool,
+    successors: Option<Successors>,
+}
+
+/// The owners that a view would have without one host. Computing them is too slow for every step.
+#[derive(Debug)]
+struct Successors {
+    view: ViewId,
+    host: String,
+    table: Table,
+}
+
+impl EarlyService {
+    pub fn new(name: String) -> Self {
+        EarlyService {
+            name,
+            ..EarlyService::default()
+        }
+    }
+
+    pub fn state(&self) -> Option<NameserverState> {
+        if self.closed_at.is_some() {
+            return Some(NameserverState::PortClosed);
+        }
+        self.is_ready.then_some(NameserverState::Ready)
+    }
+
+    /// Returns what the kernel must do now, given what it has done so far.
+    pub fn update(
+        &mut self,
+        now: Time,
+        facts: Facts,
+        doubts: &Doubts,
+        before: Option<&EarlyTakeover>,
+    ) -> EarlyTakeover {
+        self.is_ready = self.can_answer(now, facts);
+
+        let mut in_doubt = BTreeSet::from_iter(doubts.peers());
+        in_doubt.extend(self.closed_peers(facts));
+
+        let takeover = match Vec::from_iter(in_doubt)[..] {
+            [peer] if self.is_ready => self.answer_for(peer, facts, before),
+            // With another host in doubt, the peers doubt several and answer for none.
+            [] if self.closed_at.is_some() && facts.has_lease => self.leave_to_peers(facts),
+            _ => EarlyTakeover::default(),
+        };
+
+        let was_answering = before.is_some_and(|before| before.peer.is_some());
+        if takeover.peer.is_some() && !was_answering {
+            self.takeovers += 1;
+        }
+        takeover
+    }
+
+    pub fn has_unclaimed_slices(&self, facts: Facts) -> bool {
+        self.claimed_by_hosts(facts, |_| true).len() < facts.config.slices
+    }
+
+    /// Returns whether this host is fit for more queries than its own.
+    fn can_answer(&self, now: Time, facts: Facts) -> bool {
+        let Facts { node, me, .. } = facts;
+        let is_serving = facts.has_lease
+            && node.claimed_slices(&self.name).is_some()
+            && node.is_in_full_service(&self.name);
+
+        let is_working = self.closed_at.is_none() && facts.healths.have_checks_passed(&self.name);
+        let is_dropping = now < self.dropping_until || node.load_of(me, &self.name).is_overloaded();
+        is_serving && is_working && !is_dropping
+    }
+
+    /// Returns the peers whose port has closed. One without slices loses no queries, and must not
+    /// count against early takeover for as long as its server stays down.
+    fn closed_peers<'a>(&self, facts: Facts<'a>) -> impl Iterator<Item = &'a str> {
+        self.peers_in(NameserverState::PortClosed, facts)
+            .filter(|report| holds(&report.claims, &self.name))
+            .map(|report| report.host.as_str())
+    }
+
+    fn answer_for(
+        &mut self,
+        peer: &str,
+        facts: Facts,
+        before: Option<&EarlyTakeover>,
+    ) -> EarlyTakeover {
+        let claimed = self.claimed_by_hosts(facts, |report| report.host != peer);
+        let mut slices = SliceSet::new();
+
+        if self.is_receiver(facts.me, facts) {
+            slices = SliceSet::from_iter(0..facts.config.slices).difference(&claimed);
+
+            // A successor claims a slice before its kernel accepts it. Keeping the slice doubles no
+            // answer, because the receiver does not relay what it answers.
+            if let Some(before) = before.filter(|before| before.peer.as_deref() == Some(peer))
+                && let Some(own) = facts.node.claimed_slices(&self.name)
+            {
+                slices.union_with(&before.slices.difference(own));
+            }
+        } else if self.gets_queries_of(peer, facts)
+            && let Some(table) = self.table_without(peer, facts)
+        {
+            slices = SliceSet::from_iter(table.slices_of(facts.me)).difference(&claimed);
+        }
+
+        EarlyTakeover {
+            peer: (!slices.is_empty()).then(|| peer.to_owned()),
+            slices,
+            ..EarlyTakeover::default()
+        }
+    }
+
+    /// Returns whether a peer's queries reach a host that is no receiver. With flooding, all do.
+    fn gets_queries_of(&self, peer: &str, facts: Facts) -> bool {
+        let passes_them_on =
+            || self.is_receiver(peer, facts) && self.closed_peers(facts).any(|host| host == peer);
+        facts.receivers.is_none() || passes_them_on()
+    }
+
+    /// Makes way for the peers that answer while this host's port is closed, if there are any.
+    fn leave_to_peers(&mut self, facts: Facts) -> EarlyTakeover {
+        let Some(own) = facts.node.claimed_slices(&self.name) else {
+            return EarlyTakeover::default();
+        };
+
+        let mut ready = BTreeMap::new();
+        for report in self.peers_in(NameserverState::Ready, facts) {
+            ready.insert(report.host.as_str(), report.mac);
+        }
+
+        let mut takeover = EarlyTakeover::default();
+        if !self.is_receiver(facts.me, facts) {
+            let gets_queries = |peer| facts.receivers.is_none() || self.is_receiver(peer, facts);
+            takeover.hides_closed_port = ready.into_keys().any(gets_queries);
+        } else if let Some(table) = self.table_without(facts.me, facts) {
+            for slice in own.iter() {
+                if let Some(mac) = table.owner(slice).and_then(|owner| ready.get(owner)) {
+                    takeover.passed_on.entry(*mac).or_default().insert(slice);
+                }
+            }
+            takeover.hides_closed_port = !takeover.passed_on.is_empty();
+        }
+        takeover
+    }
+
+    /// Returns the reports of the live peers whose nameserver is in this state.
+    fn peers_in<'a>(
+        &self,
+        state: NameserverState,
+        facts: Facts<'a>,
+    ) -> impl Iterator<Item = &'a Report> {
+        facts.node.live_peer_reports().filter(move |report| {
+            let details = facts.node.details_of(&report.host);
+            details.nameservers.get(&self.name) == Some(&state)
+        })
+    }
+
+    /// Returns the slices that this host and the selected live peers claim.
+    fn claimed_by_hosts(&self, facts: Facts, is_selected: impl Fn(&Report) -> bool) -> SliceSet {
+        let peers = facts.node.live_peer_reports().filter(|it| is_selected(it));
+        let claims = peers.filter_map(|report| report.claims.get(&self.name));
+
+        let mut claimed = SliceSet::new();
+        for slices in claims.chain(facts.node.claimed_slices(&self.name)) {
+            claimed.union_with(slices);
+        }
+        claimed
+    }
+
+    /// Returns whether a host receives the traffic of any of the service's VIPs in relay mode.
+    fn is_receiver(&self, host: &str, facts: Facts) -> bool {
+        let Some(service) = facts.config.service(&self.name) else {
+            return false;
+        };
+
+        let mut receivers = facts.receivers.into_iter().flatten();
+        receivers.any(|(vip, receiver)| receiver == host && service.uses_vip(*vip))
+    }
+
+    fn table_without(&mut self, host: &str, facts: Facts) -> Option<&Table> {
+        let view = facts.node.view()?.id;
+        let cached = self.successors.as_ref();
+
+        if cached.is_none_or(|cached| cached.view != view || cached.host != host) {
+            self.successors = Some(Successors {
+                view,
+                host: host.into(),
+                table: facts.node.table_without(&self.name, host)?,
+            });
+        }
+        Some(&self.successors.as_ref()?.table)
+    }
+}
