@@ -110,7 +110,7 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Starts a cluster with a health check on its DNS servers.
+/// Starts a cluster in which only the health check moves the clients of a crashed DNS server.
 fn start() -> Result<Lab> {
     // Use a longer lease than usual, because this benchmark is not about how the agent copes with
     // an overloaded machine.
@@ -121,8 +121,8 @@ fn start() -> Result<Lab> {
          {interval}ms, fall: {FALL}, rise: 2"
     );
     plan.config.more = format!(
-        "services:\n  - {{ name: dns, ports: [53], protocols: [udp, tcp], check: {{ {check} }} \
-         }}\n"
+        "services:\n  - {{ name: dns, ports: [53], protocols: [udp, tcp], early_takeover: false, \
+         check: {{ {check} }} }}\n"
     );
     let lab = Lab::start(&plan)?;
     wait_all_healthy(&lab)?;

@@ -14,10 +14,12 @@ use super::certificates::Authority;
 pub const NAME: &str = "www.example.org";
 
 /// The DNS service, provided by Knot on every host. To tolerate a busy machine, a server is
-/// unhealthy only after it fails four consecutive 400 ms checks.
+/// unhealthy only after it fails four consecutive 400 ms checks. Only a slice's owner may answer,
+/// so that the clients show when slices move, and whether one has two owners.
 pub const DNS: &str = "  - name: dns
     ports: [53]
     protocols: [udp, tcp]
+    early_takeover: false
     check: { type: dns, query: example.org, record: TXT, interval: 400ms, timeout: 400ms, fall: 4, rise: 2 }
 ";
 /// The web service, provided by nginx on every host. See [`start_web_servers`].

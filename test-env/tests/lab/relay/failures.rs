@@ -113,8 +113,9 @@ fn hung_receiver_is_replaced_without_duplicates() -> Result<()> {
 fn failed_check(hosts: u8) -> Result<()> {
     let mut plan = plan(hosts);
     plan.config.more += "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp], \
-                         affinity: client-port, check: { type: dns, query: example.org, record: \
-                         TXT, interval: 1s, timeout: 1s, fall: 2, rise: 1 } }\n";
+                         affinity: client-port, early_takeover: false, \
+                         check: { type: dns, query: example.org, record: TXT, \
+                         interval: 1s, timeout: 1s, fall: 2, rise: 1 } }\n";
     let lab = Lab::start(&plan)?;
     let served_by = |count: usize| {
         lab.wait_until("all clients are served", PATIENCE, || {

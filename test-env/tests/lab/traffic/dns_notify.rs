@@ -37,8 +37,9 @@ fn every_host_gets_a_notify_in_relay_mode() -> Result<()> {
     every_host_gets_a_notify(&Lab::build(&plan)?)
 }
 
+/// Adds a service whose queries only their owner gets, even while a busy machine delays heartbeats.
 pub fn with_dns_service(mut plan: Plan) -> Plan {
-    plan.config.more += &format!("services: [{{ {SERVICE}, {CHECK} }}]\n");
+    plan.config.more += &format!("services: [{{ {SERVICE}, early_takeover: false, {CHECK} }}]\n");
     plan
 }
 

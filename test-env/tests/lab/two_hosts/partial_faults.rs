@@ -33,9 +33,9 @@ fn ensure_h1_keeps(lab: &Lab, slices: u64, period: Duration) -> Result<()> {
 #[ignore = "needs root"]
 fn host_without_ipv6_route_takes_over_from_a_failed_server() -> Result<()> {
     let mut plan = plan("unicast", "lease: 3s");
-    plan.config.more += "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp], check: { \
-                         type: dns, query: example.org, record: TXT, interval: 400ms, timeout: \
-                         400ms, fall: 4, rise: 2 } }\n";
+    plan.config.more += "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp], \
+                         early_takeover: false, check: { type: dns, query: example.org, \
+                         record: TXT, interval: 400ms, timeout: 400ms, fall: 4, rise: 2 } }\n";
     let lab = Lab::start(&plan)?;
     wait_served_by(&lab, &[1, 2], &clients(&lab))?;
     lab.host(1).netns().ip("route del ::/0")?;

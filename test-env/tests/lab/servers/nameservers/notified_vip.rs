@@ -71,6 +71,7 @@ services:
   - name: dns
     ports: [53]
     protocols: [udp, tcp]
+    early_takeover: false
     check:
       - {{ type: dns, query: example.org, record: SOA, timeout: 3s }}
       - {{ type: dns, query: example.org, record: SOA, timeout: 3s, port: 5353 }}
