@@ -112,14 +112,40 @@ const TABLE: &[Rule] = &[
     },
     Rule {
         keys: |config| {
-            address_keys(config, "interface", |entry| {
-                config
-                    .hosts
-                    .iter()
-                    .any(|host| host.interface == entry.interface)
+            let needs_relay =
+                config.vips.is_empty() || config.floating_addresses().next().is_some();
+            key_if("link", needs_relay && config.link != Link::Relay)
+        },
+        message: "a cluster without `vips`, or with `addresses` on the service interface, cannot \
+                  use a shared MAC address; set `link: relay`",
+    },
+    Rule {
+        keys: |config| key_if("router", config.router && config.vips.is_empty()),
+        message: "the clients' gateway must be one of the `vips`; move its address there",
+    },
+    Rule {
+        keys: |config| keys_without_vips(config, "backends", |service| service.backends.is_some()),
+        message: "only traffic for `vips` is forwarded to real servers, and this cluster has none; \
+                  put the service's address in `vips`",
+    },
+    Rule {
+        keys: |config| {
+            keys_without_vips(config, "mode", |service| {
+                let has_own_error = !service.addresses.is_empty() || service.backends.is_some();
+                service.mode == Mode::Shared && !is_default(service) && !has_own_error
             })
         },
-        message: "this is the service interface of a host; put the address in `vips` instead",
+        message: "an active-active service is served on `vips`, and this cluster has none; add a \
+                  VIP, or let the service follow one that has `addresses`",
+    },
+    Rule {
+        keys: |config| {
+            let listen = config.metrics.map(|metrics| metrics.listen.ip());
+            let owner = listen.and_then(|address| config.floating_owner(address));
+            key_if("metrics.listen", owner.is_some())
+        },
+        message: "this is one of a service's `addresses`, which only the active host has; use \
+                  `127.0.0.1` or `0.0.0.0`",
     },
     Rule {
         keys: |config| {
@@ -127,8 +153,8 @@ const TABLE: &[Rule] = &[
                 config.vips.contains(&entry.address)
             })
         },
-        message: "this address is also in `vips`, which are on the service interface; remove one \
-                  of the two entries",
+        message: "this address is also in `vips`, which every host has; remove one of the two \
+                  entries",
     },
     Rule {
         keys: |config| {
@@ -807,6 +833,15 @@ fn service_keys(config: &ClusterConfig, key: &str, uses: fn(&Service) -> bool) -
         .filter(|(_, service)| uses(service))
         .map(|(i, _)| format!("services[{i}].{key}"))
         .collect()
+}
+
+/// Like [`service_keys`], but only in a cluster without VIPs.
+fn keys_without_vips(config: &ClusterConfig, key: &str, uses: fn(&Service) -> bool) -> Vec<String> {
+    if config.vips.is_empty() {
+        service_keys(config, key, uses)
+    } else {
+        Vec::new()
+    }
 }
 
 /// Returns the paths of the keys that adjust the hosts' shares, in the services that `conflicts`

@@ -19,6 +19,13 @@ pub fn json_schema() -> String {
     root["title"] = json!("onemac cluster configuration");
     root["definitions"] = json!({ "check": check() });
 
+    root["properties"]["vips"]["minItems"] = json!(0);
+    root["if"] = json!({
+        "required": ["services"],
+        "properties": { "services": { "contains": { "required": ["addresses"] } } },
+    });
+    root["else"] = json!({ "required": ["vips"], "properties": { "vips": { "minItems": 1 } } });
+
     let services = &mut root["properties"]["services"];
     services["minItems"] = json!(0);
     services["items"]["if"] = json!({ "properties": { "name": { "enum": ["default"] } } });

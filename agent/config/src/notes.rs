@@ -289,7 +289,7 @@ impl ClusterConfig {
     fn unchecked_uplink(&self) -> Option<Note> {
         let is_checked = self.service("default").is_some_and(|service| {
             [self.leader_of(service), service].iter().any(|service| {
-                !service.check.is_empty() || !service.required_interfaces().is_empty()
+                !service.check.is_empty() || !self.required_interfaces_of(service).is_empty()
             })
         });
         if !self.router || is_checked || !self.can_fail_over() {

@@ -5,6 +5,7 @@ mod accepted;
 mod broken;
 mod common;
 mod documentation;
+mod floating_addresses;
 mod following_default;
 mod json_schema;
 mod limits;

@@ -90,7 +90,7 @@ fn early_takeover_applies_to_active_active_nameservers() {
         let service = service(&format!("{dns}, {keys}"));
         assert_eq!(service.takes_over_early(), applies, "{keys}");
     }
-    assert!(!service("protocols: [udp]").takes_over_early());
+    assert!(!service("protocols: [udp], early_takeover: true").takes_over_early());
 }
 
 #[test]

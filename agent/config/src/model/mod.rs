@@ -1,11 +1,12 @@
 //! The parsed configuration. All values have been validated, and only keys without a default are
 //! optional.
 
+mod addresses;
 mod backends;
 mod check;
 mod relations;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +26,8 @@ pub struct ClusterConfig {
     pub cluster: String,
     /// Path of the shared secret as written in the config, relative to the config file.
     pub secret_file: PathBuf,
-    /// The VIPs in file order. There are 1 to 64, without duplicates.
+    /// The VIPs in file order, which every host has. There are up to 64, without duplicates. The
+    /// list may be empty if a service has `addresses`; see [`Self::client_addresses`].
     pub vips: Vec<IpAddr>,
     /// Prefix lengths of the VIPs that were written with one. Host prefixes (`/32` and `/128`) are
     /// the default and are not stored.
@@ -276,8 +278,7 @@ pub struct Service {
     pub check: Vec<Check>,
     /// Interfaces whose link must be up for a host to count as healthy for this service.
     pub track_interfaces: Vec<String>,
-    /// With [`Mode::Single`], the addresses on other interfaces that move with the active host, in
-    /// file order.
+    /// With [`Mode::Single`], the addresses that only the active host has, in file order.
     pub addresses: Vec<ServiceAddress>,
     /// With [`Mode::Single`], the routes that only the active host has, in file order.
     pub routes: Vec<ServiceRoute>,
@@ -306,35 +307,16 @@ impl Service {
     /// Whether other hosts answer the service's DNS queries while their owner is in doubt.
     #[must_use]
     pub fn takes_over_early(&self) -> bool {
-        self.early_takeover && self.mode == Mode::Shared && self.early_takeover_obstacle().is_none()
+        let is_nameserver =
+            self.has_dns_check() && self.checked_protocols().contains(&Protocol::Udp);
+        let is_stateless = self.backends.is_none() && self.track != Track::Sessions;
+        self.early_takeover && self.mode == Mode::Shared && is_nameserver && is_stateless
     }
 
-    /// Names the setting that rules out early takeover, in words that follow "has no effect".
-    pub(crate) fn early_takeover_obstacle(&self) -> Option<&'static str> {
-        if !self.has_dns_check() {
-            Some("without a `dns` check")
-        } else if !self.checked_protocols().contains(&Protocol::Udp) {
-            Some("without `udp` in `protocols`")
-        } else if self.mode == Mode::Single {
-            Some("with `mode: single`")
-        } else if self.backends.is_some() {
-            Some("with `backends`")
-        } else if self.track == Track::Sessions {
-            Some("with `track: sessions`")
-        } else {
-            None
-        }
-    }
-
-    /// Returns the interfaces whose link the service needs: those in `track_interfaces` and those
-    /// of its `addresses`.
+    /// Whether the service lists this port for this protocol.
     #[must_use]
-    pub fn required_interfaces(&self) -> BTreeSet<String> {
-        self.track_interfaces
-            .iter()
-            .chain(self.addresses.iter().map(|entry| &entry.interface))
-            .cloned()
-            .collect()
+    pub fn has_port(&self, protocol: Protocol, port: u16) -> bool {
+        self.protocols.contains(&protocol) && self.ports.iter().any(|range| range.contains(port))
     }
 
     /// Whether the service's `hosts` allow it on this host. An empty list allows all hosts.
@@ -396,15 +378,15 @@ impl Default for Service {
     }
 }
 
-/// An address on another interface than the service interface, which only a service's active host
-/// has.
+/// An address that only a service's active host has.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceAddress {
     /// The address, which appears nowhere else in the config.
     pub address: IpAddr,
     /// The configured prefix length, or else 32 for IPv4 and 128 for IPv6.
     pub prefix_length: u8,
-    /// The interface, which has the same name on every host.
+    /// The interface, which has the same name on every host unless it is the service interface; see
+    /// [`ClusterConfig::interface_of`].
     pub interface: String,
 }
 

@@ -1,13 +1,13 @@
 //! What a service takes from the rest of the config: its VIPs, the service that it follows, and the
 //! targets of its checks.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use super::{Check, CheckKind, ClusterConfig, Service};
 use crate::keywords::Protocol;
 
-/// What a check tests at one VIP. Checks with the same tests are *identical*: they get the same
+/// What a check tests at one address. Checks with the same tests are *identical*: they get the same
 /// results, even if they belong to different services or run at different intervals.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct CheckTest<'a> {
@@ -50,7 +50,7 @@ impl ClusterConfig {
         services.filter(move |other| other.leader_name() == leader)
     }
 
-    /// Returns what a check of a service tests at each of its VIPs.
+    /// Returns what a check of a service tests at each of its addresses.
     pub fn tests_of<'a>(
         &'a self,
         service: &'a Service,
@@ -62,15 +62,31 @@ impl ClusterConfig {
             _ => &[],
         };
 
-        self.vips_of(service).iter().map(move |vip| CheckTest {
+        let mut addresses = self.check_addresses(service, check);
+        if addresses.is_empty() {
+            addresses = own_address_placeholders(&self.active_addresses_of(service));
+        }
+
+        addresses.into_iter().map(move |address| CheckTest {
             kind: &check.kind,
-            target: SocketAddr::new(*vip, port),
+            target: SocketAddr::new(address, port),
             timeout: check.timeout,
             protocols,
             is_role: check.role.is_some(),
             active_for: check.active_only.then_some(&service.name),
         })
     }
+}
+
+/// Returns stand-ins for the host's own addresses, which are checked in the IP versions of the
+/// service's addresses.
+fn own_address_placeholders(addresses: &[IpAddr]) -> Vec<IpAddr> {
+    let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
+    let has_ipv4 = !has_ipv6 || addresses.iter().any(IpAddr::is_ipv4);
+
+    let ipv4 = has_ipv4.then_some(IpAddr::from(Ipv4Addr::UNSPECIFIED));
+    let ipv6 = has_ipv6.then_some(IpAddr::from(Ipv6Addr::UNSPECIFIED));
+    ipv4.into_iter().chain(ipv6).collect()
 }
 
 impl Service {

@@ -21,7 +21,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<ServiceAddres
 fn entry(slot: &Slot<'_>, sink: &mut Sink) -> Option<ServiceAddress> {
     if let Value::Scalar { text, .. } = &slot.node.value {
         slot.report_invalid_text(sink, text)
-            .hint("an address on the service interface belongs in `vips`");
+            .hint("name its interface, or put it in `vips` if every host should have it");
         return None;
     }
 

@@ -5,18 +5,17 @@ use std::net::IpAddr;
 use crate::keywords::Link;
 use crate::mac::MacAddr;
 use crate::problem::Sink;
-use crate::slot::{Located, Slot};
+use crate::slot::Slot;
 
-/// Reads `mac`. The default, `auto`, derives the address from the link mode and the VIPs. If those
+/// Reads `mac`. The default, `auto`, derives the address from the link mode and `sources`. If those
 /// are invalid, this returns `None` without reporting another error.
 pub(super) fn read(
     slot: Option<&Slot<'_>>,
     link: Option<Link>,
-    vips: &[Located<IpAddr>],
+    sources: &[IpAddr],
     sink: &mut Sink,
 ) -> Option<MacAddr> {
-    let vips: Vec<IpAddr> = vips.iter().map(|vip| vip.value).collect();
-    let auto = link.and_then(|link| MacAddr::auto(link, &vips));
+    let auto = link.and_then(|link| MacAddr::auto(link, sources));
 
     let Some(slot) = slot else { return auto };
     let text = slot.text(sink)?;

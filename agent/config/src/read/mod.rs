@@ -31,6 +31,7 @@ pub(crate) use backends::ipv4_netmask;
 pub use hosts::GOSSIP_PLACEHOLDER;
 pub(crate) use ports::print as print_range;
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use crate::fields::Fields;
@@ -58,12 +59,16 @@ pub(crate) fn file(root: &Node, sink: &mut Sink) -> Option<ConfigFile> {
 fn config(root: &Node, top: &Fields<'_>, sink: &mut Sink) -> Option<ClusterConfig> {
     let cluster = top.required("cluster", |slot| name::label(slot, sink));
     let secret_file = top.required("secret_file", |slot| path(slot, sink));
-    let (vips, vip_prefixes) = top
-        .get("vips")
-        .map(|slot| vips::read(slot, sink))
-        .unwrap_or_default();
+    let is_without_vips = vips::are_left_out(top);
+    let (vips, vip_prefixes) = match top.get("vips") {
+        _ if is_without_vips => Default::default(),
+        Some(slot) => vips::read(slot, sink),
+        None => {
+            top.report_missing("vips", sink);
+            Default::default()
+        }
+    };
     let link = top.keyword_or("link", Link::Unicast, sink);
-    let mac = mac::read(top.get("mac"), link, &vips, sink);
 
     let slices = top.read_or("slices", DEFAULT_SLICES, |slot| slices(slot, sink));
     let affinity = top.keyword_or("affinity", Affinity::Client, sink);
@@ -106,12 +111,14 @@ fn config(root: &Node, top: &Fields<'_>, sink: &mut Sink) -> Option<ClusterConfi
     // Errors in individual values have already been reported. Substitute placeholders for them so
     // that the config can still be checked as a whole.
     let mut placeholders = Placeholders::default();
-    let config = ClusterConfig {
+    let are_vips_valid = is_without_vips || !vips.is_empty();
+    let vips = are_vips_valid.then(|| vips.iter().map(|vip| vip.value).collect());
+    let mut config = ClusterConfig {
         cluster: placeholders.fill(cluster, String::new()),
         secret_file: placeholders.fill(secret_file, PathBuf::new()),
-        vips: vips.into_iter().map(|vip| vip.value).collect(),
+        vips: placeholders.fill(vips, vec![Ipv4Addr::UNSPECIFIED.into()]),
         vip_prefixes,
-        mac: placeholders.fill(mac, MacAddr::new([0; 6])),
+        mac: MacAddr::new([0; 6]),
         link: placeholders.fill(link, Link::Unicast),
         slices: placeholders.fill(slices, DEFAULT_SLICES),
         affinity: placeholders.fill(affinity, Affinity::Client),
@@ -126,6 +133,14 @@ fn config(root: &Node, top: &Fields<'_>, sink: &mut Sink) -> Option<ClusterConfi
         hosts: hosts.hosts,
         services: services.services,
     };
+
+    let mac_sources = if are_vips_valid {
+        config.mac_sources()
+    } else {
+        Vec::new()
+    };
+    let mac = mac::read(top.get("mac"), link, &mac_sources, sink);
+    config.mac = placeholders.fill(mac, config.mac);
 
     contradictions::report(
         &config,

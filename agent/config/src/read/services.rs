@@ -103,7 +103,6 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
     let mut taken = Taken::default();
     let mut parsed = Services::default();
     let mut followers = Vec::new();
-    let mut early_takeovers = Vec::new();
     for (file_index, entry) in entries.iter().enumerate() {
         let Some(fields) = Fields::open(entry, &schema::SERVICE, sink) else {
             continue;
@@ -116,9 +115,6 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
         if let Some(slot) = fields.get("follows") {
             followers.push((parsed.services.len(), slot.clone()));
         }
-        if let Some(slot) = fields.get("early_takeover") {
-            early_takeovers.push((parsed.services.len(), slot.clone()));
-        }
         parsed.services.push(service);
         parsed.file_indices.push(file_index);
     }
@@ -130,25 +126,8 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
         context.affinity,
         sink,
     );
-    for (index, slot) in &early_takeovers {
-        reject_futile_early_takeover(slot, &parsed.services[*index], sink);
-    }
-
     parsed.is_complete = !entries.is_empty() && parsed.services.len() == entries.len();
     parsed
-}
-
-/// Reports an explicit `early_takeover: true` on a service to which it cannot apply. A follower
-/// must already have its leader's mode.
-fn reject_futile_early_takeover(slot: &Slot<'_>, service: &Service, sink: &mut Sink) {
-    if service.early_takeover
-        && let Some(obstacle) = service.early_takeover_obstacle()
-    {
-        slot.conflict(sink, format_args!("has no effect {obstacle}"))
-            .hint(
-                "it only applies to UDP queries for an active-active nameserver, so remove the key",
-            );
-    }
 }
 
 /// Reads a service's name, and reports a duplicate. `names` has the line of each earlier name.

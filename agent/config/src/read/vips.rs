@@ -4,9 +4,32 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::address::{bits, unreachable_reason};
+use crate::fields::Fields;
 use crate::problem::Sink;
 use crate::read::backends::prefix_length;
 use crate::slot::{Located, Slot};
+use crate::tree::{Node, Value};
+
+/// Whether `vips` is empty or missing in a file that allows this, because a service has `addresses`.
+/// That service need not be valid.
+pub(super) fn are_left_out(top: &Fields<'_>) -> bool {
+    let is_empty =
+        |slot: &Slot<'_>| matches!(&slot.node.value, Value::List(items) if items.is_empty());
+
+    let services = match top.get("services").map(|slot| &slot.node.value) {
+        Some(Value::List(services)) => &services[..],
+        _ => &[],
+    };
+    top.get("vips").is_none_or(is_empty) && services.iter().any(has_addresses)
+}
+
+fn has_addresses(service: &Node) -> bool {
+    let Value::Mapping(entries) = &service.value else {
+        return false;
+    };
+    let mut keys = entries.iter().map(|(key, _)| &key.value);
+    keys.any(|key| matches!(key, Value::Scalar { text, .. } if text == "addresses"))
+}
 
 /// Reads the VIPs and their prefix lengths. Invalid entries are left out; the others keep their
 /// order.

@@ -125,10 +125,10 @@ pub(crate) static TOP: Section = Section {
             Text,
             "the path of the cluster's secret file (created by `onemac keygen`)",
         ),
-        required(
+        optional(
             "vips",
             List(&Text, MAX_VIPS),
-            "a list of 1 to {max} IP addresses",
+            "a list of 1 to {max} IP addresses, unless a service has `addresses`",
         ),
         optional(
             "mac",

@@ -54,6 +54,7 @@ fn is_valid(schema: &Value, value: &Value) -> bool {
                 .as_i64()
                 .is_none_or(|number| Some(number) <= rule.as_i64()),
             "items" => array.into_iter().flatten().all(|item| is_valid(rule, item)),
+            "contains" => array.is_none_or(|items| items.iter().any(|item| is_valid(rule, item))),
             "minItems" => array.is_none_or(|items| Some(items.len() as u64) >= rule.as_u64()),
             "maxItems" => array.is_none_or(|items| Some(items.len() as u64) <= rule.as_u64()),
             "required" => object
