@@ -96,6 +96,11 @@ impl Checker {
         }
     }
 
+    /// Replaces the addresses that the next attempts check.
+    pub(crate) fn set_addresses(&mut self, addresses: Vec<IpAddr>) {
+        self.target.addresses = addresses;
+    }
+
     /// Returns the maximum number of sockets that an attempt uses, or 0 for a command.
     pub(crate) fn sockets(&self) -> usize {
         self.target.endpoints(&self.kind).len()

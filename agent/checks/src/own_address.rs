@@ -74,13 +74,13 @@ fn first_interface_address(vip: IpAddr) -> Option<IpAddr> {
         .find(|address| address.is_ipv4() == vip.is_ipv4())
 }
 
-fn ip_address(entry: InterfaceAddress) -> Option<IpAddr> {
+pub(crate) fn ip_address(entry: InterfaceAddress) -> Option<IpAddr> {
     let address = entry.address?;
     let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
     v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
 }
 
-fn is_routable(address: &IpAddr) -> bool {
+pub(crate) fn is_routable(address: &IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => !v4.is_loopback(),
         IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),

@@ -14,7 +14,7 @@ use std::thread;
 use std::time::Duration;
 
 use fastrand::Rng;
-use onemac_config::{Check, ClusterConfig, Mode, Service};
+use onemac_config::{Check, ClusterConfig, Host, Mode, Service};
 use onemac_core::attempt::Attempt;
 use onemac_core::health::{Pace, Rules};
 use onemac_core::time::Time;
@@ -25,12 +25,13 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{
     Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
 };
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 
 use crate::checker::{Checker, Target};
 use crate::failure::Failure;
 use crate::local_output::{self, Source};
+use crate::own_target::OwnTarget;
 use crate::sockets::ServicePorts;
 use crate::watch::{self, Watch};
 use crate::zone::ZoneVersion;
@@ -61,6 +62,8 @@ pub struct Job {
     pub check: Check,
     /// The addresses to check.
     pub target: Target,
+    /// How to find the addresses instead, if they are the host's own.
+    pub own_addresses: Option<OwnTarget>,
     /// The local server to observe while an attempt is slow, if any.
     pub watched: Option<ServicePorts>,
 }
@@ -69,11 +72,20 @@ impl Job {
     /// Creates a job for each check of a service. `base` is the directory that contains the config
     /// file.
     #[must_use]
-    pub fn for_service(config: &ClusterConfig, service: &Service, base: &Path) -> Vec<Self> {
+    pub fn for_service(
+        config: &ClusterConfig,
+        host: &Host,
+        service: &Service,
+        base: &Path,
+    ) -> Vec<Self> {
         let mut jobs = Vec::new();
         for (index, check) in service.check.iter().enumerate() {
+            let addresses = config.check_addresses(service, check);
+            let own_addresses = addresses
+                .is_empty()
+                .then(|| OwnTarget::new(config, host, service));
             let target = Target {
-                addresses: config.vips_of(service).to_vec(),
+                addresses,
                 remote: false,
                 port: service.check_port(check).unwrap_or(0),
                 protocols: service.checked_protocols().to_vec(),
@@ -85,6 +97,7 @@ impl Job {
                 index,
                 check: check.clone(),
                 target,
+                own_addresses,
                 watched: ServicePorts::of(config, service).filter(|_| service.mode == Mode::Shared),
             });
         }
@@ -240,11 +253,6 @@ impl SharedResources {
         let job = Arc::new(job);
         let mut watch = Watch::new(Job::clone(&job), Arc::clone(&self.watch_sockets));
         let mut checker = Checker::new(job.check.kind.clone(), job.target.clone());
-        let permits = match checker.sockets() {
-            0 => PERMITS_PER_COMMAND,
-            sockets => sockets.min(SOCKETS),
-        };
-        let permits = u32::try_from(permits).unwrap_or(u32::MAX);
 
         // The first attempt runs immediately, because the service is not served until then. The
         // second comes early by a random time, to spread out the services' checks. That would
@@ -257,9 +265,15 @@ impl SharedResources {
             sleep_until(due).await;
             let started_at = Instant::now();
 
+            if let Some(own) = job.own_addresses.clone()
+                && let Ok(addresses) = spawn_blocking(move || own.find()).await
+            {
+                checker.set_addresses(addresses);
+            }
+
             // Waiting for sockets does not count towards the timeout, so other services' broken
             // servers cannot use it up.
-            let Ok(held) = self.sockets.acquire_many(permits).await else {
+            let Ok(held) = self.sockets.acquire_many(permits_for(&checker)).await else {
                 return;
             };
             let (mut result, attempt) = watch.check(&mut checker).await;
@@ -302,6 +316,15 @@ impl SharedResources {
             }
         }
     }
+}
+
+/// Returns how many of the [`SOCKETS`] permits an attempt takes.
+fn permits_for(checker: &Checker) -> u32 {
+    let permits = match checker.sockets() {
+        0 => PERMITS_PER_COMMAND,
+        sockets => sockets.min(SOCKETS),
+    };
+    u32::try_from(permits).unwrap_or(u32::MAX)
 }
 
 /// What a job remembers of its earlier attempts.
@@ -407,7 +430,13 @@ mod tests {
             hosts: [{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }],
             services: [{ name: db, ports: [1], check: { type: exec, command: [/bin/true] } }] }";
         let config = onemac_config::parse("a.yaml", text).unwrap();
-        let job = Job::for_service(&config, &config.services[0], Path::new("/")).remove(0);
+        let job = Job::for_service(
+            &config,
+            &config.hosts[0],
+            &config.services[0],
+            Path::new("/"),
+        )
+        .remove(0);
         let pass = Outcome {
             service: job.service.clone(),
             index: 0,
@@ -452,7 +481,13 @@ mod tests {
             - { name: default, check: { type: tcp, port: 22 } }\n";
         let config = onemac_config::parse("a.yaml", text).unwrap();
         let job = |index: usize| {
-            Job::for_service(&config, &config.services[index], Path::new("/etc/onemac")).pop()
+            Job::for_service(
+                &config,
+                &config.hosts[0],
+                &config.services[index],
+                Path::new("/etc/onemac"),
+            )
+            .pop()
         };
         let (dns, web) = (job(0).unwrap(), job(1).unwrap());
         assert_eq!(

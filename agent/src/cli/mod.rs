@@ -418,7 +418,8 @@ pub enum Command {
     /// The new configuration becomes active once every running host has loaded it. An invalid file
     /// changes nothing, and neither does one that fails a safety check (see --force). Hosts,
     /// VIPs, services, weights, the drain timeout and the secret (see `onemac keygen`) can be
-    /// changed this way. Sending SIGHUP to the agent has the same effect.
+    /// changed this way, but an address cannot move between `addresses` and `vips`. Sending SIGHUP
+    /// to the agent has the same effect.
     Reload {
         /// Accept the configuration even if it adds a VIP that is already in use, leaves a service
         /// without a running host, or gives a quorum to hosts that have no majority now.

@@ -52,10 +52,8 @@ fn untracked_other_ports(config: &ClusterConfig) -> Option<String> {
     let is_tracked = connection_tracking(config)
         .services
         .contains(DEFAULT_SERVICE);
-    let has_other_ports = !config
-        .services
-        .iter()
-        .any(|service| service.matches_all_traffic() && service.vips.is_empty());
+    let takes_all = |service: &Service| service.matches_all_traffic() && service.vips.is_empty();
+    let has_other_ports = !config.vips.is_empty() && !config.services.iter().any(takes_all);
 
     let note = "no listed service keeps its connections on a host, so a drain also resets \
                 connections to other ports of the VIPs, such as SSH; to keep those, add \

@@ -34,6 +34,7 @@ pub fn jobs(selector: &mut Selector, vips: &[IpAddr], config_dir: &Path, now: Ti
             index: 0,
             check: check.clone(),
             target,
+            own_addresses: None,
             watched: None,
         });
     }

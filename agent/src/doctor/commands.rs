@@ -82,7 +82,7 @@ fn check_hook(report: &mut Report, site: &Site<'_>, hook: Hook<'_>, unit: Option
     );
 
     let subject = format!("{name}, {program},");
-    report_address_search(report, &subject, &analysis, is_rehearsal);
+    report_address_search(report, site.config, &subject, &analysis, is_rehearsal);
     if analysis.controls_keepalived {
         let why = "that has no effect on onemac, and a keepalived that is started again would \
                    compete for the VIPs";
@@ -167,13 +167,19 @@ fn check_health_check(report: &mut Report, site: &Site<'_>, name: &str, check: &
     }
 
     if !check.active_only {
-        report_address_search(report, name, &analysis, is_rehearsal);
+        report_address_search(report, site.config, name, &analysis, is_rehearsal);
     }
 }
 
-/// Reports a script that takes a host with the VIP for the master.
-pub fn report_address_search(report: &mut Report, name: &str, analysis: &Analysis, is_bad: bool) {
-    if analysis.searches_addresses {
+/// Reports a script that takes a host with the VIP for the master. That is right for `addresses`.
+pub fn report_address_search(
+    report: &mut Report,
+    config: &ClusterConfig,
+    name: &str,
+    analysis: &Analysis,
+    is_bad: bool,
+) {
+    if analysis.searches_addresses && !config.vips.is_empty() {
         report.add(
             Severity::problem_if(is_bad),
             format!("{name} searches the host's addresses"),

@@ -25,7 +25,9 @@ use crate::kernel::interfaces::link::{Links, ServiceInterface};
 use crate::kernel::interfaces::{ethtool, modes};
 use crate::kernel::monitors::ipv6_forwarding;
 use crate::kernel::monitors::reverse_path::AsymmetricRoute;
-use crate::kernel::{describe_vip_conflict, sysctl, trial};
+use crate::kernel::{
+    describe_vip_conflict, ensure_no_local_user, sysctl, trial, with_floating_as_vips,
+};
 use crate::observe::conditions::{KernelFault, STOP_KEEPALIVED, Text};
 use crate::util::addresses::{self, IPV6_MTU};
 use crate::util::error::Failure;
@@ -79,13 +81,13 @@ impl Site<'_> {
         self.check_unit(report, unit.as_ref());
 
         let rehearsal = Rehearsal {
-            is_migration: keepalived::manages(&self.config.vips),
+            is_migration: keepalived::serves(self.config),
             is_link_explicit: parsed.is_link_explicit,
         };
         rehearsal::check(report, self, unit.as_ref(), rehearsal).await;
 
         // Look again, because a script written for keepalived may stop it to force a failover.
-        if rehearsal.is_migration && !keepalived::manages(&self.config.vips) {
+        if rehearsal.is_migration && !keepalived::serves(self.config) {
             report.bad(
                 "keepalived has stopped while the health checks were being tried",
                 "a check script has probably stopped it, in a way that was not recognised",
@@ -273,12 +275,16 @@ impl Site<'_> {
         self.check_default_routes(report).await;
         self.check_reverse_path_filter(report, service).await;
         self.check_lro(report, &service.name);
-        check_attached_guests(report, links, service).await;
+        if !self.config.vips.is_empty() {
+            check_attached_guests(report, links, service).await;
+        }
         check_interface_modes(report, &service.name);
         super::interfaces::check(report, self, links, service).await;
 
         match self.agent {
             None => self.check_start(report, links, service).await,
+            // The agent itself watches for other users of the services' `addresses`.
+            Some(agent) if agent.vips_of_every_host().is_empty() => {}
             Some(agent) => {
                 self.check_vip_conflicts(report, links, service, agent)
                     .await;
@@ -346,9 +352,10 @@ impl Site<'_> {
             }
         };
 
+        let served = self.config.client_addresses();
         for (version, name) in [(IpVersion::V4, "IPv4"), (IpVersion::V6, "IPv6")] {
             let is_ipv6 = version == IpVersion::V6;
-            let has_vip = self.config.vips.iter().any(|vip| vip.is_ipv6() == is_ipv6);
+            let has_vip = served.iter().any(|vip| vip.is_ipv6() == is_ipv6);
             if has_vip && !has_route.get(version) {
                 report.note(
                     format!("this host has no {name} default route"),
@@ -375,7 +382,7 @@ impl Site<'_> {
             return;
         };
         let wanted = DesiredState {
-            vips: agent.vips.clone(),
+            vips: agent.vips_of_every_host(),
             cluster_mac: mac.octets().into(),
             ..wanted
         };
@@ -420,12 +427,10 @@ impl Site<'_> {
             Err(_) => Secrets::parse(&"0".repeat(64)).ok()?,
         };
 
-        let wanted = initial_state(self.config, self.host, &secrets);
-        Some(DesiredState {
-            interface: service.name.clone(),
-            interface_mac: service.mac,
-            ..wanted
-        })
+        let mut wanted = initial_state(self.config, self.host, &secrets);
+        wanted.rename_interface(&service.name);
+        wanted.interface_mac = service.mac;
+        Some(wanted)
     }
 
     /// Runs the same checks as an agent does at startup, in the same order.
@@ -454,14 +459,14 @@ impl Site<'_> {
         if let Err(error) = links.ensure_no_name_conflict(&names().vip_interface).await {
             return VipUse::Conflict(error);
         }
-        if let Err(error) = links.ensure_no_local_conflict(&self.config.vips).await {
+        if let Err(error) = ensure_no_local_user(links, wanted).await {
             return VipUse::Conflict(error);
         }
 
         // Skip the VIPs that this host already serves. Its peers would reply for them, possibly
         // with the MAC address of an earlier configuration.
         let served: Vec<IpAddr> = addresses::list(Some(&names().vip_interface)).collect();
-        let mut unserved = wanted.clone();
+        let mut unserved = with_floating_as_vips(wanted);
         unserved.vips.retain(|vip| !served.contains(vip));
         if unserved.vips.is_empty() {
             return VipUse::Unused;
@@ -495,9 +500,7 @@ impl Site<'_> {
                 "an address conflict would take clients away from the cluster",
             ),
             // In relay mode, keepalived's master cannot be told from a host of this cluster.
-            VipUse::Conflict(_) | VipUse::ServedBy { .. }
-                if keepalived::manages(&self.config.vips) =>
-            {
+            VipUse::Conflict(_) | VipUse::ServedBy { .. } if keepalived::serves(self.config) => {
                 report.note(
                     "the VIPs are in use, as is expected while keepalived runs",
                     "the agent does not start until keepalived has released them",

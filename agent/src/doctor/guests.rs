@@ -25,6 +25,11 @@ pub async fn check(
     service: &ServiceInterface,
     links: &Links,
 ) {
+    // Guests reach a floating address like any other machine's.
+    if site.config.vips.is_empty() {
+        return;
+    }
+
     let network = site.external_network(service);
     let found = tokio::try_join!(
         internal::scan(&network),

@@ -1,4 +1,4 @@
-//! Checks that this host could take over the addresses that the services have on other interfaces.
+//! Checks that this host could take over the services' `addresses` and `routes`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: 
     check_route_metrics(report, &routes).await;
 
     // A running agent reports conflicts itself.
-    if site.agent.is_none() && !wanted.addresses.is_empty() {
+    if site.agent.is_none() {
         check_conflicts(report, links, wanted).await;
     }
 }
@@ -83,11 +83,16 @@ fn report_competing(report: &mut Report, competing: Result<BTreeSet<&Route>>) {
     }
 }
 
+/// Floating addresses are checked together with the VIPs instead.
 async fn check_conflicts(report: &mut Report, links: &Links, wanted: &DesiredState) {
-    let addresses: Vec<IpAddr> = wanted.addresses.iter().map(|entry| entry.address).collect();
+    let elsewhere = wanted.addresses.iter().filter(|it| !wanted.is_floating(it));
+    let addresses: Vec<IpAddr> = elsewhere.map(|entry| entry.address).collect();
+    if addresses.is_empty() {
+        return;
+    }
     let why = "the agent does not start while something else uses one of them";
 
-    match find_conflicts(links, wanted).await {
+    match find_conflicts(links, wanted, &addresses).await {
         Ok(found) if found.is_empty() => {
             report.good("no conflict was found for the services' `addresses`", why);
         }
@@ -110,8 +115,12 @@ async fn check_conflicts(report: &mut Report, links: &Links, wanted: &DesiredSta
     }
 }
 
-async fn find_conflicts(links: &Links, wanted: &DesiredState) -> Result<Vec<AddressFault>> {
-    let mut found = conflicts::on_this_host(&wanted.addresses).await?;
+async fn find_conflicts(
+    links: &Links,
+    wanted: &DesiredState,
+    addresses: &[IpAddr],
+) -> Result<Vec<AddressFault>> {
+    let mut found = conflicts::on_this_host(addresses).await?;
     // If this host serves the VIPs, nobody replies for them, although a peer may be active for the
     // addresses.
     if !links.exists(&names().vip_interface).await? {

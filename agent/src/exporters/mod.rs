@@ -50,7 +50,7 @@ impl Running {
     fn is_up_to_date(&self, config: &ClusterConfig) -> bool {
         self.config.on_event == config.on_event
             && self.config.metrics == config.metrics
-            && self.config.vips == config.vips
+            && self.config.client_addresses() == config.client_addresses()
     }
 }
 
@@ -158,9 +158,14 @@ async fn serve(
             return;
         };
         let cache = AgentCache::new(run_dir.into());
-        http::serve(metrics.listen, &config.vips, cache, |result| {
-            let _ = sender.try_send(ExporterMessage::Listening(result));
-        })
+        http::serve(
+            metrics.listen,
+            &config.client_addresses(),
+            cache,
+            |result| {
+                let _ = sender.try_send(ExporterMessage::Listening(result));
+            },
+        )
         .await;
     };
 

@@ -45,11 +45,11 @@ pub fn cut_connections(wanted: &DesiredState, names: &BTreeSet<String>) -> Close
     closed
 }
 
-/// Resets and returns all local TCP connections on this service's VIPs and ports.
+/// Resets and returns all local TCP connections on this service's addresses and ports.
 fn reset_service(wanted: &DesiredState, service: &Service) -> io::Result<Vec<Connection>> {
-    let vips = service.vips_among(&wanted.vips);
+    let addresses = addresses_of(wanted, service);
     let sockets = sock_diag::list(Transport::Tcp, States::CONNECTED, |socket| {
-        vips.contains(&socket.local.ip()) && has_tcp_port(service, socket.local.port())
+        addresses.contains(&socket.local.ip()) && has_tcp_port(service, socket.local.port())
     })?;
     sock_diag::destroy(&sockets)?;
 
@@ -58,6 +58,20 @@ fn reset_service(wanted: &DesiredState, service: &Service) -> io::Result<Vec<Con
         client: socket.remote,
     });
     Ok(connections.collect())
+}
+
+/// Returns the VIPs and floating addresses at which a service that this host does not accept may
+/// have sockets. Without a floating address of its own, it uses those of linked services, which
+/// this host then does not have either.
+fn addresses_of(wanted: &DesiredState, service: &Service) -> Vec<IpAddr> {
+    let floating = wanted.addresses.iter().filter(|it| wanted.is_floating(it));
+    let mut used = Vec::from_iter(floating.clone().filter(|it| it.service == service.name));
+    if used.is_empty() {
+        used.extend(floating.filter(|entry| !wanted.is_active_for(entry)));
+    }
+
+    let vips = service.vips_among(&wanted.vips).iter().copied();
+    vips.chain(used.iter().map(|entry| entry.address)).collect()
 }
 
 fn has_tcp_port(service: &Service, port: u16) -> bool {

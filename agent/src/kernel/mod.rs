@@ -60,7 +60,7 @@ use self::packet_path::{GatewayInterface, PacketPath};
 use self::routing::service_routes::ServiceRoutes;
 pub use self::rtnl::host_prefix;
 use crate::config::instance::{names, other_instances_exist};
-use crate::observe::conditions::LocalConflict;
+use crate::observe::conditions::{AddressFault, LocalConflict};
 use crate::observe::warnings::Warnings;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
@@ -113,6 +113,24 @@ pub async fn describe_vip_conflict(links: &Links, wanted: &DesiredState) -> Resu
     }
 }
 
+/// Fails if something other than this instance's agent has added a client address to this host.
+pub async fn ensure_no_local_user(links: &Links, wanted: &DesiredState) -> Result<()> {
+    let faults = service_addresses::conflicts::on_this_host(&wanted.floating_addresses()).await?;
+    let mut addresses = wanted.vips.clone();
+    addresses.extend(faults.iter().filter_map(AddressFault::address));
+
+    links.ensure_no_local_conflict(&addresses).await
+}
+
+/// Returns a copy of `wanted` whose probes for the VIPs also cover the floating addresses. In relay
+/// mode, a host of the cluster replies for both in the same way.
+pub fn with_floating_as_vips(wanted: &DesiredState) -> DesiredState {
+    DesiredState {
+        vips: wanted.client_addresses(),
+        ..wanted.clone()
+    }
+}
+
 /// Returns a copy of `wanted` for the real servers' network, with their interface and with the
 /// gateway addresses as VIPs.
 async fn for_gateway(
@@ -125,6 +143,7 @@ async fn for_gateway(
         interface: parent.name,
         interface_mac: parent.mac,
         vips: gateway.addresses.clone(),
+        addresses: Vec::new(),
         cluster_mac: gateway.mac,
         // Without services the state is never in relay mode, which does not apply to that network.
         services: Vec::new(),
@@ -154,7 +173,7 @@ impl Kernel {
         let links = Links::open()?;
         let configured_name = wanted.interface.clone();
         let service = initial_service_interface(&links, &configured_name).await?;
-        wanted.interface = service.name.clone();
+        wanted.rename_interface(&service.name);
         wanted.interface_mac = service.mac;
 
         // A machine that responds for a VIP with the cluster MAC is not a conflict.
@@ -166,7 +185,7 @@ impl Kernel {
         let external = internal::ExternalNetwork {
             service: service.index,
             name: wanted.interface.clone(),
-            vips: wanted.vips.clone(),
+            vips: wanted.client_addresses(),
             hosts: hosts.to_vec(),
         };
         let internal::Scan {
@@ -251,7 +270,7 @@ impl Kernel {
         }
     }
 
-    /// Updates the VIPs and host addresses that an internal interface must not lead to.
+    /// Updates the client and host addresses that an internal interface must not lead to.
     pub fn set_external_addresses(&self, vips: Vec<IpAddr>, hosts: Vec<IpAddr>) {
         self.external.send_modify(|external| {
             external.vips = vips;
@@ -275,7 +294,7 @@ impl Kernel {
     ) -> Result<()> {
         let mut path = self.path.lock().await;
         path.configured_name = wanted.interface.clone();
-        wanted.interface = path.wanted.interface.clone();
+        wanted.rename_interface(&path.wanted.interface);
         wanted.interface_mac = path.wanted.interface_mac;
         wanted.indexes = path.wanted.indexes;
         packet_path::host_state::carry_over(&path.wanted, &mut wanted);
@@ -461,10 +480,11 @@ async fn ensure_no_conflicts(
     let has_vips = take_over && links.exists(&names().vip_interface).await?;
     let mut held_by = None;
     if !has_vips {
-        links.ensure_no_local_conflict(&wanted.vips).await?;
-        held_by = conflict::ensure_no_address_conflict(wanted).await?;
+        ensure_no_local_user(links, wanted).await?;
+        held_by = conflict::ensure_no_address_conflict(&with_floating_as_vips(wanted)).await?;
 
-        service_addresses::conflicts::ensure_none_on_this_host(&wanted.addresses).await?;
+        let addresses = Vec::from_iter(wanted.addresses.iter().map(|entry| entry.address));
+        service_addresses::conflicts::ensure_none_on_this_host(&addresses).await?;
         if held_by.is_none() && service.carrier {
             let mut conflicts = service_addresses::conflicts::before_start(wanted).await?;
             if let Some(conflict) = conflicts.pop() {

@@ -1,8 +1,10 @@
-//! Fences the addresses that a service has on other interfaces.
+//! Fences the addresses that only the active host of a service has.
 //!
 //! They are ordinary addresses of the active host, so the kernel would go on serving them if the
 //! agent hung. These rules make them depend on the lease. A standby has a lease too, so maps that
 //! change together with the slices say which of the addresses belong to this host.
+//!
+//! Those on the service interface are called *floating*. Their packets are counted like a VIP's.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +17,7 @@ use super::slices::lookup::INGRESS_PRIORITY;
 use super::slices::ports::verdicts;
 use super::terms::fields::{ARP, ND_TARGET};
 use super::{
-    DesiredState, FENCE, ND_SOLICIT, Plan, Service, accept, chain, goto, hooked, is, rule,
+    DesiredState, FENCE, ND_SOLICIT, Plan, Service, accept, chain, goto, hooked, is, jump, rule,
 };
 use crate::model::*;
 
@@ -24,8 +26,7 @@ const ACTIVE6: &str = "active6";
 const ACTIVE_TARGETS6: &str = "active_targets6";
 const ARP_CHAIN: &str = "addresses_arp";
 
-/// An address on another interface than the service interface, which only the active host of a
-/// service may use.
+/// An address that only the active host of a service may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceAddress {
     /// Name of the service.
@@ -38,6 +39,11 @@ pub struct ServiceAddress {
     pub interface: String,
     /// Index of the interface, or `None` if it does not exist and therefore cannot have chains.
     pub index: Option<u32>,
+}
+
+impl ServiceAddress {
+    /// Name prefix of the chains that count the packets for a service's floating addresses.
+    pub(crate) const COUNTING_CHAIN: &str = "floating";
 }
 
 impl fmt::Display for ServiceAddress {
@@ -56,6 +62,10 @@ impl Service {
     fn has_its_addresses(&self) -> bool {
         self.state(0).accepts()
     }
+
+    fn counting_chain(&self) -> String {
+        self.object_name(ServiceAddress::COUNTING_CHAIN)
+    }
 }
 
 impl DesiredState {
@@ -64,6 +74,43 @@ impl DesiredState {
         self.services
             .iter()
             .any(|service| service.name == address.service && service.has_its_addresses())
+    }
+
+    /// Whether the address is on the service interface.
+    pub fn is_floating(&self, address: &ServiceAddress) -> bool {
+        address.interface == self.interface
+    }
+
+    /// Returns the services' addresses on the service interface.
+    pub fn floating_addresses(&self) -> Vec<IpAddr> {
+        let floating = self.addresses.iter().filter(|it| self.is_floating(it));
+        floating.map(|entry| entry.address).collect()
+    }
+
+    /// Returns the addresses that clients use on the service interface: the VIPs, followed by the
+    /// floating addresses.
+    pub fn client_addresses(&self) -> Vec<IpAddr> {
+        [self.vips.clone(), self.floating_addresses()].concat()
+    }
+
+    /// Changes the name of the service interface, also for the floating addresses.
+    pub fn rename_interface(&mut self, name: &str) {
+        for entry in &mut self.addresses {
+            if entry.interface == self.interface {
+                entry.interface = name.into();
+            }
+        }
+        self.interface = name.into();
+    }
+
+    /// Returns an address's element in the maps, given the state of its service. The active host
+    /// checks its lease, and the others drop the packet.
+    fn address_verdict(&self, entry: &ServiceAddress, service: Option<&Service>) -> Verdict {
+        match service.filter(|service| service.has_its_addresses()) {
+            Some(service) if self.is_floating(entry) => Verdict::Jump(service.counting_chain()),
+            Some(_) => Verdict::Jump(FENCE.into()),
+            None => Verdict::Drop,
+        }
     }
 }
 
@@ -91,22 +138,15 @@ fn maps_of_service(wanted: &DesiredState, service: &Service) -> Vec<Set> {
         .addresses
         .iter()
         .filter(|entry| entry.service == service.name);
-    maps(own.map(|entry| (entry.address, service.has_its_addresses())))
+    maps(own.map(|entry| (entry.address, wanted.address_verdict(entry, Some(service)))))
 }
 
-/// Builds the maps for these addresses, each of which comes with whether this host is active for
-/// it. An active address jumps to the lease check, and the others are dropped. Empty maps are left
-/// out.
-fn maps(addresses: impl Iterator<Item = (IpAddr, bool)>) -> Vec<Set> {
+/// Builds the maps from these addresses to their verdicts. Empty maps are left out.
+fn maps(addresses: impl Iterator<Item = (IpAddr, Verdict)>) -> Vec<Set> {
     let mut v4 = Vec::new();
     let mut v6 = Vec::new();
     let mut targets = Vec::new();
-    for (address, is_active) in addresses {
-        let verdict = if is_active {
-            Verdict::Jump(FENCE.into())
-        } else {
-            Verdict::Drop
-        };
+    for (address, verdict) in addresses {
         match address {
             IpAddr::V4(address) => v4.push((Key::Ipv4(address), verdict)),
             IpAddr::V6(address) => {
@@ -149,12 +189,23 @@ fn map(name: &str, key: KeyType, entries: Vec<(Key, Verdict)>, why: &str) -> Set
 
 impl Plan<'_> {
     pub(super) fn service_address_maps(&self) -> Vec<Set> {
-        maps(
-            self.wanted
-                .addresses
-                .iter()
-                .map(|entry| (entry.address, self.wanted.is_active_for(entry))),
-        )
+        let wanted = self.wanted;
+        maps(wanted.addresses.iter().map(|entry| {
+            let service = wanted.services.iter().find(|it| it.name == entry.service);
+            (entry.address, wanted.address_verdict(entry, service))
+        }))
+    }
+
+    /// Builds a chain for each service that has floating addresses.
+    fn counting_chains(&self) -> Vec<Chain> {
+        let wanted = self.wanted;
+        let has_floating = |service: &&Service| {
+            let mut entries = wanted.addresses.iter();
+            entries.any(|entry| entry.service == service.name && wanted.is_floating(entry))
+        };
+
+        let services = wanted.services.iter().filter(has_floating);
+        services.map(counting_chain).collect()
     }
 
     /// Builds the ingress and egress chains of the service interface and of each existing interface
@@ -166,7 +217,7 @@ impl Plan<'_> {
             return Vec::new();
         }
 
-        let mut chains = Vec::new();
+        let mut chains = self.counting_chains();
         let mut incoming = vec![drop_stacked_tags_first()];
         let mut outgoing = Vec::new();
         if addresses.iter().any(|entry| entry.address.is_ipv4()) {
@@ -232,6 +283,33 @@ impl Plan<'_> {
             rules,
         )
     }
+}
+
+/// Builds the chain that checks the lease between two counters, which
+/// [`Netfilter::packet_counts`](crate::netlink::Netfilter::packet_counts) reads.
+fn counting_chain(service: &Service) -> Chain {
+    let address_resolution = [
+        is(Expr::Protocol, ARP),
+        is(Field::Icmpv6Type, ND_SOLICIT),
+        is(Field::Icmpv6Type, ND_ADVERT),
+    ];
+
+    let mut rules = Vec::new();
+    for matching in address_resolution {
+        let why = "Address resolution is not client traffic.";
+        rules.push(rule(why, "", vec![matching, goto(FENCE)]));
+    }
+    rules.extend([
+        rule("All packets.", "", vec![Statement::Counter, jump(FENCE)]),
+        rule("The accepted ones.", "", vec![Statement::Counter]),
+    ]);
+
+    chain(
+        &service.counting_chain(),
+        "counts the packets for a service's addresses, and checks the lease",
+        "Frames for the addresses that this host has on the service interface.",
+        rules,
+    )
 }
 
 fn ipv4_ingress_rules() -> [Rule; 2] {

@@ -1,4 +1,4 @@
-//! Tests the fence around the addresses that a service has on other interfaces. Requires root.
+//! Tests the fence around the addresses that only the active host has. Requires root.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -131,5 +131,43 @@ fn addresses_follow_a_handover_in_the_same_transaction() {
             assert_eq!(passes, matches!(state, Taking | Shared | Own), "{state:?}");
             from = to;
         }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn floating_addresses_are_fenced_and_counted_without_vips() {
+    in_namespace(|| {
+        let service = Service {
+            routes: Some(Default::default()),
+            ..catch_all().owning([0])
+        };
+        let active = DesiredState {
+            vips: Vec::new(),
+            probes: Some(Default::default()),
+            addresses: vec![
+                entry(ADDRESS4, INTERFACE, Some(0)),
+                entry(ADDRESS6, INTERFACE, Some(0)),
+            ],
+            ..with_services(&dual_stack(), [service.clone()])
+        };
+        let (mut netfilter, mut link) = (Netfilter::open().unwrap(), Link::new(&active));
+
+        netfilter.install(&ruleset(&active)).unwrap();
+        assert_eq!(netfilter.verify(&ruleset(&active)).unwrap(), []);
+        assert_eq!(passing(&mut link, ADDRESS4, ADDRESS6), [true; 7], "active");
+
+        netfilter.drop_lease().unwrap();
+        let passed = passing(&mut link, ADDRESS4, ADDRESS6);
+        assert_eq!(passed, [false; 7], "no lease");
+
+        // Two of the seven frames are client packets.
+        let counts = netfilter.packet_counts().unwrap()["default"];
+        assert_eq!((counts.all, counts.accepted), (4, 2));
+
+        let standby = with_services(&active, [service.owning([])]);
+        netfilter.change(&active, &standby).unwrap();
+        let passed = passing(&mut link, ADDRESS4, ADDRESS6);
+        assert_eq!(passed, [false; 7], "standby");
     });
 }

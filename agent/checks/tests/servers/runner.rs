@@ -39,6 +39,7 @@ fn job(service: &str, kind: CheckKind, port: u16, interval_ms: u64, timeout_ms: 
         index: 0,
         check,
         target: target(port, timeout),
+        own_addresses: None,
         watched: None,
     }
 }

@@ -167,8 +167,8 @@ impl Cutting {
 
         let cut = self.cut_where(|service, sockets| {
             // The new config may not find the sockets any more.
-            let has_changed =
-                before.service(service) != config.service(service) || before.vips != config.vips;
+            let has_changed = before.service(service) != config.service(service)
+                || before.client_addresses() != config.client_addresses();
             (has_changed || removes_host) && matches!(sockets.state, State::Kept | State::Stale)
         });
 

@@ -87,8 +87,9 @@ impl Agent {
     /// Returns whether this host is the standby of a service that may add the default route when
     /// it becomes active.
     fn may_get_route_with_a_role(&self) -> bool {
-        self.configs().active().services.iter().any(|service| {
-            let may_add_route = !service.addresses.is_empty()
+        let config = self.configs().active();
+        config.services.iter().any(|service| {
+            let may_add_route = service.addresses.iter().any(|it| !config.is_floating(it))
                 || !service.role_hooks.is_empty()
                 || service.routes.iter().any(|route| route.prefix_length == 0);
             may_add_route && !self.has_slices_of(&service.name)

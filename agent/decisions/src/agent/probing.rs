@@ -1,6 +1,5 @@
 //! Connects the router probes to the core.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::{ClusterConfig, Service};
@@ -10,6 +9,7 @@ use onemac_core::node::Input;
 use onemac_core::time::Time;
 
 use super::{Agent, Output};
+use crate::delivery::client_versions;
 use crate::reachability::{ClientFrame, Peers};
 use crate::sensors::Sensors;
 
@@ -118,11 +118,10 @@ impl Agent {
     }
 
     fn current_probe_state(&self) -> ProbeState {
-        let vips = &self.configs.active().vips;
         ProbeState {
             answered: self.reachability.results(),
             is_improving: self.reachability.is_improving(),
-            is_dual_stack: vips.iter().any(IpAddr::is_ipv4) && vips.iter().any(IpAddr::is_ipv6),
+            is_dual_stack: client_versions(self.configs.active()).len() > 1,
         }
     }
 
@@ -151,9 +150,7 @@ impl Agent {
 /// Returns whether a host that becomes active runs hooks, which may promote a database, or adds
 /// addresses or a gateway on another interface, which may still work.
 fn acts_beyond_service_network(config: &ClusterConfig, service: &Service) -> bool {
-    let is_other_interface = |name: &str| config.hosts.iter().any(|host| host.interface != name);
-    let mut addresses = service.addresses.iter();
-    let has_other_addresses = addresses.any(|it| is_other_interface(&it.interface));
+    let has_other_addresses = service.addresses.iter().any(|it| !config.is_floating(it));
     let backends = service.backends.as_ref();
     let has_gateway = backends.is_some_and(|backends| backends.gateway.is_some());
 

@@ -1,16 +1,44 @@
 //! Runs this host's part in [relay mode](crate::relay). In the other link modes, it does nothing.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use onemac_config::Link;
 use onemac_core::time::Time;
 
 use super::{Agent, Output};
 use crate::relay::{LocalState, Refresh, Relay, Routes};
+use crate::roles::holds;
 use crate::sensors::Sensors;
 
 impl Agent {
     /// Returns the state of relay mode.
     pub fn relay(&self) -> &Relay {
         &self.relay
+    }
+
+    /// Returns the host to which neighbours send the traffic for each client address that has one.
+    /// That is the receiver of a VIP, and the active host of a floating address.
+    pub fn client_address_receivers(&self) -> BTreeMap<IpAddr, String> {
+        let mut receivers = self.relay.receivers().clone();
+        for (service, entry) in self.configs.active().floating_addresses() {
+            if let Some(host) = self.claimant_of(&service.name) {
+                receivers.insert(entry.address, host.to_owned());
+            }
+        }
+        receivers
+    }
+
+    /// Returns the live host that claims an active/standby service.
+    fn claimant_of(&self, service: &str) -> Option<&str> {
+        if holds(&self.node.own_claims(), service) {
+            return Some(&self.configs.me.name);
+        }
+
+        let hosts = self.configs.active().hosts.iter();
+        let mut reports = hosts.filter_map(|host| self.node.live_report(&host.name));
+        let report = reports.find(|report| holds(&report.claims, service))?;
+        Some(&report.host)
     }
 
     /// Queues what relay mode needs from the driver.

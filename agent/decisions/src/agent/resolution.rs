@@ -23,7 +23,7 @@ impl Agent {
     /// Processes an ARP reply or neighbour advertisement from another machine. It may be for a VIP,
     /// or answer a router probe.
     fn handle_neighbour_reply(&mut self, now: Time, reply: Reply) {
-        if self.configs.active().vips.contains(&reply.address) {
+        if self.configs.active().is_client_address(reply.address) {
             let (monitor, local) = self.resolution_parts(now);
             monitor.record_reply(&local, reply);
             return;

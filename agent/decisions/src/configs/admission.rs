@@ -1,6 +1,7 @@
 //! Validates the changes that a new config may make while the cluster is running.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use onemac_config::{ClusterConfig, Host, Mode};
 
@@ -145,6 +146,19 @@ pub fn ensure_reloadable(
 /// Tells the operator how to change keys that a reload cannot change.
 fn describe_restart(keys: &[RestartKey], active: &ClusterConfig, me: &str) -> String {
     match keys {
+        // This procedure also suits every other key.
+        [RestartKey::MovedAddress { address, to_vips }, ..] => {
+            let [from, to] = if *to_vips {
+                ["addresses", "vips"]
+            } else {
+                ["vips", "addresses"]
+            };
+            format!(
+                "the new file moves {address} from `{from}` to `{to}`, which is not possible while \
+                 the cluster is running; nothing was changed. Edit the file on every host, stop all \
+                 agents with `systemctl stop onemac`, and then start them again"
+            )
+        }
         [RestartKey::Gossip(moved)] if moved != me => format!(
             "{moved} is still running at its old gossip address and may have connections; nothing \
              was changed. Run `systemctl stop onemac` there, then try again"
@@ -170,6 +184,14 @@ fn describe_restart(keys: &[RestartKey], active: &ClusterConfig, me: &str) -> St
 /// A config key that a reload cannot change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestartKey {
+    /// The list that has an address. The hosts switch configs a moment apart, and would meanwhile
+    /// serve and fence it in two ways that know nothing of each other.
+    MovedAddress {
+        /// The address.
+        address: IpAddr,
+        /// Whether it moves from a service's `addresses` to `vips`, rather than the other way.
+        to_vips: bool,
+    },
     /// The cluster MAC.
     Mac,
     /// The gossip address of this host.
@@ -181,6 +203,7 @@ pub enum RestartKey {
 impl std::fmt::Display for RestartKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Self::MovedAddress { address, .. } => write!(f, "the key that lists {address}"),
             Self::Mac => f.write_str("mac"),
             Self::Gossip(host) => write!(f, "gossip of {host}"),
             Self::Other(key) => f.write_str(key),
@@ -191,7 +214,7 @@ impl std::fmt::Display for RestartKey {
 /// Returns the keys that a reload cannot change and that differ between the two configs. The list
 /// is empty if a reload is enough.
 pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) -> Vec<RestartKey> {
-    let mut keys = Vec::new();
+    let mut keys = moved_addresses(before, after);
     keys.extend(if_changed("cluster", &before.cluster, &after.cluster));
     keys.extend(if_changed(
         "secret_file",
@@ -227,6 +250,18 @@ pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) ->
         }
         if host.name == me && host.interface != known.interface {
             keys.push(RestartKey::Other(format!("interface of {me}")));
+        }
+    }
+    keys
+}
+
+/// Returns the addresses that move between `vips` and a service's `addresses`.
+fn moved_addresses(before: &ClusterConfig, after: &ClusterConfig) -> Vec<RestartKey> {
+    let mut keys = Vec::new();
+    for (with_entry, with_vip, to_vips) in [(before, after, true), (after, before, false)] {
+        let addresses = with_entry.service_addresses().map(|(_, it)| it.address);
+        for address in addresses.filter(|address| with_vip.vips.contains(address)) {
+            keys.push(RestartKey::MovedAddress { address, to_vips });
         }
     }
     keys
@@ -273,6 +308,26 @@ mod tests {
             );
         }
         assert!(!makes_majority(&["a", "b"], &["a"], &["a"]));
+    }
+
+    #[test]
+    fn address_cannot_move_between_addresses_and_vips() {
+        let config = |keys: &str| {
+            let host = "{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }";
+            let text = format!("{{ cluster: c, secret_file: s, hosts: [{host}], {keys} }}");
+            onemac_config::parse("", &text).unwrap()
+        };
+        let floating = config(
+            "link: relay, services: [{ name: default, mode: single, \
+             addresses: [{ address: 192.0.2.80/24, interface: eth0 }] }]",
+        );
+        let shared = config("vips: [192.0.2.79, 192.0.2.80], timing: { lease: 1s }");
+        let refusal = |from, to| ensure_reloadable(from, to, ("a", "eth0"), |_| true).unwrap_err();
+
+        let to_vips = refusal(&floating, &shared);
+        assert!(to_vips.contains("192.0.2.80 from `addresses` to `vips`"));
+        assert!(to_vips.contains("stop all agents"), "{to_vips}");
+        assert!(refusal(&shared, &floating).contains("from `vips` to `addresses`"));
     }
 
     #[test]

@@ -12,8 +12,8 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     let old_hosts = host_names(before);
     let new_hosts = host_names(after);
 
-    let added_vips = difference(&after.vips, &before.vips);
-    let removed_vips = difference(&before.vips, &after.vips);
+    let added_vips = difference(&after.client_addresses(), &before.client_addresses());
+    let removed_vips = difference(&before.client_addresses(), &after.client_addresses());
 
     let old_services = services(before);
     let new_services = services(after);

@@ -9,7 +9,8 @@
 //! datagram to the cluster MAC and to a VIP. It arrives on an ordinary socket, after passing the
 //! same switch ports, kernel checks and firewall chains as a client's packet. It skips the slices
 //! and the lease, so that a host which is not serving can test its path too. In relay mode, a copy
-//! goes to the MAC address of each peer.
+//! goes to the MAC address of each peer. A cluster without VIPs sends none, because a standby has
+//! no address at which to receive them.
 //!
 //! The probes are one of several monitors of a client's path. These are the faults, and the times
 //! in which they are detected:
@@ -132,6 +133,8 @@ pub struct ProbeConfig {
     pub port: u16,
     /// The heartbeat interval.
     pub heartbeat: Duration,
+    /// The result of [`client_versions`].
+    client_versions: Vec<IpVersion>,
     hosts: usize,
     lease: Duration,
 }
@@ -142,6 +145,7 @@ impl ProbeConfig {
             vips: config.vips.clone(),
             port: probe_port(config),
             heartbeat: config.timing.heartbeat,
+            client_versions: client_versions(config),
             hosts: config.hosts.len(),
             lease: config.timing.lease,
         }
@@ -169,6 +173,17 @@ pub fn versions(vips: &[IpAddr]) -> Vec<IpVersion> {
         .collect()
 }
 
+/// Returns the IP versions in which a host needs a return path and probes its routers. These are
+/// the versions of the client addresses. If there are none, that of the gossip addresses still
+/// shows which host has lost the network.
+pub fn client_versions(config: &ClusterConfig) -> Vec<IpVersion> {
+    let mut addresses = config.client_addresses();
+    if addresses.is_empty() {
+        addresses.extend(config.hosts.first().map(|host| host.gossip.ip()));
+    }
+    versions(&addresses)
+}
+
 /// Schedules this host's probes and interprets those of its peers.
 #[derive(Debug)]
 pub struct DeliveryMonitor {
@@ -184,6 +199,8 @@ pub struct DeliveryMonitor {
     /// Number of probe rounds sent so far.
     rounds: u32,
     reported: Delivery,
+    /// The last [`Reception::has_gossip_address`].
+    has_gossip_address: bool,
 }
 
 impl DeliveryMonitor {
@@ -200,6 +217,7 @@ impl DeliveryMonitor {
             next_round: now,
             rounds: 0,
             reported: Delivery::default(),
+            has_gossip_address: false,
         }
     }
 
@@ -222,6 +240,12 @@ impl DeliveryMonitor {
     pub fn are_rules_bypassed(&self) -> bool {
         let mut versions = IpVersion::BOTH.into_iter();
         versions.any(|version| self.bypass.is_confirmed(version))
+    }
+
+    /// Returns whether gossip stands in for the probes as evidence that the peers are on the service
+    /// network.
+    pub fn relies_on_gossip(&self) -> bool {
+        self.config.vips.is_empty() && self.has_gossip_address
     }
 
     /// Returns when the next tick is due.
@@ -256,6 +280,7 @@ impl DeliveryMonitor {
     pub(crate) fn begin_tick(&mut self, now: Time, around: Surroundings, reception: &Reception) {
         self.next_tick = now + TICK_INTERVAL;
         self.peer_routers.update(now, around);
+        self.has_gossip_address = reception.has_gossip_address;
 
         // No probes can arrive while the packet path is down. Reset the history so that this is not
         // treated as a delivery failure after the path is repaired.
@@ -420,7 +445,7 @@ impl DeliveryMonitor {
 
         // A host that cannot reply to clients reports the same as one that drops their requests.
         // That includes the peers that it has not heard yet, since it joins as soon as it has.
-        for version in versions {
+        for &version in &self.config.client_versions {
             if !evidence.cannot_serve.get(version) {
                 continue;
             }

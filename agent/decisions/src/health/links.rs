@@ -54,7 +54,7 @@ impl HealthTracker {
         let required = config
             .services
             .iter()
-            .map(|service| (service.name.clone(), service.required_interfaces()));
+            .map(|service| (service.name.clone(), config.required_interfaces_of(service)));
         self.links.services = required
             .filter(|(_, interfaces)| !interfaces.is_empty())
             .collect();

@@ -105,7 +105,7 @@ impl HealthTracker {
     ) -> Vec<Input> {
         let services = config.services.iter();
         services
-            .filter(|service| service.required_interfaces().is_empty())
+            .filter(|service| config.required_interfaces_of(service).is_empty())
             .map(|service| service.name.clone())
             .filter(|name| unhealthy.contains(name) && waits_after_fault(config, name))
             .filter(|name| self.unhealthy_reason(name).is_none())

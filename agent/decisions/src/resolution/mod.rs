@@ -5,6 +5,9 @@
 //! One host sends requests on behalf of the cluster, and each serving host periodically sends an
 //! unsolicited reply. Each host therefore sends and receives about ten packets per second for this,
 //! regardless of cluster size.
+//!
+//! A floating address is probed like a VIP in relay mode. Its active host's kernel replies with that
+//! host's own MAC address.
 
 mod holder;
 mod interface;
@@ -31,7 +34,7 @@ use self::reply_tracker::ReplyTracker;
 use crate::arp_budget::{ArpBudget, BACKGROUND};
 use crate::defect::Defect;
 use crate::delivery::relay::moves_vips_by_hook;
-use crate::delivery::{version_of, versions};
+use crate::delivery::{client_versions, version_of, versions};
 
 /// Minimum interval between ticks, and the longer interval used while no replies are missing.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -263,7 +266,7 @@ impl ResolutionMonitor {
         };
 
         // The last result for a VIP that a reload has removed would otherwise stand forever.
-        let mut vips = local.config.vips.clone();
+        let mut vips = local.config.client_addresses();
         vips.truncate(ADDRESSES_MAX);
         self.vip_probes.retain(|vip, _| vips.contains(vip));
 
@@ -350,7 +353,7 @@ impl ResolutionMonitor {
             }
         }
 
-        let is_first_version = versions(&local.config.vips).first() == Some(&version);
+        let is_first_version = client_versions(local.config).first() == Some(&version);
         let interval = match pacing.urgent_interval {
             Some(interval) => interval,
             None if is_first_version => REQUEST_INTERVAL,

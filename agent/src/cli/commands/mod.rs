@@ -241,7 +241,7 @@ fn check(file: &Path) -> Result<()> {
 
     let cluster = &config.cluster;
     let hosts = pluralize(config.hosts.len() as u64, "host");
-    let vips = pluralize(config.vips.len() as u64, "VIP");
+    let vips = pluralize(config.client_addresses().len() as u64, "VIP");
     let slices = config.slices;
     println!(
         "{} is valid: cluster {cluster}, {hosts}, {vips}, {slices} slices",

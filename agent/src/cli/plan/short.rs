@@ -39,7 +39,9 @@ impl Plan {
 
     fn write_interfaces(&self, text: &mut String) {
         write_row(text, "interface", &describe_interface(&self.link));
-        write_row(text, "", &join_abbreviated(&self.link.addresses));
+        if !self.link.addresses.is_empty() {
+            write_row(text, "", &join_abbreviated(&self.link.addresses));
+        }
 
         if let Some(gateway) = &self.gateway {
             write_row(text, "gateway", &describe_interface(gateway));

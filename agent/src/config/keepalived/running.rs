@@ -16,6 +16,15 @@ pub fn manages(vips: &[IpAddr]) -> bool {
     configs().any(|config| config.is_none_or(|config| config.may_list(vips)))
 }
 
+/// Like [`manages`], for the addresses that a cluster's clients use.
+pub fn serves(cluster: &onemac_config::ClusterConfig) -> bool {
+    let mut addresses = cluster.client_addresses();
+    if addresses.is_empty() {
+        addresses.extend(cluster.service_addresses().map(|(_, entry)| entry.address));
+    }
+    manages(&addresses)
+}
+
 /// Whether a running keepalived has created this ipvlan interface for `use_ipvlan`. Unless its
 /// config gives a name, that starts with `vrrp`.
 pub fn owns_ipvlan(name: &str) -> bool {

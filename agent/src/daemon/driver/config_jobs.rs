@@ -22,7 +22,7 @@ use crate::config::{root_commands, setup};
 use crate::control::messages::Status;
 use crate::control::server::ReplySender;
 use crate::kernel::frames::added_vips;
-use crate::kernel::service_addresses::{conflicts, look_up_interfaces};
+use crate::kernel::service_addresses::{conflicts, interface_index};
 use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::config::RELOAD_REFUSED;
 use crate::storage::applied::{self, Previous};
@@ -337,22 +337,23 @@ impl Driver {
     /// interface that the active configuration already names may be missing, so that its failure
     /// does not block other changes.
     fn check_new_interfaces(&self, config: &ClusterConfig) -> Result<()> {
-        let known = setup::service_addresses(&self.context.config);
-        let mut wanted = setup::service_addresses(config);
-        wanted.retain(|entry| {
-            let may_serve = config
-                .service(&entry.service)
-                .is_none_or(|service| service.allows_host(&self.context.host.name));
-            may_serve && !known.iter().any(|old| old.interface == entry.interface)
-        });
+        let active = &self.context.config;
+        let host = &self.context.host;
+        let is_known = |name: &str| {
+            let mut entries = active.service_addresses();
+            entries.any(|(_, old)| old.interface == name)
+        };
 
-        look_up_interfaces(&mut wanted);
-        match wanted.iter().find(|entry| entry.index.is_none()) {
-            Some(entry) => Err(failed!(
+        let missing = config.service_addresses().find(|(service, entry)| {
+            let is_needed = service.allows_host(&host.name) && !config.is_floating(entry);
+            is_needed && !is_known(&entry.interface) && interface_index(&entry.interface).is_none()
+        });
+        match missing {
+            Some((service, entry)) => Err(failed!(
                 "there is no interface {} on this host; create it, or correct `addresses` in \
                  service {}",
                 entry.interface,
-                entry.service
+                service.name
             )),
             None => Ok(()),
         }
@@ -472,7 +473,7 @@ fn check_scripts_of_text(file: &Path, text: &str) -> Result<()> {
 
 /// Rejects a configuration that lists one of this host's own addresses in a service's `addresses`.
 fn check_addresses(config: &ClusterConfig) -> Result<()> {
-    let addresses = setup::service_addresses(config);
+    let addresses = Vec::from_iter(config.service_addresses().map(|(_, entry)| entry.address));
     crate::util::runtime::runtime()?.block_on(conflicts::ensure_none_on_this_host(&addresses))
 }
 

@@ -31,7 +31,7 @@ impl LinkWatch {
         let is_needed = config
             .services
             .iter()
-            .any(|service| !service.required_interfaces().is_empty());
+            .any(|service| !config.required_interfaces_of(service).is_empty());
         if self.0.is_some() || !is_needed {
             return Ok(None);
         }

@@ -26,7 +26,8 @@ pub(super) fn check(report: &mut Report, search: &Search<'_>) {
     for service in setup::kernel_services(site.config) {
         let path = ClientPath::of(site.config, &service.name, &site.host.name);
 
-        if path == ClientPath::Local && (has_only_default || lists_most_ports(&service)) {
+        let has_clients = path == ClientPath::Local && !search.vips(&service).is_empty();
+        if has_clients && (has_only_default || lists_most_ports(&service)) {
             report.note(
                 describe(&service.name, blocked_ports(search, &service)),
                 "the service has nearly all ports, so onemac cannot tell which ones must be open",
@@ -44,7 +45,7 @@ fn lists_most_ports(service: &Service) -> bool {
 /// Returns the ports, such as `80/tcp`, on which a server listens but no client gets through.
 fn blocked_ports(search: &Search<'_>, service: &Service) -> BTreeSet<String> {
     let mut blocked = BTreeSet::new();
-    for vip in first_of_each_family(search.vips(service)) {
+    for vip in first_of_each_family(&search.vips(service)) {
         for protocol in PROTOCOLS {
             let tracked = is_tracked(search.site.config, &service.name, protocol);
             for port in search.ports_in_use(service, vip, protocol) {

@@ -35,7 +35,7 @@ pub(super) fn check(search: &Search<'_>) -> Vec<KernelFault> {
 
 impl Search<'_> {
     fn first_fault(&self, service: &Service, protocol: Protocol) -> Option<KernelFault> {
-        for vip in first_of_each_family(self.vips(service)) {
+        for vip in first_of_each_family(service.vips_among(&self.site.config.vips)) {
             for port in self.ports(service, vip, protocol) {
                 if let Some(rule) = self.notrack_rule(vip, protocol, port) {
                     return Some(KernelFault::ConnectionsUntracked {

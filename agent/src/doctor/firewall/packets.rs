@@ -176,11 +176,11 @@ impl<'a> Requests<'a> {
 
     /// A local server may be meant for only some of its service's VIPs.
     fn select_vips(&self, service: &Service) -> Vec<IpAddr> {
-        let vips = service.vips_among(&self.site.config.vips);
+        let vips = self.site.config.client_addresses_of(&service.name);
         if self.is_director(service) {
-            vips.to_vec()
+            vips
         } else {
-            first_of_each_family(vips).collect()
+            first_of_each_family(&vips).collect()
         }
     }
 
@@ -263,7 +263,7 @@ pub(super) fn replies(
         .collect();
 
     let agent = site.agent.map(|agent| agent.process.pid);
-    for vip in first_of_each_family(&site.config.vips) {
+    for vip in first_of_each_family(&site.config.client_addresses()) {
         let protocol = Protocol::Udp;
         let tracked = is_tracked(site.config, setup::DEFAULT_SERVICE, protocol);
         for port in listeners::udp_server_ports(site.config, site.host, agent, vip) {

@@ -18,9 +18,10 @@ pub(super) struct Search<'a> {
     pub listening: Listening,
 }
 
-impl<'a> Search<'a> {
-    pub fn vips(&self, service: &'a Service) -> &'a [IpAddr] {
-        service.vips_among(&self.site.config.vips)
+impl Search<'_> {
+    /// Returns the VIPs and floating addresses of a service.
+    pub fn vips(&self, service: &Service) -> Vec<IpAddr> {
+        self.site.config.client_addresses_of(&service.name)
     }
 
     /// Returns the first ports of a service on which a server listens.

@@ -23,7 +23,8 @@ fn replies_through_ipvs(backends: &Backends) -> bool {
 /// Returns whether our rules let conntrack see a service's packets. That matters only to a firewall
 /// that uses conntrack.
 pub(super) fn is_tracked(config: &ClusterConfig, name: &str, protocol: Protocol) -> bool {
-    if all_tracked(config) {
+    // Only packets for a VIP are ever exempt.
+    if all_tracked(config) || config.vips.is_empty() {
         return true;
     }
 

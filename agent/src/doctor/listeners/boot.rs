@@ -23,7 +23,7 @@ pub fn check(report: &mut Report, site: &Site<'_>) {
     let config = site.config;
     let mut listeners = read(site.agent.map(|agent| agent.process.pid));
     listeners.retain(|listener| {
-        config.vips.contains(&listener.address)
+        config.is_client_address(listener.address)
             && listener.is_server()
             && listener.port != setup::probe_port(config)
     });

@@ -14,6 +14,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use onemac_config::{ClusterConfig, Host, Mode, Note, PortRange, Protocol, Service};
+use onemac_linux::local_address;
 
 use super::dnsmasq;
 use super::process::{self, Owner};
@@ -87,7 +88,17 @@ pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<Ser
     let listeners = read(agent);
     let mut faults = Vec::from_iter(check_dnsmasq(config, host, &listeners));
     faults.extend(check_listeners(config, host, &listeners, &process::owners));
+    faults.retain(|fault| !awaits_floating_address(config, fault));
     faults
+}
+
+/// Whether a server only lacks an address that this standby does not have. It may bind that when it
+/// appears, or be restarted by a role hook.
+fn awaits_floating_address(config: &ClusterConfig, fault: &ServerFault) -> bool {
+    let ServerFault::NotOnVip { vip, .. } = *fault else {
+        return false;
+    };
+    config.floating_owner(vip).is_some() && local_address::require(vip).is_err()
 }
 
 fn check_dnsmasq(
@@ -180,13 +191,14 @@ fn find_unchecked<'a>(
         config.metrics.map(|metrics| metrics.listen.port()),
     ];
 
+    let vips = config.client_addresses();
     let mut unchecked = BTreeMap::new();
     for (program, sockets) in group_by_program(listeners, program_of) {
         if program == Some(SSH_SERVER) {
             continue;
         }
 
-        for &vip in &config.vips {
+        for &vip in &vips {
             let service_of =
                 |socket: &Listener| setup::service_at(config, vip, socket.protocol, socket.port);
             let programs_services = sockets.iter().map(|socket| service_of(socket)).collect();
@@ -324,9 +336,10 @@ fn check_listeners(
     listeners: &[Listener],
     owners: &dyn Fn(&BTreeSet<u64>) -> BTreeMap<u64, Owner>,
 ) -> Vec<ServerFault> {
+    let vips = config.client_addresses();
     let mut suspects = Suspects::default();
     for ((protocol, port), sockets) in group_by_port(config, host, listeners) {
-        for &vip in &config.vips {
+        for &vip in &vips {
             let service = config.service(setup::service_at(config, vip, protocol, port));
             if service.is_none_or(|service| is_served_locally(service, host)) {
                 let is_listed = service.is_some_and(|service| lists_port(service, port));

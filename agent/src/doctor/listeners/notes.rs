@@ -17,7 +17,7 @@ pub fn check(report: &mut Report, site: &Site<'_>) {
 
 fn note_unchecked_https(report: &mut Report, site: &Site<'_>, listeners: &[Listener]) {
     let config = site.config;
-    for &vip in &config.vips {
+    for vip in config.client_addresses() {
         let name = setup::service_at(config, vip, Protocol::Tcp, HTTPS);
         let is_local = config
             .service(name)

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use onemac_config::ClusterConfig;
 use onemac_import::scripts::{Analysis, analyse};
 
 use crate::doctor::commands::{find_program, report_address_search};
@@ -25,10 +26,10 @@ const SCRIPTS: [&str; 4] = [
     "etc/cron.monthly",
 ];
 
-pub fn check(report: &mut Report, root: &Path, is_migration: bool) {
+pub fn check(report: &mut Report, config: &ClusterConfig, root: &Path, is_migration: bool) {
     for (place, analysis) in jobs(root) {
         let name = format!("the cron job in {place}");
-        report_address_search(report, &name, &analysis, is_migration);
+        report_address_search(report, config, &name, &analysis, is_migration);
 
         if is_migration && (analysis.controls_keepalived || analysis.tests_keepalived) {
             report.add(
@@ -103,15 +104,21 @@ mod tests {
             script.display()
         );
         fs::write(root.path().join("etc/cron.d/jobs"), lines).unwrap();
-        let mut report = Report::default();
-        check(&mut report, root.path(), true);
-        let found = report
-            .findings
-            .iter()
-            .map(|it| (it.bad, &it.what.split_once("jobs:").unwrap().1[..1]));
-        assert_eq!(
-            found.collect::<Vec<_>>(),
-            [(true, "2"), (true, "3"), (true, "5")]
-        );
+
+        let floating = "link: relay, services: [{ name: default, mode: single, \
+                        addresses: [{ address: 192.0.2.80, interface: eth0 }] }]";
+        for (keys, bad_lines) in [("vips: [192.0.2.80]", "235"), (floating, "5")] {
+            let host = "{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }";
+            let text = format!("{{ cluster: c, secret_file: s, hosts: [{host}], {keys} }}");
+            let config = onemac_config::parse("", &text).unwrap();
+
+            let mut report = Report::default();
+            check(&mut report, &config, root.path(), true);
+
+            let findings = report.findings.iter();
+            assert!(findings.clone().all(|it| it.bad));
+            let lines = findings.map(|it| &it.what.split_once("jobs:").unwrap().1[..1]);
+            assert_eq!(lines.collect::<String>(), bad_lines);
+        }
     }
 }

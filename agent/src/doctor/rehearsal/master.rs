@@ -59,7 +59,7 @@ fn check_service(report: &mut Report, site: &Site<'_>, service: &Service, local:
     }
 }
 
-/// Returns the VIPs whose clients move with this service.
+/// Returns the VIPs and floating addresses whose clients move with this service.
 fn moving_vips(config: &ClusterConfig, service: &Service) -> Vec<IpAddr> {
     let mut vips = config.vips_of(service).to_vec();
 
@@ -71,5 +71,9 @@ fn moving_vips(config: &ClusterConfig, service: &Service) -> Vec<IpAddr> {
             }
         }
     }
+
+    let floating = config.floating_addresses();
+    let linked = floating.filter(|(owner, _)| owner.leader_name() == service.name);
+    vips.extend(linked.map(|(_, entry)| entry.address));
     vips
 }

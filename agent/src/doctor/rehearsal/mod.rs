@@ -62,14 +62,20 @@ pub async fn check(
     }
     network::check(report, site, &local, rehearsal);
     wifi::check(report, site);
-    calico::check(report);
-    cron::check(report, Path::new("/"), is_migration);
+    if !site.config.vips.is_empty() {
+        calico::check(report);
+    }
+    cron::check(report, site.config, Path::new("/"), is_migration);
 
     for service in &site.config.services {
         if !check_applies_to_host(service) {
             continue;
         }
-        for job in Job::for_service(site.config, service, base) {
+        for mut job in Job::for_service(site.config, site.host, service, base) {
+            if let Some(own) = &job.own_addresses {
+                job.target.addresses = own.find();
+            }
+
             let name = check_name(service, job.index);
             if let CheckKind::Exec { command, .. } = &job.check.kind {
                 named_hosts::check(report, site, &name, command);

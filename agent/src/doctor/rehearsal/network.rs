@@ -88,7 +88,7 @@ fn check_platform(
             "set `link: relay`; or set up flooding as docs/getting-started/switches.md describes, \
              and write that mode in `link`",
         );
-    } else if *network == Network::Filtered && !has_one_active_host {
+    } else if *network == Network::Filtered && !has_one_active_host && !config.vips.is_empty() {
         report.note(
             format!("this machine runs on {name}, which by default drops relayed packets"),
             "packets are relayed unless all services are active on the same host",

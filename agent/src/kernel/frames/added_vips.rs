@@ -1,4 +1,5 @@
-//! Duplicate address detection for the VIPs that a new configuration adds to a running cluster.
+//! Duplicate address detection for the VIPs and floating addresses that a new configuration adds to
+//! a running cluster.
 //!
 //! The ARP budget allows only a few probes per second, so many VIPs take longer than a command waits
 //! for the agent. `onemac apply` and `onemac reload` therefore probe before they send their request,
@@ -20,6 +21,7 @@ use onemac_rules::MacAddr;
 use super::conflict::{Occasion, Targets, probe_vips};
 use crate::config::instance::names;
 use crate::kernel::interfaces::internal::{self, ExternalNetwork};
+use crate::kernel::service_addresses::interface_index;
 use crate::observe::conditions::codes::config::{CONFIG_MISMATCH, HOST_NOT_IN_CONFIG};
 use crate::observe::status::{State, Status};
 use crate::util::addresses;
@@ -31,14 +33,19 @@ use crate::util::runtime::runtime;
 /// This blocks while it probes.
 pub fn ensure_unused(agent: &Status, new: &ClusterConfig) -> Result<Option<String>> {
     let served: Vec<IpAddr> = addresses::list(Some(&names().vip_interface)).collect();
-    let mut added = new.vips.clone();
-    added.retain(|vip| !agent.vips.contains(vip) && !served.contains(vip));
+    let is_known = |vip: &IpAddr| {
+        agent.vips.contains(vip)
+            || served.contains(vip)
+            || agent.service_with_address(*vip).is_some()
+    };
+    let mut added = new.client_addresses();
+    added.retain(|vip| !is_known(vip));
     if added.is_empty() {
         return Ok(None);
     }
 
     // In another network namespace, an interface with the same name leads to another network.
-    if !agent.vips.iter().any(|vip| served.contains(vip)) {
+    if !is_in_namespace_of(agent, &served) {
         return Ok(Some(untested(
             &added,
             "the agent's VIPs are not configured here",
@@ -58,6 +65,15 @@ pub fn ensure_unused(agent: &Status, new: &ClusterConfig) -> Result<Option<Strin
             Ok(Some(untested(&added, &why)))
         }
     }
+}
+
+/// `served` has the addresses of the local macvlan interface.
+fn is_in_namespace_of(agent: &Status, served: &[IpAddr]) -> bool {
+    let vips = agent.vips_of_every_host();
+    if vips.is_empty() {
+        return interface_index(&names().vip_interface).is_some();
+    }
+    vips.iter().any(|vip| served.contains(vip))
 }
 
 /// A machine that answers for an added VIP.
@@ -171,7 +187,7 @@ fn ensure_no_users(users: &[String]) -> Result<()> {
         return Ok(());
     }
     Err(failed!(
-        "{}; nothing was changed. Correct `vips`, or remove the address there first (if \
+        "{}; nothing was changed. Correct the file, or remove the address there first (if \
          keepalived has it, from keepalived's configuration). To add it anyway, use --force",
         users.join("; ")
     ))

@@ -5,6 +5,10 @@
 //! That includes a bridge's own option `nf_call_iptables`, so the agent does not read it. They
 //! cannot do the same for routed packets, or for a service's `addresses`.
 //!
+//! A floating address is accepted all the same, because it works there under keepalived. DNAT can
+//! take its packets past the lease of a hung agent, but ARP and neighbour discovery stay fenced, and
+//! each frame reaches only one host.
+//!
 //! A host that serves with filtering on refuses a new configuration with which it would stop. Its
 //! published ports accept clients only while it is active and has its lease, and connections to the
 //! VIPs survive a drain.
@@ -103,11 +107,13 @@ impl BridgeFilter {
 impl Obstacle {
     /// Returns what in a configuration rules out relay mode on a bridge that filters.
     pub fn in_config(config: &ClusterConfig) -> Option<Self> {
-        let mut services = config.services.iter();
+        let mut addresses = config.service_addresses();
 
-        if config.router {
+        if config.vips.is_empty() {
+            None
+        } else if config.router {
             Some(Self::Router)
-        } else if services.any(|service| !service.addresses.is_empty()) {
+        } else if addresses.any(|(_, entry)| !config.is_floating(entry)) {
             Some(Self::ServiceAddresses)
         } else if !is_active_standby(config) {
             Some(Self::ActiveActive)

@@ -136,8 +136,8 @@ impl ReturnPath {
         }
     }
 
-    /// Sets whether the default route may disappear. A route that needs one of a service's
-    /// `addresses` exists only on the active host, and a standby must remain able to take over.
+    /// Sets whether the default route may disappear. A route that needs a service's address on
+    /// another interface exists only on the active host, and a standby must be able to take over.
     pub(crate) fn ignore_default_route(&self, is_ignored: bool) {
         let mut state = self.state.lock();
         state.ignores_default_route = is_ignored;

@@ -193,7 +193,7 @@ impl Kernel {
         }
 
         let service = found?;
-        let has_ipv6 = self.check_ipv6(&path.wanted.vips, &service)?;
+        let has_ipv6 = self.check_ipv6(&path.wanted.client_addresses(), &service)?;
         self.check_host_settings(&path.wanted, &service).await?;
 
         let mut repairs = Vec::new();
@@ -202,7 +202,9 @@ impl Kernel {
 
         let managed_indexes = managed_indexes(&macvlan, &gateway);
         self.gate.set_interfaces(managed_indexes.clone());
-        let host_addresses = self.links.host_addresses(&managed_indexes).await?;
+        let floating = path.wanted.floating_addresses();
+        let mut host_addresses = self.links.host_addresses(&managed_indexes).await?;
+        host_addresses.retain(|own| !floating.contains(&own.address.addr()));
 
         let masked_as = (!path.wanted.second_mask).then_some(service.mac);
         let to_fence = interfaces_to_fence(&macvlan, masked_as, &gateway);
@@ -225,9 +227,7 @@ impl Kernel {
         repairs.extend(self.ensure_mtu_and_arp(&interfaces).await?);
         self.update_arp_ignore(path, &host_addresses).await?;
         repairs.extend(self.ensure_sysctls(path, &interfaces, has_ipv6).await?);
-        if path.wanted.is_relay_mode() {
-            repairs.extend(self.ensure_lro_off(&path.service.name));
-        }
+        repairs.extend(self.ensure_lro_off(path));
         self.protect_other_interfaces(&host_addresses, path)?;
 
         repairs.extend(self.ensure_up(&interfaces).await?);
@@ -313,7 +313,7 @@ impl Kernel {
         self.sysctls
             .lock()
             .rename(&path.wanted.interface, &service.name)?;
-        path.wanted.interface = service.name.clone();
+        path.wanted.rename_interface(&service.name);
         path.wanted.interface_mac = service.mac;
         path.wanted.indexes = indexes(&self.links, service, macvlan).await?;
 
@@ -426,8 +426,13 @@ impl Kernel {
         Ok(repairs)
     }
 
-    fn ensure_lro_off(&self, interface: &str) -> Vec<String> {
-        let (repairs, fault) = self.sysctls.lock().disable_lro(interface);
+    /// Merged packets cannot be relayed, and only those for a VIP ever are.
+    fn ensure_lro_off(&self, path: &PacketPath) -> Vec<String> {
+        let (repairs, fault) = if path.wanted.is_relay_mode() && !path.wanted.vips.is_empty() {
+            self.sysctls.lock().disable_lro(&path.service.name)
+        } else {
+            (Vec::new(), None)
+        };
         self.warnings.set(&LRO_ENABLED, fault);
         repairs
     }
@@ -523,9 +528,9 @@ impl Kernel {
         Ok(())
     }
 
-    /// Returns `false` if there is an IPv6 VIP but the service interface cannot use IPv6. Such a
-    /// host continues with IPv4 only, and other hosts take over its slices if IPv6 clients can
-    /// reach them.
+    /// Returns `false` if there is an IPv6 client address but the service interface cannot use IPv6.
+    /// Such a host continues with IPv4 only, and other hosts take over its slices if IPv6 clients
+    /// can reach them.
     fn check_ipv6(&self, vips: &[IpAddr], service: &ServiceInterface) -> Result<bool> {
         let fault = ipv6_problem(service);
         let lacks_ipv6 = fault.is_some() && vips.iter().any(IpAddr::is_ipv6);

@@ -192,10 +192,11 @@ impl PacketPath {
         // The check of an interface that is down or missing fails before it has read the carrier.
         let is_up = last_check.is_ok() && self.service.carrier;
 
-        let has_ipv4_vip = self.wanted.vips.iter().any(IpAddr::is_ipv4);
-        let needs_address = has_ipv4_vip && self.source_seen_at.is_some();
+        let served = self.wanted.client_addresses();
+        let needs_address = served.iter().any(IpAddr::is_ipv4) && self.source_seen_at.is_some();
+        let is_own_ipv4 = |address: IpAddr| address.is_ipv4() && !served.contains(&address);
         let lacks_address =
-            || needs_address && !addresses::list(Some(&self.service.name)).any(|own| own.is_ipv4());
+            || needs_address && !addresses::list(Some(&self.service.name)).any(is_own_ipv4);
 
         self.address_wait.update(clock::now(), is_up, lacks_address)
     }

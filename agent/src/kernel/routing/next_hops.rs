@@ -5,10 +5,11 @@ use std::net::IpAddr;
 
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
+use onemac_linux::local_address;
 use onemac_rules::MacAddr;
 use rtnetlink::{Handle, NeighbourMessageBuilder};
 
-use super::lookup::reply_route;
+use super::lookup::{lookup_route, reply_route};
 use crate::kernel::rtnl;
 use crate::util::error::Result;
 
@@ -42,7 +43,12 @@ impl NextHops {
     /// Returns `None` if the reply leaves through another interface, or its next hop is unresolved.
     /// The kernel then resolves it, so that a later reading has it.
     pub async fn mac(&mut self, from: IpAddr, to: IpAddr) -> Option<MacAddr> {
-        let route = reply_route(&self.handle, from, to).await?;
+        // The kernel rejects an IPv4 source that this host does not have, as on a standby.
+        let route = match reply_route(&self.handle, from, to).await {
+            Some(route) => route,
+            None if local_address::require(from).is_err() => lookup_route(&self.handle, to).await?,
+            None => return None,
+        };
         if route.device != self.interface {
             return None;
         }

@@ -2,9 +2,10 @@
 //!
 //! The active host replies with its interface's own MAC address, like any other machine. A reply is
 //! therefore a conflict only if this host is active itself, or if no host of the cluster is
-//! serving.
+//! serving. Before the start, floating addresses are probed together with the VIPs instead.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use futures_util::future::try_join_all;
 use onemac_rules::{DesiredState, ServiceAddress};
@@ -15,7 +16,7 @@ use crate::observe::conditions::AddressFault;
 use crate::util::error::{Failure, Result};
 
 /// Returns the conflicts with addresses that something else has added to this host.
-pub async fn on_this_host(addresses: &[ServiceAddress]) -> Result<Vec<AddressFault>> {
+pub async fn on_this_host(addresses: &[IpAddr]) -> Result<Vec<AddressFault>> {
     if addresses.is_empty() {
         return Ok(Vec::new());
     }
@@ -23,23 +24,31 @@ pub async fn on_this_host(addresses: &[ServiceAddress]) -> Result<Vec<AddressFau
     let inventory = Inventory::read().await?;
     Ok(addresses
         .iter()
-        .filter_map(|entry| inventory.local_conflict(entry))
+        .filter_map(|address| inventory.local_conflict(*address))
         .collect())
 }
 
 /// Fails if this host already has one of the addresses, because the rules of a standby would cut it
 /// off.
-pub async fn ensure_none_on_this_host(addresses: &[ServiceAddress]) -> Result<()> {
+pub async fn ensure_none_on_this_host(addresses: &[IpAddr]) -> Result<()> {
     match on_this_host(addresses).await?.first() {
         Some(fault) => Err(Failure::failed(fault)),
         None => Ok(()),
     }
 }
 
-/// Returns the conflicts with other machines before this host's agent has started. There are none
-/// while the cluster is serving, because its active host may be the one that replies.
+/// Returns the conflicts with machines on other interfaces before this host's agent has started.
+///
+/// There are none while the cluster may be serving, because its active host may be the one that
+/// replies. Only the silence of a VIP shows that it is not.
 pub async fn before_start(wanted: &DesiredState) -> Result<Vec<AddressFault>> {
-    let conflicts = probe(wanted, &wanted.addresses).await?;
+    if wanted.vips.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut addresses = wanted.addresses.clone();
+    addresses.retain(|entry| !wanted.is_floating(entry));
+    let conflicts = probe(wanted, &addresses).await?;
     if conflicts.is_empty() {
         return Ok(conflicts);
     }

@@ -4,6 +4,8 @@
 //! set atomically, and is gone if another program has removed the address and added it again. The
 //! address protocol would need Linux 5.18.
 
+use std::net::IpAddr;
+
 use ipnet::IpNet;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
@@ -123,14 +125,15 @@ impl Inventory {
             .any(|assigned| assigned.is_ours && assigned.is(entry))
     }
 
-    /// Returns the conflict if something else has added this address to any interface.
-    pub(super) fn local_conflict(&self, entry: &ServiceAddress) -> Option<AddressFault> {
-        let found = self
-            .addresses
-            .iter()
-            .find(|assigned| !assigned.is_ours && assigned.address.addr() == entry.address)?;
+    /// Returns the conflict if something else has added this address to any interface. A VIP of an
+    /// earlier configuration is the agent's own.
+    pub(super) fn local_conflict(&self, address: IpAddr) -> Option<AddressFault> {
+        let found = self.addresses.iter().find(|assigned| {
+            let is_agents = assigned.is_ours || assigned.interface == names().vip_interface;
+            !is_agents && assigned.address.addr() == address
+        })?;
         Some(AddressFault::OnThisHost {
-            address: entry.address,
+            address,
             prefix: found.address.prefix_len(),
             interface: found.interface.clone(),
         })
@@ -255,7 +258,12 @@ impl Inventory {
 }
 
 fn mark() -> AddressAttribute {
-    AddressAttribute::RoutePriority(metric(&names().suffix))
+    AddressAttribute::RoutePriority(own_metric())
+}
+
+/// Returns the metric of this instance's addresses, and of the routes to their subnets.
+pub fn own_metric() -> u32 {
+    metric(&names().suffix)
 }
 
 /// Returns the metric for the instance with this suffix.

@@ -1,9 +1,9 @@
 //! The task that gives this host the addresses and routes of exactly those services for which the
 //! rules make it active. Routes stay for longer if established connections may need them.
 //!
-//! When a reload gives such a service more ports, the active host loses the addresses for about a
-//! heartbeat. If that removes a route that a hook has added, the `active` hooks run again, which
-//! the key `routes` avoids.
+//! When a reload gives such a service more ports of a VIP, the active host loses the addresses for
+//! about a heartbeat. If that removes a route that a hook has added, the `active` hooks run again,
+//! which the key `routes` avoids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -155,10 +155,13 @@ impl AddressKeeper {
 }
 
 impl Kernel {
-    /// Returns whether this host is active for a service that has `addresses` or `routes`.
+    /// Returns whether this host is active for a service that has `addresses` or `routes`, or has
+    /// rules that would drop the packets for a floating address that keepalived adds.
     pub fn has_service_addresses(&self) -> bool {
+        let fenced = self.netfilter.fenced.borrow();
         self.has_service_routes.load(Ordering::Relaxed)
-            || !self.netfilter.fenced.borrow().active.is_empty()
+            || !fenced.active.is_empty()
+            || !fenced.floating.is_empty()
     }
 }
 
@@ -291,9 +294,15 @@ impl Task {
         self.has_had_default_route |= self.routes.borrow().has_default_route;
         self.kernel
             .return_path
-            .ignore_default_route(!fenced.all.is_empty() || self.has_had_default_route);
+            .ignore_default_route(fenced.has_other_interfaces() || self.has_had_default_route);
         if fenced == self.fenced {
             return;
+        }
+
+        // The netfilter thread closes the service's sockets after it has published the change, and
+        // the kernel can send their resets only while it has the address.
+        if self.fenced.loses_floating_address(&fenced) {
+            self.kernel.netfilter.finish().await;
         }
 
         // The probe in progress may get its reply from the new active host.
@@ -393,7 +402,7 @@ impl Task {
             .fenced
             .all
             .iter()
-            .filter_map(|entry| inventory.local_conflict(entry))
+            .filter_map(|entry| inventory.local_conflict(entry.address))
             .collect();
         let previously_held = std::mem::take(&mut self.held);
         let mut senders = BTreeMap::new();
@@ -412,7 +421,8 @@ impl Task {
             // Adding an address again ranks it behind the host's own. The routes that have it as
             // their source must then be added again too.
             let is_demoted = inventory.remove_if_preferred(entry).await?;
-            let is_missing = !inventory.has(entry) && inventory.local_conflict(entry).is_none();
+            let is_missing =
+                !inventory.has(entry) && inventory.local_conflict(entry.address).is_none();
             if is_demoted || is_missing {
                 routes
                     .remove_with_source(&self.kernel.links, entry.address)

@@ -1,4 +1,4 @@
-//! The addresses that a `mode: single` service has on other interfaces.
+//! The addresses that only the active host of a `mode: single` service has.
 //!
 //! The rules decide whether this host may use an address, and the interfaces follow them. The
 //! netfilter thread publishes what it has installed as [`Fenced`], and the task in `keeper` then
@@ -20,12 +20,14 @@ mod inventory;
 mod keeper;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
 use onemac_rules::{DesiredState, ServiceAddress};
 
 use self::inventory::Inventory;
+pub use self::inventory::own_metric;
 pub use self::keeper::AddressKeeper;
 use super::interfaces::link::Links;
 use super::routing::service_routes::ServiceRoutes;
@@ -37,6 +39,8 @@ pub struct Fenced {
     all: Vec<ServiceAddress>,
     /// Those for which this host is active.
     active: Vec<ServiceAddress>,
+    /// Those of `all` that are on the service interface.
+    floating: Vec<IpAddr>,
     /// The services whose clients this host accepts.
     active_services: BTreeSet<String>,
     /// Whether there is a service whose clients this host does not accept.
@@ -56,9 +60,20 @@ impl Fenced {
         Fenced {
             all: wanted.addresses.clone(),
             active,
+            floating: wanted.floating_addresses(),
             is_standby: wanted.services.iter().any(|service| !service.accepts()),
             active_services: served.map(|service| service.name.clone()).collect(),
         }
+    }
+
+    fn has_other_interfaces(&self) -> bool {
+        self.all.len() > self.floating.len()
+    }
+
+    /// Whether this host has a floating address that it must give up for `next`.
+    fn loses_floating_address(&self, next: &Fenced) -> bool {
+        let mut lost = self.active.iter().filter(|it| !next.active.contains(it));
+        lost.any(|entry| self.floating.contains(&entry.address))
     }
 }
 
@@ -73,7 +88,8 @@ pub fn look_up_interfaces(addresses: &mut [ServiceAddress]) -> bool {
     has_changed
 }
 
-pub(super) fn interface_index(name: &str) -> Option<u32> {
+/// Returns `None` if there is no such interface.
+pub fn interface_index(name: &str) -> Option<u32> {
     // The kernel runs modprobe whenever it is asked for the index of a missing interface.
     if !Path::new("/proc/sys/net/ipv4/conf").join(name).exists() {
         return None;

@@ -1,4 +1,4 @@
-//! Faults of the addresses that a service has on other interfaces.
+//! Faults of the entries of a service's `addresses`.
 
 use std::collections::BTreeMap;
 use std::fmt;

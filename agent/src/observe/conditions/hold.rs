@@ -145,8 +145,8 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
             "if that machine belongs to this cluster, compare the `cluster` names and secret \
              files and check the network between the hosts; otherwise remove the VIP from it or \
              choose another VIP. This host starts serving once the conflict is gone. To serve any \
-             other VIPs in the meantime, remove that one from `vips` on every host and restart \
-             the agents",
+             other VIPs in the meantime, remove that one from every host's config file and \
+             restart the agents",
         ),
         HoldReason::NameTaken => not_serving(
             "another machine is using the same host name".into(),

@@ -305,7 +305,8 @@ pub fn is_incidental(config: &ClusterConfig, service: &str) -> bool {
 
     let is_watched = config.service(service).is_some_and(|default| {
         !default.check.is_empty()
-            || !default.required_interfaces().is_empty()
+            || !default.track_interfaces.is_empty()
+            || !default.addresses.is_empty()
             || !default.role_hooks.is_empty()
     });
     let has_other_services = config

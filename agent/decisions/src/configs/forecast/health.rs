@@ -168,7 +168,7 @@ fn pool_health_settings(service: &Service) -> Option<impl PartialEq> {
 }
 
 fn requirements<'a>(config: &'a ClusterConfig, service: &'a Service) -> Requirements<'a> {
-    let interfaces = service.required_interfaces().into_iter();
+    let interfaces = config.required_interfaces_of(service).into_iter();
     let mut needs: Requirements<'a> = interfaces.map(Requirement::Interface).collect();
 
     if let Some(backends) = &service.backends {

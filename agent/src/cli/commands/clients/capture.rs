@@ -145,10 +145,12 @@ fn require_vip(
     has_version: fn(&IpAddr) -> bool,
     offset: u32,
 ) -> Vec<Instruction> {
-    if config.router {
+    let mut vips = config.client_addresses();
+    vips.retain(has_version);
+    // A filter cannot jump far enough for many more addresses than that.
+    if config.router || vips.len() > onemac_config::MAX_VIPS {
         return Vec::new();
     }
-    let vips: Vec<IpAddr> = config.vips.iter().copied().filter(has_version).collect();
 
     let mut program = vec![load(Size::Word, offset)];
     program.extend(bpf::require_address(&vips));

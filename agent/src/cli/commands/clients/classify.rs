@@ -62,7 +62,7 @@ impl<'a> Classifier<'a> {
     }
 
     fn is_for_cluster(&self, headers: &Headers) -> bool {
-        if self.config.vips.contains(&headers.destination) {
+        if self.config.is_client_address(headers.destination) {
             return true;
         }
 
@@ -76,6 +76,10 @@ impl<'a> Classifier<'a> {
     }
 
     fn service_without_ports(&self, headers: &Headers) -> &'a str {
+        if let Some(owner) = self.config.floating_owner(headers.destination) {
+            return &owner.name;
+        }
+
         let service = self.config.services.iter().find(|service| {
             let vips = self.config.vips_of(service);
             let has_protocol = service
@@ -147,6 +151,17 @@ pub(super) mod tests {
                 service_of(&config, host, protocol, port).as_deref(),
                 service
             );
+        }
+    }
+
+    #[test]
+    fn floating_address_has_clients_of_its_service() {
+        let config = config(
+            "link: relay\nservices: [{ name: web, ports: [80], mode: single, \
+             addresses: [{ address: 192.0.2.80, interface: eth0 }] }]",
+        );
+        for protocol in [libc::IPPROTO_TCP, libc::IPPROTO_ESP] {
+            assert_eq!(service_of(&config, 80, protocol, 22).unwrap(), "web");
         }
     }
 

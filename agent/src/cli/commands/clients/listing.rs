@@ -59,11 +59,9 @@ pub fn partial_reasons(status: &Status) -> Vec<String> {
     if this_host.is_some_and(|host| host.no_delivery) {
         reasons.push("VIP traffic does not reach this host; run this command on another".into());
     }
-    if status
-        .services
-        .iter()
-        .any(|service| !service.addresses.is_empty())
-    {
+
+    let mut entries = status.services.iter().flat_map(|it| &it.addresses);
+    if entries.any(|entry| entry.ip().is_none_or(|ip| !status.vips.contains(&ip))) {
         reasons.push("the `addresses` on other interfaces are not sampled".into());
     }
     reasons

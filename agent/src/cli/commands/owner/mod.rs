@@ -127,12 +127,9 @@ fn look_up(
     Ok(Lookup { first, services })
 }
 
-/// Returns the service's VIPs that have the client's IP version.
+/// Returns the service's client addresses that have the client's IP version.
 fn reachable_vips(config: &ClusterConfig, service: &str, client: IpAddr) -> Vec<IpAddr> {
-    let mut vips = match config.service(service) {
-        Some(service) => config.vips_of(service).to_vec(),
-        None => config.vips.clone(),
-    };
+    let mut vips = config.client_addresses_of(service);
     vips.retain(|vip| vip.is_ipv4() == client.is_ipv4());
     vips
 }

@@ -100,11 +100,16 @@ fn join_sections(mut sections: Vec<Vec<String>>) -> Vec<String> {
 
 /// Returns the lines that name the cluster and this host.
 pub fn identity(status: &Status) -> [String; 2] {
+    let mut vips = status.describe_vips();
+    if vips.is_empty() {
+        vips.push("none".into());
+    }
+
     [
         format!(
             "cluster {}  VIP {}",
             status.cluster,
-            join_abbreviated(&status.describe_vips())
+            join_abbreviated(&vips)
         ),
         format!(
             "host    {}  {}",

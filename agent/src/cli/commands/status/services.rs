@@ -161,7 +161,7 @@ fn cells(status: &Status, (standing, hosts): &Row<'_>, services: &[&Service]) ->
     ]
 }
 
-/// Lists the addresses that services have on other interfaces.
+/// Lists the services' `addresses`.
 fn addresses(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();
     for service in &status.services {
@@ -221,8 +221,10 @@ fn ping_of_whole_vips(status: &Status) -> Vec<String> {
 }
 
 fn service_with_all_traffic<'a>(status: &'a Status, vip: &IpAddr) -> Option<&'a Service> {
-    status.services.iter().find(|service| {
-        service.all_traffic && (service.vips.is_empty() || service.vips.contains(vip))
+    status.service_with_address(*vip).or_else(|| {
+        status.services.iter().find(|service| {
+            service.all_traffic && (service.vips.is_empty() || service.vips.contains(vip))
+        })
     })
 }
 
@@ -235,10 +237,10 @@ fn default_traffic(status: &Status) -> Option<String> {
         .map(ToString::to_string)
         .collect();
 
-    if vips.len() == status.vips.len() {
-        Some("Ping and all other ports".into())
-    } else if vips.is_empty() {
+    if vips.is_empty() {
         None
+    } else if vips.len() == status.vips.len() {
+        Some("Ping and all other ports".into())
     } else {
         let vips = join_abbreviated(&vips);
         Some(format!("Ping and all other ports of {vips}"))

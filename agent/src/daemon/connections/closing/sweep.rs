@@ -62,7 +62,7 @@ impl Sweep {
         let sockets = close_sockets(&selector, &entries, &mut counts);
 
         let mut connections: Vec<_> = sockets.values().copied().collect();
-        connections.retain(|connection| config.vips.contains(&connection.server.ip()));
+        connections.retain(|connection| config.is_client_address(connection.server.ip()));
         let closed = Closed {
             started_at,
             connections,

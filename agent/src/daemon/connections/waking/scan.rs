@@ -106,7 +106,7 @@ impl<'a> Filter<'a> {
     }
 
     fn accepts(&mut self, source: Source, Connection { server, client }: Connection) -> bool {
-        if !self.scan.config.vips.contains(&server.ip()) || self.is_local(client.ip()) {
+        if !self.scan.config.is_client_address(server.ip()) || self.is_local(client.ip()) {
             return false;
         }
 

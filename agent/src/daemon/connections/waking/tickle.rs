@@ -89,8 +89,12 @@ fn open_raw_socket(vip: IpAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::RAW, Some(protocol))?;
     socket.set_nonblocking(true)?;
     let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
-    socket.bind(&address.into())?;
-    Ok(socket)
+
+    match socket.bind(&address.into()) {
+        // A standby does not have a floating address, but the packets can still name it as the source.
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Ok(socket),
+        outcome => outcome.map(|()| socket),
+    }
 }
 
 /// Sends the ACKs to those clients whose replies leave through the service interface.

@@ -91,7 +91,7 @@ impl Probes {
 
     /// Refreshes this host's addresses, and gives the agent the client frames that have arrived.
     pub fn feed(&mut self, now: Time, config: &ClusterConfig, agent: &mut Agent, path: &PathState) {
-        self.own_addresses.refresh(now, &path.name);
+        self.own_addresses.refresh(now, &path.name, config);
         self.pass_on_client_frames(config, agent, path);
     }
 
@@ -160,7 +160,8 @@ impl Probes {
         self.ensure_send_socket(path.index);
 
         let probes = self.sockets.read(&context.secrets.keys());
-        let test_packets = if config.link == Link::Relay && path.up {
+        let has_relay_test = config.link == Link::Relay && !config.vips.is_empty();
+        let test_packets = if has_relay_test && path.up {
             self.relay_io.refresh(now, &config.vips);
             self.relay_io.read()
         } else {

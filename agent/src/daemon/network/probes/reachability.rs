@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use onemac_config::ClusterConfig;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_decisions::agent::Agent;
-use onemac_decisions::delivery::versions;
+use onemac_decisions::delivery::client_versions;
 use onemac_decisions::reachability::default_router::DefaultRoutes;
 use onemac_decisions::reachability::{ClientFrame, Probe, Routers};
 use onemac_rules::MacAddr;
@@ -88,7 +88,7 @@ impl Probes {
 
         let [v4, v6] = IpVersion::BOTH.map(|version| {
             path.carrier
-                && versions(&config.vips).contains(&version)
+                && client_versions(config).contains(&version)
                 && self.own_addresses.address(version, &config.vips).is_some()
         });
 
@@ -123,7 +123,7 @@ fn client_frame(
     }
 
     let sender = match parse_request(frame) {
-        Some(((_, sender), target)) if config.vips.contains(&target) => sender,
+        Some(((_, sender), target)) if config.is_client_address(target) => sender,
         None if tap::is_client_frame(frame, own_mac, config, own) => tap::source(frame)?,
         _ => return None,
     };

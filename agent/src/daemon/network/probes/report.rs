@@ -45,7 +45,7 @@ pub fn relay_test(agent: &Agent, now: Time, host: &str) -> Option<String> {
 
 /// Returns whether, in relay mode, machines may still be sending VIP traffic to `host`.
 pub fn has_vip_traffic(agent: &Agent, now: Time, host: &str) -> bool {
-    if !agent.is_relay_mode() {
+    if !agent.is_relay_mode() || agent.configs().active().vips.is_empty() {
         return false;
     }
 
@@ -153,7 +153,7 @@ pub fn is_reachable_without_frames(agent: &Agent, now: Time, host: &str) -> bool
     let tests = agent.delivery().relay_tests();
     let is_routed = tests.routed_peers().any(|peer| peer == host);
 
-    (agent.is_relay_mode() && has_probes) || is_routed
+    (agent.is_relay_mode() && has_probes) || is_routed || agent.delivery().relies_on_gossip()
 }
 
 /// Returns whether a peer reports that full-size probes do not reach it.

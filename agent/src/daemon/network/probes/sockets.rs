@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use onemac_config::ClusterConfig;
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_core::time::Time;
 use onemac_decisions::delivery::Probe;
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
 use super::version_of;
+use crate::config::instance::names;
 use crate::config::secret::Key;
 use crate::gossip::probe;
 use crate::observe::conditions::LocalFault;
@@ -130,7 +132,7 @@ fn listen(at: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-fn subnets_of(interfaces: [&str; 2]) -> Vec<IpNet> {
+fn subnets_of(interfaces: [&str; 2], floating: &[IpAddr]) -> Vec<IpNet> {
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
     all.filter(|entry| interfaces.contains(&entry.interface_name.as_str()))
         .filter_map(|entry| {
@@ -138,6 +140,7 @@ fn subnets_of(interfaces: [&str; 2]) -> Vec<IpNet> {
             let netmask = addresses::ip(&entry.netmask?)?;
             IpNet::with_netmask(address, netmask).ok()
         })
+        .filter(|subnet| !floating.contains(&subnet.addr()))
         .collect()
 }
 
@@ -148,9 +151,10 @@ struct InterfaceInfo {
     mtu: usize,
 }
 
-fn refresh_interface_info(device: &str, info: &Mutex<InterfaceInfo>) {
+fn refresh_interface_info(device: &str, floating: &[IpAddr], info: &Mutex<InterfaceInfo>) {
     let mtu = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok();
-    let (v4, mut v6): (Vec<_>, Vec<_>) = addresses::list(Some(device)).partition(IpAddr::is_ipv4);
+    let own = addresses::list(Some(device)).filter(|address| !floating.contains(address));
+    let (v4, mut v6): (Vec<_>, Vec<_>) = own.partition(IpAddr::is_ipv4);
     // Put the link-local addresses last.
     v6.sort_by_key(|address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()));
 
@@ -167,7 +171,8 @@ fn refresh_interface_info(device: &str, info: &Mutex<InterfaceInfo>) {
     }
 }
 
-/// The host's own addresses on the service interface.
+/// The host's own addresses on the service interface. Floating addresses do not count, so that the
+/// probes are the same in every role.
 #[derive(Default)]
 pub(super) struct LocalAddresses {
     info: Arc<Mutex<InterfaceInfo>>,
@@ -180,7 +185,7 @@ pub(super) struct LocalAddresses {
 impl LocalAddresses {
     /// Periodically refreshes the addresses. This runs on another thread because the kernel may be
     /// slow to respond.
-    pub(super) fn refresh(&mut self, now: Time, device: &str) {
+    pub(super) fn refresh(&mut self, now: Time, device: &str, config: &ClusterConfig) {
         if now < self.next_refresh && self.interface == device {
             return;
         }
@@ -190,10 +195,11 @@ impl LocalAddresses {
         let info = Arc::clone(&self.info);
         let subnets = Arc::clone(&self.subnets);
         let device = device.to_owned();
+        let floating = Vec::from_iter(config.floating_addresses().map(|(_, it)| it.address));
         tokio::task::spawn_blocking(move || {
-            let present = subnets_of([&device, &crate::config::instance::names().vip_interface]);
+            let present = subnets_of([&device, &names().vip_interface], &floating);
             *subnets.lock() = present;
-            refresh_interface_info(&device, &info);
+            refresh_interface_info(&device, &floating, &info);
         });
     }
 

@@ -90,7 +90,7 @@ pub(super) fn is_client_frame(
     }
 
     destination(frame)
-        .is_some_and(|to| config.vips.contains(&to) || (config.router && !own.is_on_link(to)))
+        .is_some_and(|to| config.is_client_address(to) || (config.router && !own.is_on_link(to)))
 }
 
 fn ethertype(frame: &[u8]) -> Option<[u8; 2]> {

@@ -23,17 +23,20 @@ pub(super) fn is_member(config: &ClusterConfig, address: IpAddr) -> bool {
         .filter_map(|service| service.backends.as_ref());
     let mut servers = backends.flat_map(|backends| &backends.servers);
 
-    config.vips.contains(&address)
+    config.is_client_address(address)
         || config.hosts.iter().any(|host| host.gossip.ip() == address)
         || servers.any(|server| server.address == ServerAddress::Ip(address))
 }
 
-/// Returns whether an address is in the subnet of an IPv4 VIP that has a prefix length.
+/// Returns whether an address is in the subnet of an IPv4 client address that has a prefix length.
 pub(super) fn is_in_vip_subnet(config: &ClusterConfig, address: IpAddr) -> bool {
-    let mut subnets = config
-        .vip_prefixes
-        .iter()
-        .flat_map(|(vip, length)| ipnet::IpNet::new(*vip, *length));
+    let vips = config.vip_prefixes.iter().map(|(vip, it)| (*vip, *it));
+    let floating = config.floating_addresses();
+    let floating = floating.map(|(_, entry)| (entry.address, entry.prefix_length));
+
+    let mut subnets = vips
+        .chain(floating)
+        .flat_map(|(vip, length)| ipnet::IpNet::new(vip, length));
     address.is_ipv4() && subnets.any(|subnet| subnet.contains(&address))
 }
 

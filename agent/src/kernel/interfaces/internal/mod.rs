@@ -29,6 +29,7 @@ use tokio::sync::watch;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_decisions::delivery::return_path::Connectivity;
+use onemac_decisions::delivery::version_of;
 use onemac_rules::MAX_INTERNAL_INTERFACES;
 
 use self::next_hops::{NextHop, RouteKind};
@@ -40,6 +41,7 @@ use crate::kernel::monitors::return_path::{ReturnPath, Routing};
 use crate::kernel::monitors::reverse_path::{self, AsymmetricRoute, ReversePath};
 use crate::kernel::routing::routes;
 use crate::kernel::rtnl::{self, attribute};
+use crate::kernel::service_addresses::own_metric;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::CONTAINERS_NOT_ROUTED;
 use crate::observe::warnings::Warnings;
@@ -61,7 +63,7 @@ pub struct ExternalNetwork {
     /// Index and name of the service interface.
     pub service: u32,
     pub name: String,
-    /// The VIPs.
+    /// The VIPs and the floating addresses.
     pub vips: Vec<IpAddr>,
     /// Addresses of the cluster's hosts.
     pub hosts: Vec<IpAddr>,
@@ -72,6 +74,8 @@ struct NetworkSnapshot {
     devices: Vec<Interface>,
     /// Networks that are directly connected or behind an IP tunnel, each with its interface index.
     on_link: Vec<(u32, IpNet)>,
+    /// The networks of the services' `addresses`, which this host has only while it is active.
+    on_link_while_active: Vec<(u32, IpNet)>,
     /// Interfaces that have a default route or, unless they are IP tunnels, a route through a
     /// gateway.
     uplinks: BTreeSet<u32>,
@@ -145,13 +149,13 @@ impl NetworkSnapshot {
             v4: Connectivity {
                 default_route: !self.default.v4.is_empty(),
                 router: !default_routes.v4.routers.is_empty(),
-                network: self.networks_on(service).any(|net| net.addr().is_ipv4()),
+                network: self.has_own_network(service, IpVersion::V4),
                 can_resolve_neighbours: true,
             },
             v6: Connectivity {
                 default_route: !self.default.v6.is_empty(),
                 router: !default_routes.v6.routers.is_empty(),
-                network: self.networks_on(service).any(|net| net.addr().is_ipv6()),
+                network: self.has_own_network(service, IpVersion::V6),
                 can_resolve_neighbours: self.link_local.contains(&service),
             },
         };
@@ -165,9 +169,25 @@ impl NetworkSnapshot {
         })
     }
 
+    /// Whether an interface has a network that stays when this host becomes a standby.
+    fn has_own_network(&self, interface: u32, version: IpVersion) -> bool {
+        let mut networks = self.on_link.iter();
+        networks.any(|(index, net)| *index == interface && version_of(&net.addr()) == version)
+    }
+
+    /// Returns the list for the network of an address or a route that has this metric.
+    fn on_link_list(&mut self, metric: Option<&u32>) -> &mut Vec<(u32, IpNet)> {
+        if metric == Some(&own_metric()) {
+            &mut self.on_link_while_active
+        } else {
+            &mut self.on_link
+        }
+    }
+
     fn networks_on(&self, interface: u32) -> impl Iterator<Item = &IpNet> {
         self.on_link
             .iter()
+            .chain(&self.on_link_while_active)
             .filter(move |(index, _)| *index == interface)
             .map(|(_, network)| network)
     }
@@ -479,7 +499,10 @@ async fn read_snapshot(handle: &Handle, lister: &Lister) -> Result<NetworkSnapsh
     }
 
     let addresses = lister.addresses().await?;
-    snapshot.on_link.extend(addresses.iter().filter_map(subnet));
+    for message in &addresses {
+        let metric = attribute!(message.attributes, AddressAttribute::RoutePriority);
+        snapshot.on_link_list(metric).extend(subnet(message));
+    }
     snapshot.own_v4 = addresses.iter().filter_map(local_ipv4_address).collect();
 
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -576,8 +599,9 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     } else if let Some(destination) = rtnl::destination(route)
         && let Ok(network) = IpNet::new(destination, prefix_length)
     {
+        let metric = attribute!(route.attributes, RouteAttribute::Priority);
         for index in interfaces {
-            snapshot.on_link.push((index, network));
+            snapshot.on_link_list(metric).push((index, network));
         }
     }
 }

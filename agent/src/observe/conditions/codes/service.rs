@@ -130,7 +130,7 @@ codes! {
 
     SERVICE_ADDRESS_FAILED "service-address-failed" ["addresses"]
         { delay: None, effect: Failing, nature: Cause, detection: Fast }
-        "An address on another interface does not work"
+        "One of a service's addresses does not work"
         "Another machine or another program on this host uses one of a service's `addresses`, or \
          the agent cannot add or remove it. Clients of that address may get no reply. The service \
          does not fail over because of this."

@@ -5,9 +5,9 @@ mod problems;
 mod proxy;
 pub(super) mod sockets;
 
-use std::net::IpAddr;
-
+use onemac_core::delivery::IpVersion;
 use onemac_decisions::agent::Agent;
+use onemac_decisions::delivery::client_versions;
 use onemac_decisions::resolution::{FrameKind, Interface, Reply, Socket, Transmit};
 use onemac_rules::MacAddr;
 
@@ -31,9 +31,8 @@ impl Probes {
     /// Returns the state of the service interface, after opening its sockets if necessary.
     pub fn interface(&mut self, context: &Context, path: &PathState) -> Interface {
         let vips = &context.config.vips;
-        let socket = self
-            .resolution
-            .ensure_open(path, vips.iter().any(IpAddr::is_ipv6));
+        let has_ipv6 = client_versions(&context.config).contains(&IpVersion::V6);
+        let socket = self.resolution.ensure_open(path, has_ipv6);
 
         let slice_of = |client| context.slice_of(DEFAULT_SERVICE, client, None);
         Interface::new(socket, self.own_addresses.addresses(vips), slice_of)
@@ -124,6 +123,8 @@ fn parse(frame: &[u8], own_mac: [u8; 6]) -> Option<Reply> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use super::*;
     use crate::kernel::frames::arp_ndp::reply;
 
