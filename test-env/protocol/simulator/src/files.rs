@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use onemac_config::{
-    self as file, AllFailed, Check, CheckKind, ClusterConfig, Host, PortRange, Protocol, Role,
-    RoleHook, ServiceHost, Track,
+    self as file, AllFailed, Check, CheckKind, ClusterConfig, Host, PortRange, Protocol, Rcode,
+    RecordType, Role, RoleHook, ServiceAddress, ServiceHost, Track,
 };
 use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
@@ -29,12 +29,16 @@ pub const NO_OP_CHANGE: u8 = 7;
 const ADDED_PORT: u8 = 1;
 /// With [`Config::reloads_move_ports`], the file in which each service has only that second port.
 const CHANGED_PORT: u8 = 2;
+/// With nameservers, the file in which the first service has `early_takeover: false`.
+pub const NO_EARLY_TAKEOVER: u8 = 3;
 /// With [`Config::service_change`], the files that do not have the change.
 const BEFORE_SERVICE_CHANGE: [u8; 3] = [0, FEWER_HOSTS, NO_OP_CHANGE];
 /// The interface that the first service may track.
 pub const TRACKED_INTERFACE: &str = "eth1";
 /// The interval of the services' health checks.
 pub const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of failures after which a DNS check gives up. A closed port is noticed sooner.
+pub const DNS_CHECK_FALL: u8 = 3;
 /// The second VIP of dual-stack runs.
 const IPV6_VIP: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x53));
 
@@ -71,6 +75,9 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     if config.local.tracks_link {
         file.services[0].track_interfaces = vec![TRACKED_INTERFACE.into()];
     }
+    if config.local.has_nameservers && number == NO_EARLY_TAKEOVER {
+        file.services[0].early_takeover = false;
+    }
     if let Some(change) = config.service_change
         && BEFORE_SERVICE_CHANGE.contains(&number)
     {
@@ -81,20 +88,37 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
         add_hooks(&mut file.services, config);
     }
 
+    file.vips = vips(config);
     if let Some(relay) = config.relay {
         file.link = file::Link::Relay;
-        file.vips = VIPS.into();
-        if relay.has_one_ipv4_vip {
-            file.vips.truncate(1);
-        }
         if relay.has_service_per_vip {
             assign_whole_vips(&mut file.services);
         }
-    }
-    if config.is_dual_stack {
-        file.vips.push(IPV6_VIP);
+        if relay.lacks_vips {
+            file.services[0].addresses = file.vips.drain(..).map(service_address).collect();
+        }
     }
     HashedConfig::new(file, &SECRET)
+}
+
+/// Returns the addresses that clients use.
+fn vips(config: &Config) -> Vec<IpAddr> {
+    let mut vips = match config.relay {
+        Some(relay) if !relay.has_one_ipv4_vip => VIPS.to_vec(),
+        _ => vec![VIPS[0]],
+    };
+    if config.is_dual_stack {
+        vips.push(IPV6_VIP);
+    }
+    vips
+}
+
+fn service_address(address: IpAddr) -> ServiceAddress {
+    ServiceAddress {
+        address,
+        prefix_length: if address.is_ipv4() { 24 } else { 64 },
+        interface: PLAIN.hosts[0].interface.clone(),
+    }
 }
 
 /// Returns the `timeout` of the role hooks. It outlasts the time in which a silent host fails.
@@ -219,7 +243,9 @@ fn service(config: &Config, service: &Service, ports: Vec<PortRange>) -> file::S
         entry.all_failed = AllFailed::Silent;
     }
 
-    if config.local.has_checks {
+    if config.local.has_nameservers {
+        entry.check = vec![dns_check()];
+    } else if config.local.has_checks {
         entry.check = vec![health_check()];
     }
 
@@ -255,6 +281,21 @@ fn health_check() -> Check {
         fall: 1,
         rise: 1,
         ..Check::new(CheckKind::Tcp)
+    }
+}
+
+fn dns_check() -> Check {
+    let kind = CheckKind::Dns {
+        query: "example.org".into(),
+        random_label: false,
+        record: RecordType::A,
+        rcode: vec![Rcode::NoError],
+        answer: None,
+    };
+    Check {
+        kind,
+        fall: DNS_CHECK_FALL,
+        ..health_check()
     }
 }
 

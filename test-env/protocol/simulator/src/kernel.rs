@@ -9,6 +9,7 @@ use onemac_core::slice_states::{self, ServiceSlices, SliceStates};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_decisions::agent::Cut;
+use onemac_decisions::early_takeover::EarlyTakeovers;
 use onemac_decisions::relay::Routes;
 
 use crate::clock::{MS, SimTime};
@@ -40,6 +41,8 @@ pub enum KernelRequest {
     Configure(Reconfiguration),
     /// Replace the routes of relay mode.
     Routes(Routes),
+    /// Replace the early takeovers of DNS queries.
+    EarlyTakeover(EarlyTakeovers),
 }
 
 /// How a new configuration affects the slice states.
@@ -62,6 +65,7 @@ impl KernelRequest {
             KernelRequest::Clear
             | KernelRequest::Cut(_)
             | KernelRequest::Configure(_)
+            | KernelRequest::EarlyTakeover(_)
             | KernelRequest::Routes(_) => None,
         }
     }
@@ -149,6 +153,8 @@ pub struct Kernel {
     pub installed: InstalledSlices,
     /// The routes of relay mode.
     pub routes: Routes,
+    /// The early takeovers that are in effect while the lease is valid.
+    pub early_takeovers: EarlyTakeovers,
     /// Number of times that the slice states or the routes have been replaced.
     pub table_changes: u64,
     /// Number of frames that the router has sent to this host in relay mode.
@@ -188,10 +194,11 @@ impl Kernel {
     /// The value of [`Kernel::slow_ms`] without a fault.
     pub const USUAL_DELAY_MS: u64 = 3;
 
-    /// Removes the slice states, the routes and the lease.
+    /// Removes the slice states, the routes, the early takeovers and the lease.
     pub fn clear(&mut self) {
         self.installed = InstalledSlices::default();
         self.routes = Routes::default();
+        self.early_takeovers.clear();
         self.table_changes += 1;
         self.lease_until = Time(0);
     }

@@ -20,6 +20,16 @@ use onemac_testkit::progress;
 /// Number of other seeds with which the faults of a failing run are replayed.
 const REPLAY_SEEDS: u64 = 100;
 
+/// The flags that select a kind of run.
+const OTHER_SERIES: [&str; 6] = [
+    "admin",
+    "persistent",
+    "pauses",
+    "rate_limited",
+    "shares",
+    "relay_events",
+];
+
 /// Runs the protocol under randomly generated faults and reports whether an invariant is violated.
 #[derive(Parser)]
 #[command(name = "test-env/sim")]
@@ -56,6 +66,14 @@ struct Arguments {
     /// in seven has them.
     #[arg(long, conflicts_with_all = ["admin", "persistent", "pauses", "rate_limited", "relay_events"])]
     shares: bool,
+    /// Do the separate series of runs with DNS checks, in which servers crash too and the hosts take
+    /// over queries early.
+    #[arg(long, conflicts_with_all = OTHER_SERIES, conflicts_with = "without_vips")]
+    nameservers: bool,
+    /// Do the separate series of runs without `vips`, in which an active/standby service has
+    /// `addresses` on the service interface.
+    #[arg(long, conflicts_with_all = OTHER_SERIES)]
+    without_vips: bool,
     /// Do the runs with `link: relay` instead of flooding. A seed has the same faults in both.
     #[arg(long, conflicts_with = "relay_events")]
     relay: bool,
@@ -133,6 +151,10 @@ impl Arguments {
             Runs::RateLimited
         } else if self.shares {
             Runs::Shares
+        } else if self.nameservers {
+            Runs::Nameservers
+        } else if self.without_vips {
+            Runs::WithoutVips
         } else {
             Runs::Mixed
         }
@@ -300,6 +322,7 @@ fn print_counts(summary: &Summary, seconds: f64) {
         "{} times a host became active, {} stops timed out, {} starts with a persistent drain",
         counts.activations, counts.stop_timeouts, counts.drained_starts
     );
+    println!("{} early takeovers", counts.early_takeovers);
 }
 
 fn print_recovery(summary: &Summary) {

@@ -31,6 +31,8 @@ pub(crate) mod stream {
     pub const ARP: u64 = 29;
     pub const RELAY_SITE: u64 = 30;
     pub const HOOKS: u64 = 41;
+    pub const WITHOUT_VIPS: u64 = 42;
+    pub const SERVER_CRASHES: u64 = 43;
     /// The edits in a config file. Add the file's number.
     pub const FILE_EDITS: u64 = 100;
 }

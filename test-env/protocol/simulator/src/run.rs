@@ -2,7 +2,7 @@
 
 use onemac_core::node::{MAX_REQUEST_INTERVAL, Partition};
 
-use crate::check::{Checks, handovers, liveness, relay, roles};
+use crate::check::{Checks, early_takeover, handovers, liveness, relay, roles};
 use crate::clock::{MS, SimTime, nanos};
 use crate::config::{Config, Router, RunKind, on_slowest_clock};
 use crate::convergence::{describe_divergence, is_converged, is_served};
@@ -187,6 +187,12 @@ impl Run {
         loop {
             self.wait_until_converged(&mut recovery)?;
             let recovery_time = self.world.now - recovery.bound_from;
+
+            self.wait_while(
+                early_takeover::describe_remainder,
+                early_takeover::end_bound(&self.world.config),
+                "early takeover ends",
+            )?;
             if self.stays_converged()? && self.routes_all_packets()? {
                 roles::check_after_recovery(&self.world)?;
                 handovers::check_new_sessions(&self.world).or_else(|it| self.record(it))?;

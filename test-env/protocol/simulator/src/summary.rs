@@ -27,6 +27,10 @@ pub enum Runs {
     RateLimited,
     /// Mixed runs with [`ShareChanges::Random`].
     Shares,
+    /// Mixed runs [with nameservers](Config::with_nameservers), whose queries are taken over early.
+    Nameservers,
+    /// Mixed runs of clusters [without `vips`](Config::without_vips).
+    WithoutVips,
 }
 
 /// Specifies which runs to execute.
@@ -61,7 +65,9 @@ impl Series {
     /// Returns the parameters of the run for a seed.
     pub fn config(&self, seed: u64) -> Config {
         let config = match self.runs {
-            Runs::Mixed => Config::from_seed(seed, self.hosts, self.partition),
+            Runs::Mixed | Runs::Nameservers | Runs::WithoutVips => {
+                Config::from_seed(seed, self.hosts, self.partition)
+            }
             Runs::RateLimited => Config {
                 router: Router::RateLimited,
                 ..Config::from_seed(seed, self.hosts, self.partition)
@@ -86,7 +92,12 @@ impl Series {
         if self.is_relay_mode {
             config = config.in_relay_mode();
         }
-        config
+
+        match self.runs {
+            Runs::Nameservers => config.with_nameservers(),
+            Runs::WithoutVips => config.without_vips(),
+            _ => config,
+        }
     }
 }
 

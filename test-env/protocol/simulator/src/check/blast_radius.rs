@@ -232,7 +232,7 @@ impl BlastRadiusChecker {
     }
 
     fn check_slices(&mut self, world: &World) {
-        if world.pair_cannot_locate_fault() {
+        if world.pair_cannot_locate_fault() || world.has_unprobed_delivery_failure() {
             self.outages.fill(None);
             self.receiver_outage_since = None;
             return;
@@ -291,7 +291,11 @@ impl BlastRadiusChecker {
 
     fn check_outage(&mut self, world: &World, slice: u32, outage: Outage) {
         // A service that gains ports takes no new clients until all hosts have the new config.
-        let may_have_gap = self.moves_overlap || self.moves_ports || has_cut_relaying_short(world);
+        // No host relays the packets for `addresses` while they move.
+        let may_have_gap = self.moves_overlap
+            || self.moves_ports
+            || world.config.lacks_vips()
+            || has_cut_relaying_short(world);
         let is_planned_move =
             self.class == RunClass::Operator && !may_have_gap && self.always_served.contains(slice);
 

@@ -7,11 +7,13 @@ use crate::world::{Severity, Violation, World};
 pub(super) fn check(world: &World, host: usize) -> Result<(), Violation> {
     let machine = &world.hosts[host];
     let bound = machine.last_sent + world.config.timing.lease;
-    if machine.kernel.installed.accepted.is_empty() || machine.kernel.lease_until <= bound {
+    let kernel = &machine.kernel;
+    let accepts_nothing = kernel.installed.accepted.is_empty() && kernel.early_takeovers.is_empty();
+    if accepts_nothing || kernel.lease_until <= bound {
         return Ok(());
     }
 
-    let excess_ms = machine.kernel.lease_until.since(bound).as_millis();
+    let excess_ms = kernel.lease_until.since(bound).as_millis();
     Err(Violation {
         at: world.now,
         severity: Severity::Safety,

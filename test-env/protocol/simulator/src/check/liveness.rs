@@ -8,7 +8,8 @@
 //!
 //! In these situations the cluster stays safe, but clients wait for longer than the bound, or a
 //! healthy host is affected. The checks that excuse them are in this module, in `check::run_class`,
-//! in `relay::reach` and in `world::router::bystander`. A new one gets a comment on its check.
+//! in `relay::reach`, in `world::addresses` and in `world::router::bystander`. A new one gets a
+//! comment on its check.
 //!
 //! ## A faulty host stops a healthy one
 //!
@@ -83,6 +84,8 @@
 //!   the failure of the router and the peers, so the host takes over and stops the peers. Only the
 //!   clients behind the uplink are served. A very lossy uplink has the same effect if nothing
 //!   passes during its first expiry. The host then yields again, but its peers have to rejoin.
+//! - A cluster without `vips` has no delivery probes. If only the clients' packets are dropped
+//!   before they reach the active host, it stays active, as it would under keepalived.
 
 use std::time::Duration;
 
@@ -177,6 +180,7 @@ fn is_covered(world: &World) -> bool {
         && world.foreign_owners == 0
         && !world.has_unmodelled_machines
         && !world.pair_cannot_locate_fault()
+        && !world.has_unprobed_delivery_failure()
         && !world.bystander_hides_failed_uplink()
 }
 

@@ -3,6 +3,7 @@
 mod blast_radius;
 mod claims;
 pub mod cutting;
+pub mod early_takeover;
 mod fence;
 pub mod handovers;
 mod lasting;
@@ -77,6 +78,7 @@ impl Observer for Checks {
         if change != WorldChange::Nothing {
             resets::check(world)?;
             relay::check(world)?;
+            early_takeover::check(world)?;
         }
 
         let hosts = match change {

@@ -86,6 +86,11 @@ pub fn routing_bound(world: &World) -> SimTime {
 pub fn describe_misrouting(world: &World) -> Option<String> {
     let served = world.slices_served_by(|_| true);
 
+    // Whereas every VIP has a receiver, a service with `addresses` may have no eligible host.
+    if world.config.lacks_vips() && !served.contains(0) {
+        return None;
+    }
+
     for reach in world.reach().iter() {
         let vip = reach.vip;
         let answering = world.answering_hosts(vip);
@@ -116,10 +121,11 @@ pub fn describe_untested_path(world: &World) -> Option<String> {
         let Some(agent) = &machine.node else { continue };
         let now = machine.clock.read(world.now);
         let tests = agent.delivery().relay_tests();
+        let vips = &agent.configs().active().vips;
 
         for (peer, _) in agent.probed_peers(now) {
             let is_running = index(peer).is_some_and(|peer| world.hosts[peer].node.is_some());
-            for version in versions(&world.vips) {
+            for version in versions(vips) {
                 let outcome = tests.outcome(now, peer, version);
                 if is_running && outcome != Some(Outcome::Passed) {
                     return Some(format!("{} has {outcome:?} for {peer}", name(host)));

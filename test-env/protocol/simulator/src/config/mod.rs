@@ -102,6 +102,8 @@ pub struct LocalFeatures {
     /// Whether every service has a health check. Otherwise the core is told of a failure directly,
     /// at an exact time and without flap damping, which suits scripted scenarios.
     pub has_checks: bool,
+    /// Whether those are DNS checks, so that the active/active services have early takeover.
+    pub has_nameservers: bool,
     /// Whether the first service has `track_interfaces`.
     pub tracks_link: bool,
     /// Whether the first service has `cut_connections`. Only a series of its own sets this, because

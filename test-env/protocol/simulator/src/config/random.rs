@@ -8,7 +8,7 @@ use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_core::time::Timing;
 
-use super::variants::{Turns, Variants};
+use super::variants::{Releases, Turns, Variants};
 use super::{
     BUSY_CLIENT_INTERVAL_MS, CONNECTIONS_CLOSE_PERMILLE, Config, DRIFT_MAX_PPM, LocalFeatures,
     Router, RunKind, ServiceChange, ShareChanges,
@@ -227,6 +227,7 @@ impl Config {
 
         self.local = LocalFeatures {
             has_checks: true,
+            has_nameservers: false,
             cuts_connections: false,
             tracks_link: rng.chance(TRACKED_LINK_PERMILLE) && can_lose_link,
             persists_drains: rng.chance(PERSISTENT_DRAINS_PERMILLE),
@@ -234,6 +235,13 @@ impl Config {
             has_slow_hooks: rng.chance(SLOW_HOOKS_PERMILLE) && has_mostly_planned_moves,
             has_lasting_hooks: false,
         };
+        self
+    }
+
+    /// Returns the same run with a DNS check for every service.
+    pub fn with_nameservers(mut self) -> Self {
+        self.local.has_checks = true;
+        self.local.has_nameservers = true;
         self
     }
 
@@ -247,6 +255,23 @@ impl Config {
             ..RelayMode::default()
         });
         self
+    }
+
+    /// Returns the same run in relay mode without `vips`. The first service is active/standby in
+    /// every file, and has the VIPs in its `addresses`.
+    pub fn without_vips(self) -> Self {
+        // The previous release rejects such a config.
+        let mut config = self.in_relay_mode().with_releases(Releases::Current);
+        if let Some(relay) = &mut config.relay {
+            relay.lacks_vips = true;
+        }
+
+        config.service_change = None;
+        if config.services[0].mode == Mode::Shared {
+            let preempt = SimRng::new(config.seed, stream::WITHOUT_VIPS).chance(500);
+            config.services[0].mode = Mode::Single { preempt };
+        }
+        config
     }
 
     fn with_warmup(mut self) -> Self {

@@ -47,6 +47,13 @@ pub enum Fault {
         service: usize,
         ms: u64,
     },
+    /// The nameserver of the service with the given index crashes, which closes its port. A new one
+    /// starts at the end.
+    ServerCrash {
+        host: usize,
+        service: usize,
+        ms: u64,
+    },
     /// The interface that the first service tracks is down.
     TrackedLinkDown { host: usize, ms: u64 },
     /// The agent is not scheduled, as with SIGSTOP or on an overloaded machine. The kernel may
@@ -237,6 +244,7 @@ impl Fault {
             | Fault::Leave { host }
             | Fault::Command { host, .. }
             | Fault::Unhealthy { host, .. }
+            | Fault::ServerCrash { host, .. }
             | Fault::TrackedLinkDown { host, .. }
             | Fault::Pause { host, .. }
             | Fault::Freeze { host, .. }
@@ -289,6 +297,7 @@ impl Fault {
             Fault::Leave { .. }
                 | Fault::Command { .. }
                 | Fault::Unhealthy { .. }
+                | Fault::ServerCrash { .. }
                 | Fault::TrackedLinkDown { .. }
                 | Fault::Restart { .. }
                 | Fault::Stage { .. }
@@ -305,6 +314,7 @@ impl Fault {
     pub fn duration_ms(&self) -> u64 {
         match *self {
             Fault::Unhealthy { ms, .. }
+            | Fault::ServerCrash { ms, .. }
             | Fault::TrackedLinkDown { ms, .. }
             | Fault::Pause { ms, .. }
             | Fault::Freeze { ms, .. }

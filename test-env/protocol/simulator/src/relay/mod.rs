@@ -57,6 +57,8 @@ pub struct RelayMode {
     pub has_service_per_vip: bool,
     /// Whether the cluster has only the first of [`VIPS`].
     pub has_one_ipv4_vip: bool,
+    /// Whether `vips` is empty, and the first service has the VIPs in its `addresses` instead.
+    pub lacks_vips: bool,
     /// Whether the router ignores all gratuitous ARP.
     pub router_ignores_announcements: bool,
     /// Whether the network drops the packets that a host sends with a client's address.
@@ -78,6 +80,10 @@ pub enum Bystander {
 }
 
 impl Config {
+    pub(crate) fn lacks_vips(&self) -> bool {
+        self.relay.is_some_and(|relay| relay.lacks_vips)
+    }
+
     pub(crate) fn bystander(&self) -> Bystander {
         self.relay.map_or(Bystander::None, |relay| relay.bystander)
     }

@@ -58,7 +58,7 @@ impl Reach {
             visited: 0,
         };
 
-        for slice in 0..world.config.total_slices() {
+        for slice in world.slices_with_clients().iter() {
             let trace = trace(world, vip, slice);
             reach.visited |= trace.visited;
             reach.cut.extend(trace.cut_link.map(|link| (slice, link)));
@@ -96,7 +96,8 @@ impl World {
     fn waits_for_router(&self, vip: IpAddr) -> bool {
         let can_relay = |host: usize| {
             let machine = &self.hosts[host];
-            machine.is_running(self.now)
+            !self.config.lacks_vips()
+                && machine.is_running(self.now)
                 && machine.state() != Some(HostState::Joining)
                 && !machine.kernel.routes.hosts.is_empty()
                 && !machine.has_broken_client_path()

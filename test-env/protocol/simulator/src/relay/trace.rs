@@ -1,4 +1,4 @@
-//! Follows a TCP SYN through the hosts' kernels. This models the chains in
+//! Follows a TCP SYN or a DNS query through the hosts' kernels. This models the chains in
 //! `rules/src/desired/relay/chains.rs`, for a packet that takes no time to travel.
 
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use crate::fault::HostSet;
 use crate::name::{host_with_mac, index, mac};
 use crate::world::World;
 
-/// What became of one SYN and its copies.
+/// What became of one packet and its copies.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     /// The host that the router sent it to.
@@ -21,14 +21,23 @@ pub(crate) struct Trace {
     pub visited: HostSet,
     /// How often it was accepted.
     pub acceptances: usize,
+    /// The last host that accepted it.
+    pub accepted_by: Option<usize>,
     /// The sender and the recipient of a frame that a cut link has dropped.
     pub cut_link: Option<(usize, usize)>,
     /// Whether it would circulate for as long as no kernel changes.
     pub loops: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Packet {
+    Syn,
+    Query,
+}
+
 #[derive(Clone, Copy)]
 struct Frame {
+    packet: Packet,
     /// The host that sent it, or `None` for the router.
     from: Option<usize>,
     to: usize,
@@ -52,6 +61,15 @@ struct Lookup<'a> {
 /// Traces a SYN that the router sends to a VIP now. The slice is numbered across all services. A link
 /// counts as working unless it loses everything.
 pub(crate) fn trace(world: &World, vip: IpAddr, slice: u32) -> Trace {
+    trace_packet(world, vip, slice, Packet::Syn)
+}
+
+/// Like [`trace`], for a DNS query.
+pub(crate) fn trace_query(world: &World, vip: IpAddr, slice: u32) -> Trace {
+    trace_packet(world, vip, slice, Packet::Query)
+}
+
+fn trace_packet(world: &World, vip: IpAddr, slice: u32, packet: Packet) -> Trace {
     let mut trace = Trace {
         receiver: world.neighbours.next_hop(vip),
         ..Trace::default()
@@ -61,6 +79,7 @@ pub(crate) fn trace(world: &World, vip: IpAddr, slice: u32) -> Trace {
         && world.hosts[to].receives_client_traffic()
     {
         let frame = Frame {
+            packet,
             from: None,
             to,
             version: version_of(&vip),
@@ -102,6 +121,11 @@ impl Trace {
         }
         self.visited |= 1 << frame.to;
 
+        if world.config.lacks_vips() {
+            self.acceptances += usize::from(world.serves_addresses(frame.to));
+            return;
+        }
+
         let peers = &machine.kernel.routes.hosts;
         let is_from_peer = frame.from.is_some_and(|from| peers.contains(&mac(from)))
             && !world.is_mutated(Mutation::RelayTwice);
@@ -111,8 +135,12 @@ impl Trace {
             return;
         }
 
+        if frame.packet == Packet::Query && self.take_over_early(world, frame, is_from_peer) {
+            return;
+        }
+
         // The chain for a host's own slices sends no copies.
-        if lookup.state != SliceState::Own && !is_from_peer {
+        if frame.packet == Packet::Syn && lookup.state != SliceState::Own && !is_from_peer {
             let is_copy = !world.is_mutated(Mutation::UntaggedCopies);
             let holders = lookup.holders.iter().copied();
             for previous_owner in holders.filter(|it| Some(*it) != lookup.owner) {
@@ -131,10 +159,31 @@ impl Trace {
         };
 
         if accepts && has_lease {
-            self.acceptances += 1;
+            self.accept(frame.to);
         }
         if relays && let Some(owner) = lookup.owner {
             self.relay(world, frame, owner);
+        }
+    }
+
+    fn accept(&mut self, host: usize) {
+        self.acceptances += 1;
+        self.accepted_by = Some(host);
+    }
+
+    /// Answers a query or passes it on regardless of its slice's state, and returns whether it did.
+    fn take_over_early(&mut self, world: &World, frame: Frame, is_from_peer: bool) -> bool {
+        if world.answers_early(frame.to, frame.slice) {
+            self.accept(frame.to);
+            return true;
+        }
+
+        match world.passes_queries_to(frame.to, frame.slice) {
+            Some(peer) if !is_from_peer => {
+                self.relay(world, frame, peer);
+                true
+            }
+            _ => false,
         }
     }
 

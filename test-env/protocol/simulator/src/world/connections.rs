@@ -53,13 +53,15 @@ impl World {
 
     /// Opens and closes connections, and lets agents scan conntrack.
     pub(super) fn churn_connections(&mut self) {
+        let with_clients = self.slices_with_clients();
         for (host, served) in self.served_slices().iter().enumerate() {
             self.drop_connections_if_expired(host);
             self.drop_refused_connections(host);
             self.update_drain_timeouts(host);
             self.forget_old_orphans(host);
 
-            self.hosts[host].kernel.connect(served, self.now);
+            let in_use = served.and(&with_clients);
+            self.hosts[host].kernel.connect(&in_use, self.now);
             if self.rng.chance(self.close_permille(host)) {
                 self.hosts[host].kernel.alive = Mask::default();
             }

@@ -34,6 +34,8 @@ pub struct Counts {
     pub stop_timeouts: u64,
     /// Number of agents that found a persistent drain when they started.
     pub drained_starts: u64,
+    /// Number of times that a host asked its kernel to answer some slices early.
+    pub early_takeovers: u64,
 }
 
 impl Counts {
@@ -56,5 +58,6 @@ impl Counts {
         self.activations += other.activations;
         self.stop_timeouts += other.stop_timeouts;
         self.drained_starts += other.drained_starts;
+        self.early_takeovers += other.early_takeovers;
     }
 }

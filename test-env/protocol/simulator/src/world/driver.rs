@@ -80,6 +80,7 @@ impl World {
         match output {
             Output::Action(action) => self.act(host, action),
             Output::Cut(cut) => self.request_cut(host, cut),
+            Output::EarlyTakeover(takeovers) => self.request_early_takeovers(host, takeovers),
             Output::Relay(action) => self.act_for_relay(host, action),
             Output::RoutesForChange(_) if self.is_mutated(Mutation::LateRoutes) => {}
             Output::RoutesForChange(routes) => {
@@ -170,7 +171,7 @@ impl World {
         }
     }
 
-    fn request_change(&mut self, host: usize, change: Change) {
+    fn request_change(&mut self, host: usize, mut change: Change) {
         self.log(|| {
             let services = change.slices.iter();
             let states: String = services
@@ -179,7 +180,7 @@ impl World {
             format!("{} asks its kernel for {states}", name(host))
         });
 
-        let elsewhere = self.remote_connections(host, &change.slices);
+        let elsewhere = self.remote_connections(host, &mut change.slices);
         self.queue_kernel_request(host, KernelRequest::Apply(change, elsewhere, self.now));
     }
 

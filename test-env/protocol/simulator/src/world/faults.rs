@@ -22,6 +22,7 @@ impl World {
         self.log(|| format!("FAULT: {fault:?}"));
         self.with_observer(|observer, world| observer.on_disturbance(world));
 
+        self.has_cause_for_doubt |= !fault.is_benign();
         *self.counts.faults.entry(fault.kind()).or_default() += 1;
         if fault.duration_ms() > 0 {
             self.schedule(self.now + fault.duration_ms() * MS, Event::EndFault(index));
@@ -127,6 +128,14 @@ impl World {
             Fault::Unhealthy { host, service, .. } => {
                 count(&mut self.hosts[host].health_failures[service]);
                 self.report_health(host, service);
+            }
+            Fault::ServerCrash { host, service, .. } => {
+                let server = &mut self.hosts[host].servers[service];
+                count(&mut server.crashes);
+                if is_active {
+                    server.close_socket();
+                    self.has_cause_for_doubt = true;
+                }
             }
             Fault::TrackedLinkDown { host, .. } => {
                 count(&mut self.hosts[host].tracked_link_faults);

@@ -114,6 +114,9 @@ impl Host {
         self.kernel.no_renewals_until = 0;
         self.no_checkpoint_until = 0;
         self.health_failures.fill(0);
+        for server in &mut self.servers {
+            server.crashes = 0;
+        }
         self.tracked_link_faults = 0;
 
         self.unplug_faults = 0;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use onemac_core::attempt::{Attempt, Ending};
 use onemac_core::node::Input;
 
+use super::nameservers::WatchedSocket;
 use super::{Host, World};
 use crate::clock::{MS, SimTime, nanos};
 use crate::files::{HEALTH_CHECK_INTERVAL, TRACKED_INTERFACE};
@@ -18,7 +19,9 @@ impl Host {
     /// Returns whether the service with this index really is unusable on this host, whatever its
     /// agent believes.
     pub(super) fn is_service_broken(&self, service: usize) -> bool {
-        self.health_failures[service] > 0 || self.has_lost_link_of(service)
+        self.health_failures[service] > 0
+            || self.servers[service].crashes > 0
+            || self.has_lost_link_of(service)
     }
 
     /// Returns whether the service with this index tracks an interface that is down.
@@ -68,7 +71,9 @@ impl World {
             return;
         }
 
-        let are_all_due = self.now.is_multiple_of(UNCHANGED_RESULT_INTERVAL);
+        // Every result of a DNS check counts for early takeover.
+        let are_all_due =
+            self.config.local.has_nameservers || self.now.is_multiple_of(UNCHANGED_RESULT_INTERVAL);
         for host in 0..self.hosts.len() {
             for service in 0..self.config.services.len() {
                 if are_all_due || self.needs_result(host, service) {
@@ -100,10 +105,18 @@ impl World {
     }
 
     fn run_health_check(&mut self, host: usize, service: usize) {
-        let is_refused = self.hosts[host].are_checks_refused;
-        let (result, ending) = if is_refused || self.hosts[host].health_failures[service] > 0 {
+        let machine = &mut self.hosts[host];
+        if !machine.is_running(self.now) {
+            return;
+        }
+
+        let is_refused = machine.are_checks_refused;
+        let (result, ending) = if machine.servers[service].crashes > 0 {
+            (Err(CHECK_ERROR.into()), Ending::Refused)
+        } else if is_refused || machine.health_failures[service] > 0 {
             (Err(CHECK_ERROR.into()), Ending::Failed)
         } else {
+            machine.servers[service].socket = WatchedSocket::Open;
             (Ok(()), Ending::Passed)
         };
         let attempt = Attempt {
@@ -112,7 +125,7 @@ impl World {
         };
 
         let name = self.config.services[service].name.clone();
-        self.step_if_running(host, |agent, now| {
+        self.step(host, |agent, now| {
             if is_refused {
                 agent.record_refused_check(now, now, (&name, 0), result, attempt);
             } else {

@@ -13,15 +13,17 @@ use onemac_core::time::Time;
 use onemac_decisions::agent::{Agent, Findings};
 use onemac_decisions::arp_budget::ArpBudget;
 use onemac_decisions::configs::{HashedConfig, History, SavedState};
+use onemac_decisions::early_takeover::EarlyTakeovers;
 use onemac_decisions::message::VERSION;
 use onemac_decisions::operator::{OperatorOverrides, PersistentDrain};
 use onemac_decisions::reachability::default_router::DefaultRoutes;
-use onemac_decisions::relay::OwnVips;
+use onemac_decisions::relay::{Announcer, OwnVips};
 use onemac_decisions::resolution::Reply;
 use onemac_decisions::shares::OwnShares;
 
 use super::drain_timeouts::DrainTimeouts;
 use super::hooks::Hooks;
+use super::nameservers::Server;
 use super::probes::ProbeSockets;
 use super::return_path::ReturnPath;
 use crate::clock::{Clock, MS, SimTime};
@@ -56,6 +58,8 @@ pub struct Host {
     pub stranded_vips: BTreeSet<IpAddr>,
     /// The VIPs for which the agent answers in relay mode.
     pub(super) own_vips: OwnVips,
+    /// The schedule for announcing the `addresses`, while the host has them.
+    pub(super) address_announcer: Option<Announcer>,
     /// Sequence number of the current or most recent agent.
     pub agent: u64,
     /// Whether the kernel has applied this agent's first request, which clears the previous slice
@@ -130,6 +134,10 @@ pub struct Host {
     pub(super) return_path: ReturnPath,
     /// Number of active faults that make each service's health check fail.
     pub health_failures: Vec<u32>,
+    /// The server of each service.
+    pub(super) servers: Vec<Server>,
+    /// The early takeovers that the agent has last asked its kernel for.
+    pub early_takeovers: EarlyTakeovers,
     /// Whether the agent refuses to run the checks, as if another user could change their scripts.
     pub are_checks_refused: bool,
     /// Number of active faults that keep the tracked interface down.
@@ -233,6 +241,7 @@ impl Host {
             kernel_continues: true,
             version: VERSION,
             health_failures: vec![0; config.services.len()],
+            servers: vec![Server::default(); config.services.len()],
             are_checks_refused: false,
             ..Host::default()
         }

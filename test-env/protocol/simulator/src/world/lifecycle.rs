@@ -33,6 +33,8 @@ impl World {
     /// Kills the agent. Only the first of its queued kernel requests may still be applied.
     pub(super) fn crash_agent(&mut self, host: usize) {
         if self.remove_agent(host).is_some() {
+            self.has_cause_for_doubt = true;
+
             let machine = &mut self.hosts[host];
             machine
                 .kernel

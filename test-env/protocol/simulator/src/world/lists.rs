@@ -23,21 +23,20 @@ use crate::network::{ConnectionRequest, Content, NewestConnection};
 const SCAN_US: u64 = 5_000;
 
 impl World {
-    /// Returns the connections on other hosts that this host's kernel needs to know about.
+    /// Returns the connections on other hosts that this host's kernel needs to know about. As in
+    /// the daemon, a successor slice whose list has been dropped becomes a shared one.
     pub(super) fn remote_connections(
         &self,
         host: usize,
-        slices: &SliceStates,
+        slices: &mut SliceStates,
     ) -> RemoteConnections {
-        let lists = &self.hosts[host].lists;
-        let mut connections = RemoteConnections::new();
+        let lists = self.hosts[host].lists.for_successors(slices);
+
         for (service, held) in slices {
-            for (peer, listed) in &held.listed {
-                let known = listed.iter().filter_map(|it| lists.list(peer, service, it));
-                connections.extend(known.flatten().copied());
-            }
+            let has_list = |slice: &u32| lists.contains_key(&(service.clone(), *slice));
+            held.successor = held.successor.iter().filter(has_list).collect();
         }
-        connections
+        lists.into_values().flatten().collect()
     }
 
     /// Sends an agent's request for a connection list to another host.

@@ -1,5 +1,6 @@
 //! The simulated world, consisting of hosts, links and an event queue.
 
+mod addresses;
 mod admin;
 mod connections;
 mod counts;
@@ -16,6 +17,7 @@ mod lifecycle;
 mod lists;
 mod load;
 mod messages;
+mod nameservers;
 mod neighbours;
 mod netfilter;
 mod observer;
@@ -74,7 +76,7 @@ pub struct World {
     pub config: Config,
     /// The configuration that all hosts have or should eventually have.
     pub cluster: Cluster,
-    /// The VIPs, which are the same in all config files.
+    /// The VIPs, or the `addresses` that replace them. They are the same in all config files.
     pub vips: Vec<IpAddr>,
     /// Cache of the config files generated so far, by number.
     files: BTreeMap<u8, HashedConfig>,
@@ -85,6 +87,8 @@ pub struct World {
     pub foreign_owners: u32,
     /// Whether an agent has started while there was none.
     pub has_started_on_free_vip: bool,
+    /// Whether anything has happened that may put a host in doubt.
+    pub(crate) has_cause_for_doubt: bool,
     /// The machine that hosts probe.
     pub router: RouterState,
     /// The router's neighbour cache, which only matters in relay mode.
@@ -151,12 +155,13 @@ impl World {
             knowledge: Knowledge::new(config.hosts, PartitionThresholds::of(&config)),
             keeps_paused_connections: matches!(config.kind, RunKind::Pauses(_)),
             arp_rng: SimRng::new(config.seed, stream::ARP),
-            vips: first_file.config.vips.clone(),
+            vips: first_file.config.client_addresses(),
             config,
             files: [(0, first_file)].into(),
             foreign_agent: None,
             foreign_owners: 0,
             has_started_on_free_vip: false,
+            has_cause_for_doubt: false,
             has_unmodelled_machines: false,
             router: RouterState::default(),
             neighbours: NeighbourCache::default(),
@@ -303,8 +308,10 @@ impl World {
                 self.schedule(self.now + CHECK_INTERVAL, Event::Check);
                 self.churn_connections();
                 self.sample_load();
+                self.look_up_sockets();
                 self.repeat_health_checks();
                 self.finish_hooks();
+                (0..self.hosts.len()).for_each(|host| self.announce_addresses(host));
                 return WorldChange::Time;
             }
         }

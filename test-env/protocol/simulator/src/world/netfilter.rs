@@ -72,6 +72,7 @@ impl World {
         self.drop_connections_if_expired(host);
         self.execute_request(host, agent, request);
         self.open_socket(host);
+        self.announce_addresses(host);
         WorldChange::Kernel(host)
     }
 
@@ -94,6 +95,7 @@ impl World {
                 self.deliver_kernel_reply(host, agent, Input::ConfigInstalled);
             }
             KernelRequest::Routes(routes) => kernel.set_routes(routes),
+            KernelRequest::EarlyTakeover(takeovers) => kernel.early_takeovers = takeovers,
             KernelRequest::Cut(Cut::Now(_)) => kernel.oldest_socket = None,
             KernelRequest::Cut(Cut::AfterChange(_)) => kernel.cuts_after_change_of = Some(agent),
             KernelRequest::Clear => kernel.clear(),

@@ -26,6 +26,10 @@ impl World {
     }
 
     pub(crate) fn answers_for(&self, host: usize, vip: IpAddr) -> bool {
+        if self.config.lacks_vips() {
+            return self.serves_addresses(host);
+        }
+
         let machine = &self.hosts[host];
         let vips = if self.is_mutated(Mutation::NoLeaseCheck) {
             &machine.own_vips.vips

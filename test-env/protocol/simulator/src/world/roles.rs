@@ -9,6 +9,10 @@ use crate::name::{index, name};
 impl World {
     /// Records a host's new role.
     pub(super) fn record_role(&mut self, host: usize, transition: Transition) {
+        if transition.ends_split_brain {
+            self.hosts[host].address_announcer = None;
+        }
+
         let Transition { service, role, .. } = transition;
         self.log(|| format!("{} is {role} for {service}", name(host)));
 

@@ -12,6 +12,7 @@ use onemac_decisions::frames::Frames;
 use onemac_decisions::relay::OwnVips;
 
 use super::host::RunFiles;
+use super::nameservers::WatchedSocket;
 use super::probes::ProbeSockets;
 use super::return_path::ReturnPath;
 use super::{Host, World};
@@ -127,10 +128,17 @@ impl World {
         machine.next_frame_notice_at = 0;
 
         machine.own_vips = OwnVips::default();
+        machine.address_announcer = None;
         machine.stranded_vips.clear();
         machine.arp_replies.clear();
         machine.arp_budget = ArpBudget::new();
         machine.probes = ProbeSockets::default();
+
+        machine.early_takeovers.clear();
+        machine.kernel.early_takeovers.clear();
+        for server in &mut machine.servers {
+            server.socket = WatchedSocket::None;
+        }
     }
 
     fn start_core(&mut self, host: usize, kind: Incarnation, configs: &Configs) -> Node {

@@ -173,6 +173,48 @@ fn invariants_hold_in_every_series_in_relay_mode() {
     }
 }
 
+#[test]
+#[ignore = "slow; test-env/test --all runs it"]
+fn invariants_hold_with_nameservers() {
+    for is_relay_mode in [false, true] {
+        let series = Series {
+            runs: Runs::Nameservers,
+            is_relay_mode,
+            ..series(100)
+        };
+        let summary = run_all(&series, |_| {});
+        assert_eq!((summary.violations, summary.runs), (vec![], 100));
+
+        // Half of the runs may have any fault, and most faults silence a host.
+        let counts = summary.counts;
+        assert!(counts.early_takeovers > 50, "{counts:?}");
+        assert!(counts.faults["ServerCrash"] > 25, "{counts:?}");
+    }
+}
+
+/// In these runs, two hosts doubt each other while one hands a slice over to the other.
+#[test]
+fn slice_in_a_handover_gets_one_early_answer() {
+    for from in [14_200_028, 14_200_145] {
+        let series = Series {
+            from,
+            runs: Runs::Nameservers,
+            ..series(1)
+        };
+        assert_eq!(run_all(&series, |_| {}).violations, []);
+    }
+}
+
+#[test]
+fn invariants_hold_without_vips() {
+    let series = Series {
+        runs: Runs::WithoutVips,
+        ..series(150)
+    };
+    let summary = run_all(&series, |_| {});
+    assert_eq!((summary.violations, summary.runs), (vec![], 150));
+}
+
 /// In this run, a host takes a slice back before it has reported that, while the receiver's table
 /// names another host, which is ready for a handover.
 #[test]

@@ -5,6 +5,7 @@ mod config_splits;
 mod cutting;
 mod delivery_failure;
 mod disturbances;
+mod early_takeover;
 mod edits;
 mod fault_isolation;
 mod forecast;

@@ -41,6 +41,7 @@ pub fn plan(config: &Config) -> Vec<PlannedFault> {
         generator.delivery_failures();
         generator.foreign_machines();
     }
+    generator.server_crashes();
 
     generator.plan.sort_by_key(|planned| planned.at);
     generator.plan
@@ -173,6 +174,22 @@ impl PlanGenerator {
             let host = self.host();
             let ms = self.random_duration_ms();
             self.add(at, Fault::Unhealthy { host, service, ms });
+        }
+    }
+
+    /// Adds crashes of nameservers to every second run that has any, using a separate random stream.
+    fn server_crashes(&mut self) {
+        self.rng = SimRng::new(self.config.seed, stream::SERVER_CRASHES);
+        if !self.config.local.has_nameservers || self.rng.chance(500) {
+            return;
+        }
+
+        for _ in 0..self.rng.between(1, 4) {
+            let at = self.random_time();
+            let service = self.rng.index(self.config.services.len());
+            let host = self.host();
+            let ms = self.random_duration_ms();
+            self.add(at, Fault::ServerCrash { host, service, ms });
         }
     }
 

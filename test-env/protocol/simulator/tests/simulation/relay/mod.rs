@@ -2,6 +2,7 @@
 
 mod lost_router;
 mod refresh;
+mod without_vips;
 
 use onemac_config::Role;
 use onemac_core::delivery::IpVersion;
