@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_core::ownership::Table;
-use onemac_core::report::{NameserverState, Report};
+use onemac_core::report::{HostState, NameserverState, Report};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_core::view::ViewId;
@@ -123,6 +123,15 @@ impl EarlyService {
             && let Some(table) = self.table_without(peer, facts)
         {
             slices = SliceSet::from_iter(table.slices_of(facts.me)).difference(&claimed);
+
+            // A slice that nobody claims may be in a handover between two hosts that doubt each
+            // other. A peer that is down or rejoining has dropped its slices without one.
+            if let Some(report) = facts.node.live_report(peer)
+                && report.state != HostState::Joining
+            {
+                let none = SliceSet::new();
+                slices = slices.intersection(report.claims.get(&self.name).unwrap_or(&none));
+            }
         }
 
         EarlyTakeover {
