@@ -1,4 +1,4 @@
-//! Fixed cases for the tester of configurations. See docs/internals/combinations.md.
+//! Fixed cases for the tester of configurations. See `test-env/combinations --help`.
 
 use std::process::Command;
 
@@ -38,6 +38,12 @@ fn returning_host_harms_no_client() -> Result<()> {
         "only=power link=relay hosts=3 containers=on weights=zero a.mode=single a.track=sessions \
          a.hosts=two a.cut_connections=on",
     ])
+}
+
+#[test]
+#[ignore = "needs root"]
+fn cluster_without_vips() -> Result<()> {
+    run(&["only=power form=addresses link=relay stack=ipv4+ipv6 a.mode=single"])
 }
 
 fn run(arguments: &[&str]) -> Result<()> {

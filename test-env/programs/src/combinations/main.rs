@@ -1,5 +1,5 @@
 //! Draws configurations and sites from a seed, and checks the manual's promises with real agents
-//! and packets. See docs/internals/combinations.md.
+//! and packets. See `README.md` in this folder.
 //!
 //! A [`case`] says what to build, and [`site`] builds it. [`scenario`] operates the [`cluster`]
 //! while [`traffic`] flows, and [`judge`] compares what happened with the manual. [`reduce`] makes

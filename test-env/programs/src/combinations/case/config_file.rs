@@ -15,12 +15,15 @@ pub fn document(choices: &Choices) -> Result<Value> {
     let mut document = json!({
         "cluster": "lab",
         "secret_file": "secret.key",
-        "vips": vips.iter().map(|vip| vip_entry(*vip)).collect::<Vec<_>>(),
         "slices": choices.get("slices").parse::<u32>()?,
         "timing": timing(choices),
         "hosts": hosts(choices)?,
         "services": services(choices, &vips),
     });
+
+    if choices.is("form", "vips") {
+        document["vips"] = vips.iter().map(|vip| vip_entry(*vip)).collect();
+    }
 
     for (key, default) in [
         ("link", "unicast"),

@@ -54,6 +54,11 @@ const EXCLUDED: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "It only concerns DNS queries to a service with a `dns` check, and no server here speaks \
+         DNS. A doubled reply therefore always shows two owners.",
+        &["services.early_takeover"],
+    ),
+    (
         "It needs an application that has a role, whereas every server here always replies.",
         &["check.role", "check.active_only", "check.start_period"],
     ),

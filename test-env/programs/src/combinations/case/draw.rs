@@ -6,6 +6,11 @@ use onemac_test_env::Rng;
 use super::factors::{Choices, FACTORS, Factor, Scope};
 use super::{Case, Setup};
 
+/// The plainest case without `vips`.
+const WITHOUT_VIPS: &str = "form=addresses link=relay a.mode=single";
+/// One of this many consecutive seeds starts from that case.
+const WITHOUT_VIPS_STRIDE: u64 = 8;
+
 #[derive(Clone, Copy)]
 pub enum Density {
     /// Three to six choices and an edit of one factor, as in real use.
@@ -17,7 +22,7 @@ pub enum Density {
 impl Case {
     pub fn draw(seed: u64, density: Density) -> Result<Self> {
         let rng = &mut Rng::new(seed);
-        let plain = Setup::new(Choices::plain())?;
+        let plain = plain_setup(seed)?;
 
         let (name, mut before, edits) = match density {
             Density::Small => ("small", change_a_few(plain, rng), 1),
@@ -43,6 +48,14 @@ impl Case {
     }
 }
 
+fn plain_setup(seed: u64) -> Result<Setup> {
+    let mut choices = Choices::plain();
+    if seed.is_multiple_of(WITHOUT_VIPS_STRIDE) {
+        choices = choices.with_words(WITHOUT_VIPS)?;
+    }
+    Setup::new(choices)
+}
+
 fn change_a_few(mut setup: Setup, rng: &mut Rng) -> Setup {
     for _ in 0..3 + rng.below(4) {
         setup = change_one(&setup, &[Scope::Site, Scope::Editable], rng);
@@ -53,7 +66,7 @@ fn change_a_few(mut setup: Setup, rng: &mut Rng) -> Setup {
 fn change_half(mut setup: Setup, rng: &mut Rng) -> Setup {
     for factor in FACTORS
         .iter()
-        .filter(|factor| factor.scope != Scope::Scenario)
+        .filter(|factor| matches!(factor.scope, Scope::Site | Scope::Editable))
     {
         if rng.below(2) == 0 {
             let value = factor.values[1 + rng.below(factor.values.len() - 1)];

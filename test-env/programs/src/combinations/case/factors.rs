@@ -25,6 +25,9 @@ const SCENARIO: Table = &[(
     ],
 )];
 
+/// With `addresses`, the cluster has no `vips`, and the service `a` has them on eth0 instead.
+const FORM: Table = &[("form", &["vips", "addresses"])];
+
 const SITE: Table = &[
     ("link", &["unicast", "multicast", "igmp", "relay"]),
     // The hosts' own addresses. Gossip uses the version that is named first.
@@ -99,6 +102,7 @@ const SERVICE: Table = &[
 pub static FACTORS: LazyLock<Vec<Factor>> = LazyLock::new(|| {
     let tables = [
         (Scope::Scenario, "", SCENARIO),
+        (Scope::Form, "", FORM),
         (Scope::Site, "", SITE),
         (Scope::Editable, "", TOP_LEVEL),
         (Scope::Editable, "a.", SERVICE),
@@ -129,6 +133,8 @@ pub struct Factor {
 pub enum Scope {
     /// Never drawn.
     Scenario,
+    /// The same for the whole run. It is drawn first, because it rules out many other choices.
+    Form,
     /// The same for the whole run.
     Site,
     /// The reload may change it.

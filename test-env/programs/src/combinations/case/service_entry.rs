@@ -23,6 +23,9 @@ impl ServiceEntry<'_> {
         if self.choice("addresses") == "on" {
             self.add_addresses(&mut service);
         }
+        if self.name == "a" && self.choices.is("form", "addresses") {
+            self.add_vips_as_addresses(&mut service);
+        }
 
         if self.choice("backends") == "off" {
             self.add_health(&mut service);
@@ -156,6 +159,18 @@ impl ServiceEntry<'_> {
 
         service["addresses"] = json!(addresses);
         service["routes"] = json!(routes);
+    }
+
+    /// Puts the VIPs on the active host's service interface, as the import of a pair does.
+    fn add_vips_as_addresses(&self, service: &mut Value) {
+        let entry = |vip: &IpAddr| json!({ "address": with_prefix(*vip), "interface": "eth0" });
+        let upstream = service["addresses"].as_array().cloned().unwrap_or_default();
+        service["addresses"] = self
+            .cluster_vips
+            .iter()
+            .map(entry)
+            .chain(upstream)
+            .collect();
     }
 
     /// Adds the keys that a service and its `backends` have in common.

@@ -1,7 +1,7 @@
 //! One valid configuration, with the choices that led to it.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, bail};
 use onemac_config::{ClusterConfig, Protocol, Service};
@@ -64,6 +64,12 @@ impl Setup {
         named.chain([&self.default])
     }
 
+    /// Returns whether only the active host of a service has this address.
+    pub fn is_service_address(&self, address: IpAddr) -> bool {
+        let mut addresses = self.config.service_addresses();
+        addresses.any(|(_, entry)| entry.address == address)
+    }
+
     /// Returns every combination of VIP, port and protocol that clients try.
     pub fn endpoints(&self) -> Vec<(SocketAddr, Protocol)> {
         let mut ports = BTreeSet::from([UNLISTED_PORT]);
@@ -72,9 +78,9 @@ impl Setup {
         }
 
         let mut endpoints = Vec::new();
-        for vip in &self.config.vips {
+        for vip in self.config.client_addresses() {
             for port in &ports {
-                let target = SocketAddr::new(*vip, *port);
+                let target = SocketAddr::new(vip, *port);
                 endpoints.extend([(target, Protocol::Tcp), (target, Protocol::Udp)]);
             }
         }

@@ -74,7 +74,8 @@ pub fn survives_moves(cluster: &Cluster, flow: &Flow) -> bool {
     let service = flow.client.service(cluster.setup);
     let is_tracked =
         service.name != "default" && service.track != Track::Never && !service.cut_connections;
-    flow.client.kind == Kind::Tcp && flow.client.is_external() && is_tracked
+    let is_on_all_hosts = !cluster.setup.is_service_address(flow.client.target.ip());
+    flow.client.kind == Kind::Tcp && flow.client.is_external() && is_tracked && is_on_all_hosts
 }
 
 /// Returns whether a flow is a connection that does not depend on the subject.

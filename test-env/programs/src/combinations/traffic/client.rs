@@ -20,7 +20,7 @@ pub enum Place {
     /// A program on the host with this number.
     Host(u8),
     Container(u8),
-    /// A client of a service's `addresses`.
+    /// A client of a service's `addresses` on the upstream network.
     Upstream,
     /// A machine on the LAN that uses a VIP as its gateway.
     Transit,
@@ -89,16 +89,13 @@ impl Client {
     pub fn is_offered(&self, setup: &Setup) -> bool {
         let target = self.target.ip();
         match self.place {
-            Place::Upstream => setup
-                .config
-                .service_addresses()
-                .any(|(_, entry)| entry.address == target),
+            Place::Upstream => setup.is_service_address(target),
             Place::Transit => setup
                 .config
                 .vips
                 .iter()
                 .any(|vip| vip.is_ipv4() == target.is_ipv4()),
-            _ => setup.config.vips.contains(&target),
+            _ => setup.config.is_client_address(target),
         }
     }
 
@@ -139,6 +136,7 @@ impl Client {
         setup
             .config
             .service_addresses()
+            .filter(|(_, entry)| !setup.config.is_floating(entry))
             .map(move |(service, entry)| Self {
                 place: Place::Upstream,
                 kind,

@@ -137,9 +137,10 @@ pub(super) const EXCEPTIONS: &[Exception<Test>] = &[
         reason: "Only the active host has a service's `addresses`, so their connections end at \
                  every move.",
         applies: |seen| {
+            let target = seen.flow.client.target.ip();
             seen.is_interrupted()
                 && seen.may_move_slices()
-                && seen.flow.client.place == Place::Upstream
+                && seen.cluster.setup.is_service_address(target)
         },
     },
     Exception {
