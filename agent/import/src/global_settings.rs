@@ -16,7 +16,7 @@ const TIMEOUT_MAX: u64 = 480 * 3600;
 const LEASE_MAX: Duration = Duration::from_mins(1);
 
 /// Global settings, each with the line where it was found.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct GlobalSettings {
     sync: Option<(usize, ConnectionSync)>,
     timeouts: Option<(usize, IpvsTimeouts)>,

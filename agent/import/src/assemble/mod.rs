@@ -5,6 +5,7 @@
 //! note, so nothing is dropped silently.
 
 mod active_standby;
+mod addresses;
 mod allocate;
 mod backends;
 mod gateways;
@@ -29,6 +30,7 @@ use crate::global_settings::GlobalSettings;
 use crate::lvs::{Target, VirtualService};
 use crate::notes::{ImportErrors, Note};
 use crate::subnet::common_bits;
+pub(crate) use addresses::service_address;
 use allocate::Taken;
 use merge::Draft;
 pub(crate) use shared_scripts::{TrackedScript, TrackedScripts};
@@ -62,11 +64,16 @@ pub(crate) struct Source {
     pub(crate) notify_down_stops_keepalived: bool,
     /// How long the nodes wait before they take part in the election.
     pub(crate) startup_delays: Vec<StartupDelay>,
+    /// Whether the setup rules out giving the VIPs to the active host alone.
+    pub(crate) needs_vips: bool,
     pub(crate) globals: GlobalSettings,
     /// The notes for [`Imported::to_review`].
     pub(crate) to_review: Vec<Note>,
     pub(crate) lost: Vec<Note>,
     pub(crate) unknown: Vec<Note>,
+    /// Notes that apply only if the config has `vips`, which every host has.
+    pub(crate) to_review_with_vips: Vec<Note>,
+    pub(crate) lost_with_vips: Vec<Note>,
 }
 
 impl Source {
@@ -147,6 +154,7 @@ const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports
                              on one host, add the service `{ name: default, mode: single }`";
 
 /// A service with its line number in the source file.
+#[derive(Clone)]
 struct BuiltService {
     line: usize,
     service: Service,
@@ -384,7 +392,16 @@ fn render(
         globals: source.globals,
         built,
     };
-    let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
+    validate::prune_until_valid(&mut config, &mut lost)?;
+
+    if !source.needs_vips
+        && let Some(converted) = addresses::convert(&config, &source.prefixes)
+    {
+        config = converted;
+    } else {
+        to_review.extend(source.to_review_with_vips);
+        lost.extend(source.lost_with_vips);
+    }
     to_review.extend(shared_scripts::notes(
         &source.tracked_scripts,
         &config.built,
@@ -398,7 +415,7 @@ fn render(
     unknown.dedup();
 
     let mut imported = Imported {
-        yaml,
+        yaml: config.text(),
         to_review,
         lost,
         unknown,

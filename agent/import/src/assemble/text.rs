@@ -15,13 +15,14 @@ use crate::lvs::VirtualService;
 use crate::notes::Note;
 
 /// A host in the generated config.
+#[derive(Clone)]
 pub(super) struct Host {
     pub(super) name: String,
     /// The host's address or, if that is unknown, one that lets the rest of the config be
     /// validated.
     gossip: IpAddr,
     is_known: bool,
-    interface: String,
+    pub(super) interface: String,
 }
 
 /// Returns the directors from the source as hosts, adding placeholders so that there are at least
@@ -149,6 +150,7 @@ pub(crate) fn is_valid_interface(name: &str) -> bool {
 }
 
 /// A generated config, before it is rendered as YAML.
+#[derive(Clone)]
 pub(super) struct ConfigText {
     /// The VIPs with their prefix lengths.
     pub(super) vips: Vec<(IpAddr, Option<u8>)>,
@@ -204,9 +206,12 @@ impl ConfigText {
     fn render(&self, unknown: UnknownAddress) -> String {
         let mut out = String::from("cluster: imported\nsecret_file: secret.key\n");
         let vips: Vec<String> = self.vips.iter().map(format_vip).collect();
-        // Writing to a String does not fail.
-        let _ = writeln!(out, "vips: [{}]\nhosts:", vips.join(", "));
+        if !vips.is_empty() {
+            // Writing to a String does not fail.
+            let _ = writeln!(out, "vips: [{}]", vips.join(", "));
+        }
 
+        out += "hosts:\n";
         let port = GOSSIP_PORT + self.port_offset;
         for host in &self.hosts {
             let Host {

@@ -8,14 +8,14 @@ use super::text::{ConfigText, Part};
 use crate::notes::{ImportErrors, Note};
 
 /// Removes the parts that the config parser rejects, adding a note for each, until the config is
-/// valid. Returns the final YAML.
+/// valid.
 pub(super) fn prune_until_valid(
     config: &mut ConfigText,
     lost: &mut Vec<Note>,
-) -> Result<String, ImportErrors> {
+) -> Result<(), ImportErrors> {
     loop {
         let Some(Rejection { part, why }) = first_rejection(config) else {
-            return Ok(config.text());
+            return Ok(());
         };
 
         let Some((line, what)) = part.and_then(|part| config.remove_part(part)) else {
@@ -27,6 +27,10 @@ pub(super) fn prune_until_valid(
             what: format!("{what} had to be dropped: {why}"),
         });
     }
+}
+
+pub(super) fn is_valid(config: &ConfigText) -> bool {
+    first_rejection(config).is_none()
 }
 
 /// A reason why `onemac check` would not accept the config.

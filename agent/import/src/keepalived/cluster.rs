@@ -14,7 +14,7 @@ use super::nodes::{self, Node};
 use super::tracking::Kind;
 use super::vrrp::{Instance, Vip};
 use super::{Options, gateway, link, notify, real_servers, routes};
-use crate::assemble::{ServerGateway, Source};
+use crate::assemble::{ServerGateway, Source, service_address};
 use crate::given_hosts;
 use crate::lvs::VirtualService;
 use crate::notes::{ImportErrors, Note};
@@ -110,6 +110,7 @@ fn merge_sources(nodes: &mut [Node]) -> (Source, Vec<Vec<VirtualService>>) {
         nodes::merge_notes(&mut source.lost, other.lost);
         nodes::merge_notes(&mut source.to_review, other.to_review);
         nodes::merge_notes(&mut source.unknown, other.unknown);
+        nodes::merge_notes(&mut source.lost_with_vips, other.lost_with_vips);
         source.startup_delays.extend(other.startup_delays);
         other_services.push(other.services);
     }
@@ -274,7 +275,7 @@ impl Layout {
         }
 
         if !further.is_empty() {
-            source.to_review.push(Note::general(FURTHER));
+            source.to_review_with_vips.push(Note::general(FURTHER));
         }
         further
     }
@@ -318,12 +319,7 @@ impl Layout {
                 lost.push(Note::new(other.line, what));
             }
 
-            let prefix_length = prefix.unwrap_or(if address.is_ipv4() { 32 } else { 128 });
-            further.push(ServiceAddress {
-                address,
-                prefix_length,
-                interface,
-            });
+            further.push(service_address(address, prefix, &interface));
         }
         further
     }

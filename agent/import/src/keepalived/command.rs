@@ -105,7 +105,7 @@ impl Reader<'_> {
             }
             self.report_keepalived_use(statement, &analysis, owner, purpose);
             if analysis.searches_addresses {
-                self.report_address_search(statement, owner, purpose);
+                self.report_address_search(statement, &analysis, owner, purpose);
             }
             self.report_sandbox(statement, &analysis, owner);
         }
@@ -199,18 +199,36 @@ impl Reader<'_> {
         }
     }
 
-    fn report_address_search(&mut self, statement: &Statement, owner: &str, purpose: Purpose) {
+    fn report_address_search(
+        &mut self,
+        statement: &Statement,
+        analysis: &Analysis,
+        owner: &str,
+        purpose: Purpose,
+    ) {
         let instead = match purpose {
             Purpose::Tracker => ", or move that part to a second check with `active_only: true`",
             Purpose::Notification => ", or test whether $ONEMAC_ROLE is `active`",
             Purpose::RealServerCheck => "",
         };
+
+        // `ifconfig` lists a second IPv4 address only if it has a label.
+        let code = &analysis.code;
+        let mut labels = self.labels.iter();
+        let needs_label = labels.any(|label| code.contains(label) || code.contains("ifconfig"));
+        let (notes, obstacle) = if needs_label {
+            let obstacle = "onemac does not give the VIP the label that it relies on";
+            (&mut self.source.lost, obstacle)
+        } else {
+            let obstacle = "with this config every host has the VIP, on the interface onemac0";
+            (&mut self.source.lost_with_vips, obstacle)
+        };
+
         let what = format_args!(
-            "{owner} searches the host's addresses, but under onemac every host has the VIP, on \
-             the interface onemac0. To find out whether the host is active, run `{IS_ACTIVE}` \
-             instead{instead}"
+            "{owner} searches the host's addresses, but {obstacle}. To find out whether the host \
+             is active, run `{IS_ACTIVE}` instead{instead}"
         );
-        self.report_unsupported(statement, what);
+        notes.push(Note::new(statement.line, what));
     }
 
     fn report_sandbox(&mut self, statement: &Statement, analysis: &Analysis, owner: &str) {

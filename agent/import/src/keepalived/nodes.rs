@@ -123,7 +123,7 @@ fn merge_vips(first: &mut Instance, instance: &Instance, lost: &mut Vec<Note>) {
     for address in vip_addresses(instance).symmetric_difference(&known) {
         let what = format_args!(
             "instance {}: only some nodes have the VIP {address}, but with onemac every host can \
-             serve it. Remove it from `vips` if it is a leftover",
+             serve it. Remove it from the config if it is a leftover",
             instance.name
         );
         lost.push(Note::new(instance.line, what));

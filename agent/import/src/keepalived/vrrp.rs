@@ -457,6 +457,14 @@ fn is_broadcast(address: IpAddr, prefix_length: u8) -> bool {
     prefix_length < 31 && address.to_bits().trailing_ones() >= u32::from(32 - prefix_length)
 }
 
+/// Returns the labels of all VIPs in a file.
+pub(super) fn labels(file: &Statement) -> Vec<&str> {
+    let entries = file.all("vrrp_instance").flat_map(vip_entries);
+    entries
+        .filter_map(|entry| word_after(entry, "label"))
+        .collect()
+}
+
 /// The entries of an instance's address lists.
 pub(super) fn vip_entries(instance: &Statement) -> impl Iterator<Item = &Statement> {
     instance

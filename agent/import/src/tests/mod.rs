@@ -5,6 +5,7 @@ use onemac_config::{
 
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
 
+mod addresses;
 mod checks;
 mod delays;
 mod failover;

@@ -26,11 +26,15 @@ fn sync_group_and_dev_become_addresses() {
             .map(|it| format!("{}/{} {}", it.address, it.prefix_length, it.interface));
         assert_eq!(
             found.collect::<Vec<_>>(),
-            ["10.0.0.80/24 eth1", "2001:db8::80/128 eth1"]
+            [
+                "192.0.2.80/32 eth0",
+                "10.0.0.80/24 eth1",
+                "2001:db8::80/128 eth1"
+            ]
         );
         assert_eq!(
             (config.vips.len(), service.all_failed, notes.as_str()),
-            (1, AllFailed::Silent, "")
+            (0, AllFailed::Silent, "")
         );
 
         let (config, imported) = nodes::import(
@@ -40,9 +44,9 @@ fn sync_group_and_dev_become_addresses() {
                 ..Options::default()
             },
         );
-        assert!(
-            config.services[0].addresses.is_empty() && imported.yaml.contains("Omit --interface")
-        );
+        let mut addresses = config.service_addresses();
+        assert!(addresses.all(|(_, entry)| entry.interface == "eth0"));
+        assert!(imported.yaml.contains("Omit --interface"));
     }
 }
 

@@ -12,7 +12,7 @@ fn find_file(path: &str) -> Option<File> {
         "/needs" => "#!/bin/sh\npidof keepalived",
         "/bare" => "\n#!/bin/sh\nfalse\n",
         "/windows" => "#!/bin/sh\r\nfalse\r\n",
-        "b/probe" => "#!/bin/sh\nip address | grep -q 192.0.2.80 && promote",
+        "b/probe" => "#!/bin/sh\npidof keepalived",
         "/etc/keepalived/probe" | "/fine" | "/plain" | "/bin/sh" => "",
         _ => return None,
     };
@@ -80,7 +80,7 @@ fn each_node_has_its_own_copy_of_a_script() {
     assert!(
         lost.len() == 1
             && lost[0].line == Some(14)
-            && lost[0].what.contains("onemac status --check"),
+            && lost[0].what.contains("whether keepalived is running"),
         "{lost:?}"
     );
 }

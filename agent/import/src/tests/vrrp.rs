@@ -16,7 +16,11 @@ fn merges_dual_stack_instances_with_their_script() {
             + &instance("six", &peers("2001:db8::1"), "2001:db8::80");
     let (config, notes) = read(keepalived, &text);
     assert_eq!(
-        (config.hosts.len(), config.vips.len(), notes.as_str()),
+        (
+            config.hosts.len(),
+            config.service_addresses().count(),
+            notes.as_str()
+        ),
         (3, 2, "")
     );
     let [service, rest] = &config.services[..] else {

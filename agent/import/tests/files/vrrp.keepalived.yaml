@@ -8,7 +8,6 @@
 
 cluster: imported
 secret_file: secret.key
-vips: [203.0.113.10]
 hosts:
   - { name: director1, gossip: "ADDRESS-OF-director1:7953", interface: "eth0" }
   - { name: director2, gossip: "ADDRESS-OF-director2:7953", interface: "eth0" }
@@ -25,9 +24,10 @@ services:
     hosts: [director2, director1]
     preempt: true
     cut_connections: true
-    vips: [203.0.113.10]
     all_failed: silent
     check: { type: exec, command: [/usr/bin/pgrep, haproxy], user: root, interval: 2s, timeout: 2s, fall: 1, rise: 1 }
+    addresses:
+      - { address: 203.0.113.10, interface: eth0 }
     role_hooks:
       - { when: [active], command: [/etc/keepalived/master.sh], user: root, timeout: 100ms, kill: false }
   - name: default

@@ -1,8 +1,8 @@
 //! Converts `virtual_routes` to a service's `routes`. For `virtual_rules`, and for routes that the
 //! key cannot express, a note gives the role hooks that replace them.
 //!
-//! They cannot go into the hosts' network configuration. Every host has the VIP, so a standby would
-//! use a route with `src VIP` too, and the replies would go to the active host.
+//! They cannot go into the hosts' network configuration, because only the active host can use a
+//! route with `src VIP`.
 
 mod parse;
 
