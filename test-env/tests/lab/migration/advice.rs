@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use onemac_test_env::{Host, Lab, PATIENCE, Plan, Server, addr, binary, known_phrase};
+use onemac_test_env::{Host, Lab, PATIENCE, Plan, Server, addr, binary};
 
 use super::probe::{PORT, Probe};
 use super::setups::Clients;
@@ -20,10 +20,6 @@ fn kubeadm_check_works_unchanged() -> Result<()> {
     install(&lab, &config)?;
     let first = serve(lab.host(1), PORT)?;
     let _second = serve(lab.host(2), PORT)?;
-    ensure!(
-        !config.contains(known_phrase("searches the host")),
-        "{config}"
-    );
     ensure!(doctor_passes(&lab)?);
 
     lab.start_agents()?;

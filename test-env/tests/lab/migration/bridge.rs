@@ -8,7 +8,9 @@ use onemac_test_env::{Host, Lab, PATIENCE, Plan, Server, binary};
 
 use super::probe::{PORT, Probe};
 use super::setups::Clients;
-use super::{config_path, host_options, read_template, start_keepalived, write_config};
+use super::{
+    config_path, host_options, read_template, start_keepalived, with_passing_check, write_config,
+};
 use crate::host_setup::{call_iptables, move_to_bridge, routed_container};
 
 const VIP: Clients = Clients::Routed(&["192.0.2.53"]);
@@ -16,7 +18,7 @@ const VIP: Clients = Clients::Routed(&["192.0.2.53"]);
 #[test]
 #[ignore = "needs root"]
 fn keepalived_serves_after_docker_is_installed() -> Result<()> {
-    let lab = build("br0")?;
+    let lab = build(&template("br0")?)?;
     let master = start_keepalived(lab.host(1))?;
     let _backup = start_keepalived(lab.host(2))?;
 
@@ -26,7 +28,17 @@ fn keepalived_serves_after_docker_is_installed() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn imported_pair_serves_after_docker_is_installed() -> Result<()> {
-    let lab = build("br0")?;
+    serve_imported(&template("br0")?)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn imported_pair_with_a_check_serves_after_docker_is_installed() -> Result<()> {
+    serve_imported(&with_passing_check(&template("br0")?))
+}
+
+fn serve_imported(template: &str) -> Result<()> {
+    let lab = build(template)?;
     import(&lab)?;
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -38,7 +50,7 @@ fn imported_pair_serves_after_docker_is_installed() -> Result<()> {
 #[ignore = "needs root"]
 fn rehearsal_and_agent_reject_a_port_of_the_bridge() -> Result<()> {
     const CAUSE: &str = "on eth0: it is a port of the bridge or bond br0";
-    let lab = build("eth0")?;
+    let lab = build(&template("eth0")?)?;
     let host = lab.host(1);
     import(&lab)?;
 
@@ -52,15 +64,19 @@ fn rehearsal_and_agent_reject_a_port_of_the_bridge() -> Result<()> {
     Ok(())
 }
 
-/// Builds two hosts with the bridge br0, whose keepalived.conf names `interface`.
-fn build(interface: &str) -> Result<Lab> {
+/// Returns a keepalived.conf that names `interface`.
+fn template(interface: &str) -> Result<String> {
+    Ok(read_template("master-backup")?.replace("eth0", interface))
+}
+
+/// Builds two hosts with the bridge br0.
+fn build(template: &str) -> Result<Lab> {
     let lab = Lab::build(&Plan::hosts(2))?;
-    let template = read_template("master-backup")?.replace("eth0", interface);
 
     for (index, host) in lab.hosts().iter().enumerate() {
         move_to_bridge(host)?;
         call_iptables(host, "0")?;
-        write_config(host, index, &template)?;
+        write_config(host, index, template)?;
     }
     Ok(lab)
 }

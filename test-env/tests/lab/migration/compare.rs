@@ -1,11 +1,11 @@
-//! Runs each setup under keepalived and, after import, under onemac, and checks which host serves
-//! at every stage.
+//! Runs each setup under keepalived and, after import, under onemac, and checks at every stage which
+//! host serves, and which hosts show the VIPs on which interface.
 //!
 //! Each setup has two tests. `keepalived` verifies the expectations themselves, and `onemac` the
 //! import.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 use std::{fs, io, thread};
@@ -15,7 +15,9 @@ use onemac_test_env::{Host, Lab, PATIENCE, Plan, Process, Server, addr, binary};
 
 use super::probe::{PORT, Probe};
 use super::setups::{self, Clients, Fault, Setup};
-use super::{Program, config_path, read_template, start_keepalived, write_config};
+use super::{
+    Placement, Program, config_path, ensure_shown, read_template, start_keepalived, write_config,
+};
 
 /// The port that the setups' scripts probe.
 const HEALTH_PORT: u16 = 9001;
@@ -77,9 +79,13 @@ fn run(test: &str, program: Program) -> Result<()> {
     .split(' ');
     let mut notified = setup.notified.split_whitespace();
     // Waits for the next stage, and returns the index of the host that serves the first VIP.
-    let mut expect = |stage: &str| {
+    let mut expect = |stage: &str, nodes: &[Node]| {
         let expected = stages.next().context("too few stages")?;
         probe.wait_for(expected, stage)?;
+        lab.wait_until(&format!("the VIPs' places {stage}"), PATIENCE, || {
+            ensure_placed(nodes, &probe.vips(), expected, setup.placement(program))?;
+            Ok(true)
+        })?;
         notified
             .next()
             .map_or(Ok(()), |states| wait_for_scripts(&lab, states, stage))?;
@@ -109,7 +115,7 @@ fn run(test: &str, program: Program) -> Result<()> {
         }
     };
     settle()?;
-    let mut active = expect("at the start")?;
+    let mut active = expect("at the start", &nodes)?;
     if setup.fails_once {
         start_echo_server(&lab)?;
         survive_one_failure(&lab)?;
@@ -132,15 +138,15 @@ fn run(test: &str, program: Program) -> Result<()> {
             {
                 node.set_health(fault, healthy)?;
             }
-            active = expect(stage)?;
+            active = expect(stage, &nodes)?;
         }
     }
     let host = nodes[active].host;
     nodes.swap_remove(active).power_off()?;
-    expect("after the power cut")?;
+    expect("after the power cut", &nodes)?;
     nodes.push(Node::power_on(host, setup, program)?);
     settle()?;
-    expect("after the host booted again").map(drop)
+    expect("after the host booted again", &nodes).map(drop)
 }
 
 fn build_lab(setup: &Setup, program: Program) -> Result<Lab> {
@@ -161,6 +167,21 @@ fn build_lab(setup: &Setup, program: Program) -> Result<Lab> {
         )?;
     }
     Ok(lab)
+}
+
+/// Checks where the running hosts show the VIPs. `serving` names the host of each, as in `h1+h2`.
+fn ensure_placed(
+    nodes: &[Node],
+    vips: &[IpAddr],
+    serving: &str,
+    placement: Placement,
+) -> Result<()> {
+    for (vip, master) in vips.iter().zip(serving.split('+')) {
+        for Node { host, .. } in nodes {
+            ensure_shown(host, *vip, placement.interface(host.name() == master))?;
+        }
+    }
+    Ok(())
 }
 
 fn start_echo_server(lab: &Lab) -> Result<()> {

@@ -14,15 +14,35 @@ mod splits;
 mod two_networks;
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Process};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Program {
     Keepalived,
     Onemac,
+}
+
+/// Where `ip address` shows a VIP.
+#[derive(Clone, Copy)]
+enum Placement {
+    /// Only the host that serves it has it, on this interface.
+    Master(&'static str),
+    /// Every host with an agent has it on `onemac0`, because the config has `vips`.
+    EveryHost,
+}
+
+impl Placement {
+    /// Returns the interface that has the VIP on a host whose daemon is running.
+    fn interface(self, is_serving: bool) -> Option<&'static str> {
+        match self {
+            Placement::Master(interface) => is_serving.then_some(interface),
+            Placement::EveryHost => Some("onemac0"),
+        }
+    }
 }
 
 /// Writes a host's keepalived.conf. In the template, `[[A|B]]` stands for A on the first host and B
@@ -56,6 +76,25 @@ fn read_template(name: &str) -> Result<String> {
     let template = fs::read_to_string(setups.join(format!("{name}.conf")))?;
     let script = setups.join(format!("{name}.script"));
     Ok(template.replace("SCRIPT", &script.display().to_string()))
+}
+
+/// Lets a setup's instance track a script that always passes, so that its import has `addresses`.
+fn with_passing_check(template: &str) -> String {
+    // A busy machine must not make the script time out.
+    let script = "vrrp_script passes {\nscript /bin/true\ninterval 1\ntimeout 20\n}\n";
+    let tracked = "track_script {\npasses\n}\nvirtual_ipaddress {";
+    script.to_owned() + &template.replace("virtual_ipaddress {", tracked)
+}
+
+/// Fails unless a host shows an address on this interface alone, or else on none.
+fn ensure_shown(host: &Host, address: IpAddr, interface: Option<&str>) -> Result<()> {
+    let found = host.interfaces_with(address)?;
+    ensure!(
+        found == interface.as_slice(),
+        "{} has {address} on {found:?} instead of {interface:?}",
+        host.name()
+    );
+    Ok(())
 }
 
 /// Starts only keepalived's VRRP process, because the lab does not require a kernel with IPVS.

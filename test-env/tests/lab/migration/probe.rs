@@ -72,12 +72,20 @@ impl<'a> Probe<'a> {
         waited.map(drop)
     }
 
+    /// Returns the VIPs, in the order in which a stage names their hosts.
+    pub fn vips(&self) -> Vec<IpAddr> {
+        match self.clients {
+            Clients::Routed(vips) => vips.iter().filter_map(|vip| vip.parse().ok()).collect(),
+            Clients::SecondSubnet => vec![SECOND_SUBNET_VIP.into()],
+            Clients::Lan => vec![addr::VIP4.into()],
+        }
+    }
+
     pub fn serving_hosts(&self, timeout: Duration) -> String {
         let fetch = |netns, clients, vip| hosts_serving(netns, clients, vip, timeout);
         match self.clients {
-            Clients::Routed(vips) => {
-                let vips = vips.iter().filter_map(|vip| vip.parse::<IpAddr>().ok());
-                let hosts = vips.map(|vip| {
+            Clients::Routed(_) => {
+                let hosts = self.vips().into_iter().map(|vip| {
                     fetch(
                         self.lab.clients(),
                         if vip.is_ipv4() {

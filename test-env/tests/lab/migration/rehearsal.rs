@@ -9,7 +9,7 @@ use onemac_test_env::{Host, Lab, PATIENCE, Plan, addr, binary, known_phrase};
 
 use super::probe::{PORT, Probe};
 use super::setups::Clients;
-use super::{config_path, read_template, start_keepalived, write_config};
+use super::{config_path, read_template, start_keepalived, with_passing_check, write_config};
 
 #[test]
 #[ignore = "needs root"]
@@ -75,6 +75,34 @@ fn master_with_the_lower_priority_stays_active() -> Result<()> {
     Probe::new(&lab, Clients::Routed(&["192.0.2.53"]))?.wait_for("h2", "after the cutover")?;
     ensure!(!is_promoted(backup)?, "notify_master has run on the backup");
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn finds_the_wrong_master_of_a_pair_with_addresses() -> Result<()> {
+    const SEARCH: &str = "notify_master \"/bin/sh -c 'ip address | grep 192.0.2.53'\"";
+    let lab = Lab::build(&Plan::hosts(2))?;
+    let (backup, master) = (lab.host(1), lab.host(2));
+
+    let settings = format!("interface eth0\nmcast_src_ip 192.0.2.1[[1|2]]\n{SEARCH}");
+    let template = read_template("nopreempt")?.replace("interface eth0", &settings);
+    for (index, host) in lab.hosts().iter().enumerate() {
+        write_config(host, index, &with_passing_check(&template))?;
+    }
+
+    let _on_master = start_keepalived(master)?;
+    lab.wait_until("h2 to become the master", PATIENCE, || {
+        Ok(!master.interfaces_with(addr::VIP4.into())?.is_empty())
+    })?;
+    let on_backup = start_keepalived(backup)?;
+    lab.wait_until("keepalived to run on h1", PATIENCE, || {
+        Ok(on_backup.log_tail(50).contains("BACKUP"))
+    })?;
+
+    let problem = format!("the cutover would move {}", addr::VIP4);
+    rehearse(&lab, &import_on(&lab, backup)?, Some(&problem))?;
+    // The script's search for the VIP is no problem.
+    rehearse(&lab, &import_on(&lab, master)?, None)
 }
 
 #[test]

@@ -7,6 +7,8 @@
 
 use self::Clients::{Lan, Routed, SecondSubnet};
 use self::Fault::{Service, Uplink};
+use super::Placement::{self, EveryHost, Master};
+use super::Program;
 
 #[derive(Clone, Copy)]
 pub struct Setup {
@@ -18,6 +20,10 @@ pub struct Setup {
     pub options: &'static [&'static str],
     pub keepalived: &'static str,
     pub onemac: &'static str,
+    /// The interface on which keepalived's master has the VIPs.
+    interface: &'static str,
+    /// Whether the imported config has `vips`. Otherwise, the VIPs are where keepalived has them.
+    has_vips: bool,
     /// For each stage, the first letter of the state that each host's notify scripts have recorded,
     /// or `?` for a host that is off. The same is expected of both programs.
     pub notified: &'static str,
@@ -101,17 +107,22 @@ fn elections() -> Vec<Setup> {
         same("shared-file", "h2 h1 h2"),
         same("shared-file-parameters", WEIGHTED).fault(Service),
         same("second-subnet", FAILS_BACK).clients(SecondSubnet),
-        same("virtual-mac", FAILS_BACK),
+        Setup {
+            interface: "vrrp.35",
+            ..same("virtual-mac", FAILS_BACK)
+        },
         Setup {
             options: &["--no-router"],
             ..same("track-interface", FAULT_STATE).fault(Uplink)
         },
         Setup {
             options: &["--router"],
+            has_vips: true,
             ..same("gateway", FAULT_STATE).clients(Lan).fault(Uplink)
         },
         Setup {
             options: &["--router"],
+            has_vips: true,
             ..same("gateway-script", WEIGHTED).clients(Lan).fault(Service)
         },
         same("own-real-server", FAILS_BACK),
@@ -142,6 +153,7 @@ fn scripts_and_groups() -> Vec<Setup> {
         },
         Setup {
             fails_once: true,
+            has_vips: false,
             ..same("one-failure", FAILS_BACK)
         },
         same("group-weight", WEIGHTED).fault(Service),
@@ -150,7 +162,10 @@ fn scripts_and_groups() -> Vec<Setup> {
             ..same("notify-repeated", FAILS_BACK)
         },
         same("script-below", FAILS_BACK),
-        same("weight-in-sync-group", NEVER_MOVES).fault(Service),
+        Setup {
+            has_vips: true,
+            ..same("weight-in-sync-group", NEVER_MOVES).fault(Service)
+        },
     ]
 }
 
@@ -161,7 +176,8 @@ fn routes_and_advice() -> Vec<Setup> {
             FAILS_BACK,
             "does not exist",
             |config, _| without_line(&config, "check: {"),
-        ),
+        )
+        .checked(),
         advised(
             "added-weights",
             WEIGHTED,
@@ -189,7 +205,8 @@ fn routes_and_advice() -> Vec<Setup> {
             FAILS_BACK,
             "a valid `#!` line",
             |config, _| without_line(&config, "check: {"),
-        ),
+        )
+        .checked(),
         advised(
             "owner-weight",
             NEVER_MOVES,
@@ -259,6 +276,8 @@ fn same(name: &'static str, stages: &'static str) -> Setup {
         options: &[],
         keepalived: stages,
         onemac: stages,
+        interface: "eth0",
+        has_vips: true,
         notified: "",
         note: None,
         advice: |config, _| config,
@@ -326,6 +345,14 @@ impl Setup {
         differs("", "", "", note)
     }
 
+    pub(super) fn placement(&self, program: Program) -> Placement {
+        if program == Program::Onemac && self.has_vips {
+            EveryHost
+        } else {
+            Master(self.interface)
+        }
+    }
+
     fn clients(self, clients: Clients) -> Self {
         Setup { clients, ..self }
     }
@@ -333,6 +360,14 @@ impl Setup {
     fn fault(self, fault: Fault) -> Self {
         Setup {
             fault: Some(fault),
+            ..self.checked()
+        }
+    }
+
+    /// A setup whose import has a check, and therefore `addresses`.
+    fn checked(self) -> Self {
+        Setup {
+            has_vips: false,
             ..self
         }
     }

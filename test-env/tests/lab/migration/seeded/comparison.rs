@@ -151,7 +151,15 @@ impl Step {
         let Step { keepalived, onemac } = self;
         ensure!(keepalived.answer == onemac.answer, "the answers differ");
 
-        for (host, (expected, found)) in keepalived.runs.iter().zip(&onemac.runs).enumerate() {
+        for host in 0..2 {
+            let (expected, found) = (&keepalived.interfaces[host], &onemac.interfaces[host]);
+            ensure!(
+                situation.are_interfaces_right(host, expected, found),
+                "the interfaces with the VIP differ on h{}",
+                host + 1
+            );
+
+            let (expected, found) = (&keepalived.runs[host], &onemac.runs[host]);
             ensure!(
                 situation.are_runs_right(host, expected, found),
                 "the scripts of h{} differ",

@@ -61,6 +61,21 @@ impl Situation<'_> {
         Duration::ZERO
     }
 
+    /// Returns whether a host shows the VIP on the right interfaces, given those under keepalived.
+    pub fn are_interfaces_right(
+        &self,
+        host: usize,
+        keepalived: &[String],
+        onemac: &[String],
+    ) -> bool {
+        // A pair without a check keeps `vips`, so that its connections survive a drain.
+        if self.config.checks.is_empty() && self.hosts[host].is_running() {
+            return onemac == ["onemac0"];
+        }
+
+        onemac == keepalived
+    }
+
     /// Returns whether a host has run the right scripts, given those that it ran under keepalived.
     pub fn are_runs_right(&self, host: usize, keepalived: &[Run], onemac: &[Run]) -> bool {
         // No role changes, so there is nothing to tell the scripts.

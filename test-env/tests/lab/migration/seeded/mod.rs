@@ -1,6 +1,7 @@
 //! Draws a keepalived.conf and everyday events from a seed, and plays them on a pair under keepalived
 //! and on the imported pair. After each event, it compares who answers, how long clients have waited,
-//! and the scripts that each host has started. [`differences`] lists what may differ.
+//! the interfaces that show the VIP, and the scripts that each host has started. [`differences`] lists
+//! what may differ.
 //!
 //! `ONEMAC_MIGRATION_SEEDS` replaces every test's seed with another, such as `17`, or with a range,
 //! such as `1-16`. A seed gives the same config and events on every machine.
@@ -64,6 +65,7 @@ fn fixed_seeds_have_every_action_and_pace() {
 
     let scenarios = FIXED_SEEDS.map(Scenario::draw);
 
+    assert!(scenarios.iter().any(|it| it.config.checks.is_empty()));
     for pace in [Quick, Slow, Hung] {
         let mut notifiers = scenarios.iter().flat_map(|it| &it.config.notifiers);
         assert!(notifiers.any(|it| it.pace == pace), "{pace:?}");

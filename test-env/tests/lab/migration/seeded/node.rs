@@ -102,6 +102,10 @@ impl<'a> Node<'a> {
             && service["healthy"] == is_healthy)
     }
 
+    pub fn interfaces_with_vip(&self) -> Result<Vec<String>> {
+        self.host.interfaces_with(addr::VIP4.into())
+    }
+
     fn run_onemac(&self, command: &str) -> Result<()> {
         let output = self.host.onemac(&[command])?;
         ensure!(output.code == 0, "onemac {command}: {output:?}");

@@ -13,12 +13,19 @@ pub struct Outcome {
     pub answer: Option<usize>,
     /// For how long clients were not served. It means nothing if no host answers in the end.
     pub wait: Duration,
+    /// The interfaces on which each host shows the VIP in the end.
+    pub interfaces: [Vec<String>; 2],
     /// The notify scripts that each host has started since the event.
     pub runs: [Vec<Run>; 2],
 }
 
 impl Outcome {
-    pub fn new(attempts: &[Attempt], hosts: &[HostState; 2], runs: [Vec<Run>; 2]) -> Self {
+    pub fn new(
+        attempts: &[Attempt],
+        hosts: &[HostState; 2],
+        interfaces: [Vec<String>; 2],
+        runs: [Vec<Run>; 2],
+    ) -> Self {
         let answer = attempts.last().and_then(|attempt| attempt.answer);
 
         // A real server is of no use before `notify_master` has promoted it, or while its check
@@ -32,6 +39,7 @@ impl Outcome {
         Outcome {
             answer,
             wait: unserved.map(|attempt| attempt.lasted).sum(),
+            interfaces,
             runs,
         }
     }
@@ -42,6 +50,12 @@ impl fmt::Display for Outcome {
         match self.answer {
             Some(host) => write!(out, "h{} answers, wait {:.1?}", host + 1, self.wait)?,
             None => write!(out, "no host answers")?,
+        }
+
+        for (number, interfaces) in (1..).zip(&self.interfaces) {
+            if !interfaces.is_empty() {
+                write!(out, "; h{number} has the VIP on {}", interfaces.join(", "))?;
+            }
         }
 
         for (number, runs) in (1..).zip(&self.runs) {

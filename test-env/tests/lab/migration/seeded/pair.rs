@@ -8,7 +8,7 @@ use onemac_test_env::Lab;
 use super::clients::Clients;
 use super::config::{Config, MASTER_DOWN};
 use super::differences::Situation;
-use super::event::{Action, Event, HostState};
+use super::event::{Action, Daemon, Event, HostState};
 use super::node::Node;
 use super::outcome::Outcome;
 use super::scripts::{Run, Scripts};
@@ -118,7 +118,15 @@ impl<'a> Pair<'a> {
     pub fn outcome(&self, hosts: &[HostState; 2]) -> Result<Outcome> {
         let attempts = self.clients.attempts_since(self.progress.began);
         let runs = [self.new_runs(0)?, self.new_runs(1)?];
-        Ok(Outcome::new(&attempts, hosts, runs))
+
+        let mut interfaces: [Vec<String>; 2] = Default::default();
+        for (index, node) in self.nodes.iter().enumerate() {
+            // The namespace of a host without power keeps its addresses.
+            if hosts[index].daemon != Daemon::PoweredOff {
+                interfaces[index] = node.interfaces_with_vip()?;
+            }
+        }
+        Ok(Outcome::new(&attempts, hosts, interfaces, runs))
     }
 
     fn new_runs(&self, host: usize) -> Result<Vec<Run>> {
