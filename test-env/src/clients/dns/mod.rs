@@ -2,6 +2,7 @@
 //! and when it arrived.
 
 mod log;
+mod lookup;
 mod message;
 mod perf;
 mod prober;
@@ -10,6 +11,7 @@ mod udp;
 mod watch;
 
 pub use log::{ClientLog, Log, QueryLog, Reply, Shares};
+pub use lookup::{Lookup, Outcome};
 pub use perf::{Counts, Dnsperf};
-pub use prober::Prober;
+pub use prober::{Prober, server_for};
 pub use watch::Watch;

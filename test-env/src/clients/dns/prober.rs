@@ -179,7 +179,9 @@ impl Prober {
     }
 }
 
-fn server_for(client: IpAddr) -> SocketAddr {
+/// Returns the address at which a client reaches the nameservers.
+#[must_use]
+pub fn server_for(client: IpAddr) -> SocketAddr {
     match client {
         IpAddr::V4(_) => SocketAddr::new(addr::VIP4.into(), 53),
         IpAddr::V6(_) => SocketAddr::new(addr::VIP6.into(), 53),

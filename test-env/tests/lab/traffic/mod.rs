@@ -2,6 +2,7 @@
 
 mod connections;
 pub mod dns_notify;
+mod early_takeover;
 mod guest_flows;
 mod guests;
 mod local_clients;
