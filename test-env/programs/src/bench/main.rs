@@ -5,8 +5,10 @@
 //! met its speed targets.
 
 mod applications;
+mod baseline;
 mod connections;
 mod copies;
+mod dns_failover;
 mod failover;
 mod flood;
 mod floor;
@@ -49,6 +51,7 @@ enum Command {
     Applications(applications::Options),
     Connections(connections::Options),
     Copies(copies::Options),
+    DnsFailover(dns_failover::Options),
     Failover(failover::Options),
     Flood(flood::Options),
     Forward(forward::Options),
@@ -90,6 +93,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Applications(options) => applications::run(options).map(success),
         Command::Connections(options) => connections::run(options),
         Command::Copies(options) => copies::run(options).map(success),
+        Command::DnsFailover(options) => dns_failover::run(&options).map(success),
         Command::Failover(options) => failover::run(options).map(success),
         Command::Flood(options) => flood::run(options).map(success),
         Command::Forward(options) => forward::run(options).map(success),

@@ -1,10 +1,10 @@
 //! A lab whose servers have a limited capacity, behind onemac or dnsdist.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
-use std::{fmt, fs};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::cases::{Case, Scenario};
 use super::servers::{Page, Server, start_dnsdist_in_front};
 use super::{capacity, timeline};
+use crate::baseline;
 
 const STARTUP_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -80,7 +81,7 @@ impl Cluster {
     pub fn start(contender: &Contender, scenario: Scenario, link: &str) -> Result<Self> {
         let server = scenario.server;
         let mut plan = Plan::hosts(scenario.hosts).default_timing().link(link);
-        plan.config.more += &service_config(contender.setup, server);
+        plan.config.more += &service_config(contender, server)?;
         let lab = Lab::build(&plan)?;
 
         // Otherwise the kernel retransmits abandoned requests for minutes, which prolongs a surge.
@@ -185,12 +186,7 @@ impl Cluster {
 
 fn start_agents(lab: &Lab, contender: &Contender) -> Result<()> {
     if let Some(binary) = &contender.baseline {
-        // The hosts need it on the file system of the lab.
-        let copy = lab.dir().join("baseline");
-        fs::copy(binary, &copy).with_context(|| format!("cannot copy {}", binary.display()))?;
-        for host in lab.hosts() {
-            host.install_binary(&copy)?;
-        }
+        baseline::install(lab, binary)?;
     }
 
     lab.start_responders()?;
@@ -206,16 +202,28 @@ fn start_agents(lab: &Lab, contender: &Contender) -> Result<()> {
 
 /// The service includes the ports of the long-lived connections and of the responders, so that
 /// their clients move with the others.
-fn service_config(setup: Setup, server: Server) -> String {
+fn service_config(contender: &Contender, server: Server) -> Result<String> {
     let ports = [server.port(), tcp::PORT, numbered::PORT];
     let check = server.check();
-    let balance = if setup == Setup::Balanced {
+    let balance = if contender.setup == Setup::Balanced {
         ", balance: load"
     } else {
         ""
     };
-    format!(
+
+    // A duplicate reply must mean that a slice has two owners.
+    let has_early_takeover = match &contender.baseline {
+        Some(binary) => baseline::knows_key(binary, "early_takeover")?,
+        None => true,
+    };
+    let early_takeover = if has_early_takeover {
+        ", early_takeover: false"
+    } else {
+        ""
+    };
+
+    Ok(format!(
         "services: [{{ name: main, protocols: [tcp, udp], ports: {ports:?}, \
-         check: {check}{balance} }}]\n"
-    )
+         check: {check}{balance}{early_takeover} }}]\n"
+    ))
 }

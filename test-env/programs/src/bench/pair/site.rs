@@ -1,7 +1,6 @@
 //! A pair of virtual machines that run onemac or keepalived, and the injection of faults into it.
 
 use std::net::Ipv4Addr;
-use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use onemac_test_env::{
 };
 
 use super::series::{Fault, Kind};
+use crate::baseline;
 
 /// The queue length of a tap device.
 const TAP_QUEUE: Queue = Queue(1000);
@@ -100,12 +100,7 @@ impl Site {
     pub fn start(contender: &Contender) -> Result<Self> {
         let lab = Lab::build(&contender.plan())?;
         if let Some(binary) = &contender.baseline {
-            // The file to install must be on the lab's own file system.
-            let link = lab.dir().join("baseline");
-            symlink(binary, &link)?;
-            lab.hosts()
-                .iter()
-                .try_for_each(|host| host.install_binary(&link))?;
+            baseline::install(&lab, binary)?;
         }
         // A router that is down sends no ICMP errors. They would undo the backoff of the clients'
         // TCP.
