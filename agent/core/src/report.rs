@@ -304,7 +304,8 @@ impl Details {
 pub enum NameserverState {
     /// The host would answer the queries of a peer in doubt.
     Ready,
-    /// The server has closed its port since it last passed a check.
+    /// The server has closed its port since it last passed a check. This moves no slice, unlike
+    /// [`ServiceLoad::is_port_closed`](crate::load::ServiceLoad::is_port_closed).
     PortClosed,
 }
 

@@ -3,7 +3,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use onemac_rules::model::Ruleset;
 use onemac_rules::{
     Affinity, DesiredState, EarlyTakeover, MacAddr, Protocol, Service, SliceState,
     netlink::Netfilter, ruleset,
@@ -244,19 +243,15 @@ fn settled_slices_pass_no_further_rule() {
         }
 
         let with = ruleset(&with);
-        for (chain, count) in rule_counts(&ruleset(&without)) {
-            // These get further rules, but only after `settled`, or for ICMP errors.
-            if chain.starts_with("ask") || chain.starts_with("unreachable") {
-                continue;
-            }
+        for chain in &ruleset(&without).tables[0].chains {
+            let rules = &with.tables[0].chain(&chain.name).unwrap().rules;
 
-            let found = with.tables[0].chain(chain).unwrap().rules.len();
-            assert_eq!(found, count, "{name}: {chain}");
+            if chain.name.starts_with("ask") {
+                // This rule decides about all settled slices.
+                assert_eq!(rules[0], chain.rules[0], "{name}: {}", chain.name);
+            } else if !chain.name.starts_with("unreachable") {
+                assert_eq!(rules.len(), chain.rules.len(), "{name}: {}", chain.name);
+            }
         }
     }
-}
-
-fn rule_counts(ruleset: &Ruleset) -> impl Iterator<Item = (&str, usize)> {
-    let chains = ruleset.tables[0].chains.iter();
-    chains.map(|chain| (chain.name.as_str(), chain.rules.len()))
 }

@@ -48,6 +48,29 @@ impl Node {
         (!accepted.is_empty()).then_some(accepted)
     }
 
+    /// Returns the slices of a service that this host and the selected live peers claim.
+    pub fn claimed_by_hosts(&self, service: &str, is_selected: impl Fn(&str) -> bool) -> SliceSet {
+        let peers = self.live_peer_reports().filter(|it| is_selected(&it.host));
+        let claims = peers.filter_map(|report| report.claims.get(service));
+
+        let mut claimed = SliceSet::new();
+        for slices in claims.chain(self.claimed_slices(service)) {
+            claimed.union_with(slices);
+        }
+        claimed
+    }
+
+    /// Returns whether a slice of a service should have an owner, but no live host claims it.
+    pub fn is_takeover_pending(&self, service: &str) -> bool {
+        let Some(table) = self.table(service) else {
+            return true;
+        };
+
+        let claimed = self.claimed_by_hosts(service, |_| true);
+        (0..table.slice_count())
+            .any(|slice| table.owner(slice).is_some() && !claimed.contains(slice))
+    }
+
     /// Returns whether this host is fit to serve a service. One that is leaving, drained, held down
     /// or unhealthy is not, even if it serves as a last resort, and neither is one with a weight of 0
     /// or a delivery failure.
@@ -75,7 +98,7 @@ mod tests {
 
     use super::*;
     use crate::node::Input;
-    use crate::node::testing::{NOW, host, ms, peer};
+    use crate::node::testing::{NOW, host, ms, peer, report};
     use crate::report::{ReceivedReport, Stamp};
     use crate::view::Member;
 
@@ -117,6 +140,11 @@ mod tests {
 
         acknowledge(&mut node, 299, 51);
         assert_eq!(node.next_late_peer_at(), Some(NOW + ms(549)));
+
+        let newest = node.stamp.seq;
+        acknowledge(&mut node, 300, newest);
+        acknowledge(&mut node, 310, newest);
+        assert_eq!(node.next_late_peer_at(), Some(NOW + ms(560)));
     }
 
     #[test]
@@ -124,6 +152,21 @@ mod tests {
         let mut node = host(&["a"]);
         node.handle(NOW + ms(390), Input::Tick);
         assert_eq!(node.late_peers().count(), 0);
+    }
+
+    #[test]
+    fn takeover_is_pending_only_for_slices_that_some_host_could_own() {
+        let mut node = host(&["a"]);
+        assert!(node.is_takeover_pending("dns"));
+
+        report(&mut node, "a").claims = [("dns".into(), (0..8).collect())].into();
+        assert!(!node.is_takeover_pending("dns"));
+
+        report(&mut node, "a").claims.clear();
+        node.cluster.services[0].hosts = vec![("absent".into(), None)];
+        node.agreement.tables.clear();
+        node.update_tables();
+        assert!(!node.is_takeover_pending("dns"));
     }
 
     #[test]

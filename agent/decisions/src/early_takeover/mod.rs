@@ -117,8 +117,8 @@ impl EarlyTakeoverRules {
     pub fn update(&mut self, now: Time, facts: Facts) -> Option<&EarlyTakeovers> {
         if facts.has_lease && !self.services.is_empty() {
             let is_takeover_pending = || {
-                let mut services = self.services.values();
-                services.any(|service| service.has_unclaimed_slices(facts))
+                let mut services = self.services.keys();
+                services.any(|service| facts.node.is_takeover_pending(service))
             };
             let late_peers = facts.node.late_peers();
             self.doubts.update(now, late_peers, is_takeover_pending);

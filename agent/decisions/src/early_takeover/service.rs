@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_core::ownership::Table;
-use onemac_core::report::{HostState, NameserverState, Report};
+use onemac_core::report::{NameserverState, Report};
 use onemac_core::slices::SliceSet;
 use onemac_core::time::Time;
 use onemac_core::view::ViewId;
@@ -64,7 +64,7 @@ impl EarlyService {
 
         let takeover = match Vec::from_iter(in_doubt)[..] {
             [peer] if self.is_ready => self.answer_for(peer, facts, before),
-            // With another host in doubt, the peers doubt several and answer for none.
+            // A peer in doubt may be down, and the others would then doubt several hosts.
             [] if self.closed_at.is_some() && facts.has_lease => self.leave_to_peers(facts),
             _ => EarlyTakeover::default(),
         };
@@ -74,10 +74,6 @@ impl EarlyService {
             self.takeovers += 1;
         }
         takeover
-    }
-
-    pub fn has_unclaimed_slices(&self, facts: Facts) -> bool {
-        self.claimed_by_hosts(facts, |_| true).len() < facts.config.slices
     }
 
     /// Returns whether this host is fit for more queries than its own.
@@ -106,7 +102,7 @@ impl EarlyService {
         facts: Facts,
         before: Option<&EarlyTakeover>,
     ) -> EarlyTakeover {
-        let claimed = self.claimed_by_hosts(facts, |report| report.host != peer);
+        let claimed = facts.node.claimed_by_hosts(&self.name, |host| host != peer);
         let mut slices = SliceSet::new();
 
         if self.is_receiver(facts.me, facts) {
@@ -125,12 +121,11 @@ impl EarlyService {
             slices = SliceSet::from_iter(table.slices_of(facts.me)).difference(&claimed);
 
             // A slice that nobody claims may be in a handover between two hosts that doubt each
-            // other. A peer that is down or rejoining has dropped its slices without one.
+            // other. A peer without any claims is no such host, because it does not answer early.
             if let Some(report) = facts.node.live_report(peer)
-                && report.state != HostState::Joining
+                && holds(&report.claims, &self.name)
             {
-                let none = SliceSet::new();
-                slices = slices.intersection(report.claims.get(&self.name).unwrap_or(&none));
+                slices = slices.intersection(&report.claims[&self.name]);
             }
         }
 
@@ -184,18 +179,6 @@ impl EarlyService {
             let details = facts.node.details_of(&report.host);
             details.nameservers.get(&self.name) == Some(&state)
         })
-    }
-
-    /// Returns the slices that this host and the selected live peers claim.
-    fn claimed_by_hosts(&self, facts: Facts, is_selected: impl Fn(&Report) -> bool) -> SliceSet {
-        let peers = facts.node.live_peer_reports().filter(|it| is_selected(it));
-        let claims = peers.filter_map(|report| report.claims.get(&self.name));
-
-        let mut claimed = SliceSet::new();
-        for slices in claims.chain(facts.node.claimed_slices(&self.name)) {
-            claimed.union_with(slices);
-        }
-        claimed
     }
 
     /// Returns whether a host receives the traffic of any of the service's VIPs in relay mode.

@@ -45,7 +45,8 @@ impl DnsPorts {
         }
 
         let (sender, closed) = mpsc::channel(watches.len());
-        let flags = watches.keys().map(|name| (name.clone(), false.into()));
+        // After a reload or a restart, the last check has passed before this thread began.
+        let flags = watches.keys().map(|name| (name.clone(), true.into()));
         let passed: Passes = Arc::new(flags.collect());
         let mut watcher = Watcher {
             watches,
