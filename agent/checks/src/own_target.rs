@@ -30,12 +30,11 @@ impl OwnTarget {
             }
         }
 
-        let floating = config.floating_addresses().map(|(_, entry)| entry.address);
         OwnTarget {
             interface: host.interface.clone(),
             gossip: host.gossip.ip(),
             served,
-            floating: floating.collect(),
+            floating: config.floating_ips().collect(),
         }
     }
 

@@ -5,10 +5,10 @@
 //! nothing can delay them.
 //!
 //! Replies to other machines are not limited, and neither is the first announcement of each VIP
-//! when the receiver changes in relay mode. The agent cannot delay the kernel's replies, so the
-//! routine traffic can reach 13 frames while a joining host repeats its request. The budget makes
-//! the announcements take longer with more than four IPv4 VIPs, and the conflict check at startup
-//! with more than five.
+//! or floating address that changes hosts in relay mode. The agent cannot delay the kernel's
+//! replies, so the routine traffic can reach 13 frames while a joining host repeats its request. The
+//! budget makes the announcements take longer with more than four IPv4 VIPs, and the conflict check
+//! at startup with more than five.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -347,9 +347,12 @@ pub fn sources(before: &ClusterConfig, after: &ClusterConfig) -> Sources {
         }
     }
 
-    // A floating address is served and fenced as a whole, whatever the ports are.
-    for (new, entry) in after.floating_addresses() {
-        if let Some(old) = before.floating_owner(entry.address)
+    // An address is served and fenced as a whole, whatever the ports are. One on another interface
+    // counts only if no VIP shows where the service's clients come from.
+    for (new, entry) in after.service_addresses() {
+        let mut old_entries = before.service_addresses();
+        if (after.is_floating(entry) || after.vips.is_empty())
+            && let Some((old, _)) = old_entries.find(|(_, old)| old.address == entry.address)
             && old.name != new.name
         {
             let old_services = sources.entry(new.name.clone()).or_default();

@@ -322,7 +322,7 @@ fn exit_if_state_may_remain(
     kernel: &Kernel,
 ) {
     let is_restart = restart.is_restart();
-    if is_restart || !(table.has_entries() || kernel.has_service_addresses()) {
+    if is_restart || !(table.has_entries() || kernel.needs_teardown_on_exit()) {
         exit_without_teardown(run_dir, is_restart);
     }
 

@@ -171,7 +171,7 @@ fn check_health_check(report: &mut Report, site: &Site<'_>, name: &str, check: &
     }
 }
 
-/// Reports a script that takes a host with the VIP for the master. That is right for `addresses`.
+/// Reports a script that takes a host with the VIP for the master, unless it is right to do so.
 pub fn report_address_search(
     report: &mut Report,
     config: &ClusterConfig,
@@ -179,18 +179,25 @@ pub fn report_address_search(
     analysis: &Analysis,
     is_bad: bool,
 ) {
-    if analysis.searches_addresses && !config.vips.is_empty() {
-        report.add(
-            Severity::problem_if(is_bad),
-            format!("{name} searches the host's addresses"),
-            "under onemac every host has the VIP, so a script that looks for it acts as the \
-             master on all of them",
-            format!(
-                "run `{IS_ACTIVE}` instead (cron needs the full path); if the search is harmless, \
-                 mention `onemac status` in a comment"
-            ),
-        );
-    }
+    let why = if analysis.searches_addresses && !config.vips.is_empty() {
+        "under onemac every host has the VIP, so a script that looks for it acts as the master on \
+         all of them"
+    } else if analysis.needs_label {
+        "onemac gives the address no label such as eth0:1, without which ifconfig does not show \
+         it, so the script acts as the master on no host"
+    } else {
+        return;
+    };
+
+    report.add(
+        Severity::problem_if(is_bad),
+        format!("{name} searches the host's addresses"),
+        why,
+        format!(
+            "run `{IS_ACTIVE}` instead (cron needs the full path); if the search is harmless, \
+             mention `onemac status` in a comment"
+        ),
+    );
 }
 
 /// Returns how messages refer to a service's check with this index.

@@ -61,8 +61,10 @@ fn reset_service(wanted: &DesiredState, service: &Service) -> io::Result<Vec<Con
 }
 
 /// Returns the VIPs and floating addresses at which a service that this host does not accept may
-/// have sockets. Without a floating address of its own, it uses those of linked services, which
-/// this host then does not have either.
+/// have sockets.
+///
+/// A service without a floating address of its own uses those of linked services. The rules do not
+/// know the links, so this takes every floating address that the host has had to give up.
 fn addresses_of(wanted: &DesiredState, service: &Service) -> Vec<IpAddr> {
     let floating = wanted.addresses.iter().filter(|it| wanted.is_floating(it));
     let mut used = Vec::from_iter(floating.clone().filter(|it| it.service == service.name));

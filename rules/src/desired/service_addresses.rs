@@ -157,18 +157,8 @@ fn maps(addresses: impl Iterator<Item = (IpAddr, Verdict)>) -> Vec<Set> {
     }
 
     let maps = [
-        map(
-            ACTIVE4,
-            KeyType::Ipv4,
-            v4,
-            "The services' IPv4 addresses on other interfaces.",
-        ),
-        map(
-            ACTIVE6,
-            KeyType::Ipv6,
-            v6,
-            "The services' IPv6 addresses on other interfaces.",
-        ),
+        map(ACTIVE4, KeyType::Ipv4, v4, "The services' IPv4 addresses."),
+        map(ACTIVE6, KeyType::Ipv6, v6, "The services' IPv6 addresses."),
         map(
             ACTIVE_TARGETS6,
             KeyType::Raw(ND_TARGET),
@@ -182,8 +172,7 @@ fn maps(addresses: impl Iterator<Item = (IpAddr, Verdict)>) -> Vec<Set> {
 }
 
 fn map(name: &str, key: KeyType, entries: Vec<(Key, Verdict)>, why: &str) -> Set {
-    let comment =
-        "addresses on other interfaces: the active host checks its lease, a standby drops";
+    let comment = "addresses of services: the active host checks its lease, a standby drops";
     verdicts(name, key, (comment, why), entries)
 }
 
@@ -240,7 +229,7 @@ impl Plan<'_> {
                 &chain_name("in", interface),
                 HookPoint::Ingress(interface.clone()).with_priority(INGRESS_PRIORITY - 1),
                 "only the active host accepts a service's addresses",
-                "Incoming frames for the services' addresses on other interfaces.",
+                "Incoming frames for the services' addresses.",
                 incoming.clone(),
             ));
             chains.push(hooked(

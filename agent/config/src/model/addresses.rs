@@ -14,8 +14,18 @@ impl ClusterConfig {
     /// Returns the VIPs, followed by the floating addresses.
     #[must_use]
     pub fn client_addresses(&self) -> Vec<IpAddr> {
-        let floating = self.floating_addresses().map(|(_, entry)| entry.address);
-        self.vips.iter().copied().chain(floating).collect()
+        self.vips.iter().copied().chain(self.floating_ips()).collect()
+    }
+
+    /// Returns the client addresses or, if there are none, the addresses on other interfaces. The
+    /// result is never empty.
+    #[must_use]
+    pub fn main_addresses(&self) -> Vec<IpAddr> {
+        let mut addresses = self.client_addresses();
+        if addresses.is_empty() {
+            addresses.extend(self.service_addresses().map(|(_, entry)| entry.address));
+        }
+        addresses
     }
 
     /// Returns the VIPs and floating addresses of a service, which the file need not list. A
@@ -42,6 +52,11 @@ impl ClusterConfig {
     pub fn floating_addresses(&self) -> impl Iterator<Item = (&Service, &ServiceAddress)> {
         self.service_addresses()
             .filter(|(_, entry)| self.is_floating(entry))
+    }
+
+    /// Returns the floating addresses without their services and prefix lengths.
+    pub fn floating_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.floating_addresses().map(|(_, entry)| entry.address)
     }
 
     /// Whether an entry names the service interface. The hosts may have different names for it, and
@@ -129,15 +144,11 @@ impl ClusterConfig {
     /// Returns the addresses from which `mac: auto` is derived. The result stays the same if the
     /// floating addresses of a cluster without VIPs are moved to `vips`.
     pub(crate) fn mac_sources(&self) -> Vec<IpAddr> {
-        if !self.vips.is_empty() {
-            return self.vips.clone();
+        if self.vips.is_empty() {
+            self.main_addresses()
+        } else {
+            self.vips.clone()
         }
-
-        let mut addresses = self.client_addresses();
-        if addresses.is_empty() {
-            addresses.extend(self.service_addresses().map(|(_, entry)| entry.address));
-        }
-        addresses
     }
 
     fn floating_of<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = IpAddr> + 'a {

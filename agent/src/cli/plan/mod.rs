@@ -29,7 +29,7 @@ pub struct Plan {
     pub link: Link,
     /// Interface that acts as the gateway for the real servers.
     pub gateway: Option<Link>,
-    /// Addresses on other interfaces that the host has while it is active, by service.
+    /// The addresses that the host has while it is active, by service.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, Vec<ServiceAddress>>,
     /// Routes that the host has while it is active, by service, in the syntax of `ip route`.

@@ -18,11 +18,7 @@ pub fn manages(vips: &[IpAddr]) -> bool {
 
 /// Like [`manages`], for the addresses that a cluster's clients use.
 pub fn serves(cluster: &onemac_config::ClusterConfig) -> bool {
-    let mut addresses = cluster.client_addresses();
-    if addresses.is_empty() {
-        addresses.extend(cluster.service_addresses().map(|(_, entry)| entry.address));
-    }
-    manages(&addresses)
+    manages(&cluster.main_addresses())
 }
 
 /// Whether a running keepalived has created this ipvlan interface for `use_ipvlan`. Unless its

@@ -23,7 +23,9 @@ pub(super) fn check(report: &mut Report, search: &Search<'_>) {
     let site = search.site;
     for &vip in &site.config.vips {
         search.note_syn_proxy(report, vip);
-        for service in &site.config.services {
+    }
+    for service in &site.config.services {
+        for vip in site.config.client_addresses_of(&service.name) {
             search.note_bypassed_redirect(report, service, vip);
         }
     }
@@ -61,7 +63,7 @@ impl Search<'_> {
 
     fn note_bypassed_redirect(&self, report: &mut Report, service: &Service, vip: IpAddr) {
         let path = ClientPath::of(self.site.config, &service.name, &self.site.host.name);
-        if !service.uses_vip(vip) || path != ClientPath::Local {
+        if path != ClientPath::Local {
             return;
         }
 
@@ -95,10 +97,10 @@ impl Search<'_> {
             return false;
         }
 
-        // The VIP is not on this host until the agent runs.
+        // A VIP is not on this host until the agent runs, and a floating address may never be.
         let address = match self.site.agent {
-            Some(_) => vip,
-            None => self.site.host.gossip.ip(),
+            Some(_) if self.site.config.vips.contains(&vip) => vip,
+            _ => self.site.host.gossip.ip(),
         };
         let outcome = TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT);
         outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)

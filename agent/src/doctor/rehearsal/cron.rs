@@ -100,14 +100,15 @@ mod tests {
         fs::create_dir_all(root.path().join("etc/cron.d")).unwrap();
         let lines = format!(
             "# 0 * * * * root {search}\n0 * * * * root {search}\n@daily root sh {}\n* * * * * root backup\n\
-             * * * * * root systemctl start keepalived\n",
+             * * * * * root systemctl start keepalived\n\
+             * * * * * root ifconfig | grep -q 192.0.2.80 && backup\n",
             script.display()
         );
         fs::write(root.path().join("etc/cron.d/jobs"), lines).unwrap();
 
         let floating = "link: relay, services: [{ name: default, mode: single, \
                         addresses: [{ address: 192.0.2.80, interface: eth0 }] }]";
-        for (keys, bad_lines) in [("vips: [192.0.2.80]", "235"), (floating, "5")] {
+        for (keys, bad_lines) in [("vips: [192.0.2.80]", "2356"), (floating, "56")] {
             let host = "{ name: a, gossip: '192.0.2.11:7946', interface: eth0 }";
             let text = format!("{{ cluster: c, secret_file: s, hosts: [{host}], {keys} }}");
             let config = onemac_config::parse("", &text).unwrap();

@@ -28,6 +28,8 @@ pub struct Routing {
     pub interface: String,
     pub vips: Vec<IpAddr>,
     pub connectivity: PerVersion<Connectivity>,
+    /// Whether the IPv4 default route would disappear if this host stepped down.
+    pub needs_floating_address: bool,
     pub next_hops: Vec<IpAddr>,
     pub default_routes: PerVersion<DefaultRoutes>,
 }
@@ -50,6 +52,9 @@ struct State {
     broken_from: PerVersion<Option<Time>>,
     counts_earlier_loss: PerVersion<bool>,
     ignores_default_route: bool,
+    /// [`Routing::needs_floating_address`] of the last scan that had an IPv4 default route. Only an
+    /// `active` hook would add such a route again, so its loss must not keep this host from serving.
+    route_needed_floating_address: bool,
 }
 
 impl ReturnPath {
@@ -62,6 +67,7 @@ impl ReturnPath {
             broken_from: PerVersion::default(),
             counts_earlier_loss: PerVersion { v4: true, v6: true },
             ignores_default_route: false,
+            route_needed_floating_address: false,
         };
         ReturnPath {
             state: Arc::new(Mutex::new(state)),
@@ -102,6 +108,9 @@ impl ReturnPath {
             return;
         };
 
+        if routing.connectivity.v4.default_route {
+            state.route_needed_floating_address = routing.needs_floating_address;
+        }
         state.routing = Some(routing);
         state.compare_with_baseline(now);
 
@@ -184,7 +193,9 @@ impl State {
         let loss = (*self.losses.get(version))?;
         let missing = loss.fault(*self.counts_earlier_loss.get(version))?;
 
-        let is_ignored = missing == Missing::DefaultRoute && self.ignores_default_route;
+        let has_left_with_role = version == IpVersion::V4 && self.route_needed_floating_address;
+        let is_ignored =
+            missing == Missing::DefaultRoute && (self.ignores_default_route || has_left_with_role);
         if is_ignored || !versions(&routing.vips).contains(&version) {
             return None;
         }
@@ -221,6 +232,22 @@ mod tests {
                 v6: state,
             },
             ..Routing::default()
+        }
+    }
+
+    #[test]
+    fn route_that_needed_a_floating_address_may_disappear() {
+        let path = ReturnPath::new(Warnings::default());
+
+        for needs_floating_address in [true, false] {
+            path.check(Some(Routing {
+                needs_floating_address,
+                ..routing(WORKING)
+            }));
+            path.check(Some(routing(NO_ROUTE)));
+
+            let is_broken = path.is_broken(clock::now() + GRACE, IpVersion::V4);
+            assert_eq!(is_broken, !needs_floating_address);
         }
     }
 

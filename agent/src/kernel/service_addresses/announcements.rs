@@ -2,10 +2,11 @@
 //! has taken over.
 //!
 //! To stay below the limit of dynamic ARP inspection, a host announces at most nine IPv4 addresses
-//! per second on each NIC, but only four on the service interface's NIC and its VLANs.
+//! per second on each NIC, but only four on the service interface's NIC and its VLANs. Failover
+//! waits for the first announcement of a floating address, so that one is exempt, like a VIP's.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::IpAddr;
 
@@ -81,6 +82,8 @@ pub(super) struct Announcements {
     schedules: BTreeMap<IpAddr, (Sender, Announcer)>,
     /// The addresses that are due, in the order in which they get the ARP budget.
     queue: VecDeque<(IpAddr, Announcement)>,
+    /// The addresses whose next announcement needs no ARP budget.
+    urgent: BTreeSet<IpAddr>,
     /// The ARP budgets of the other switch ports.
     budgets: BTreeMap<u32, ArpBudget>,
 }
@@ -99,6 +102,11 @@ impl Announcements {
                 new.insert((sender, schedule));
             }
         }
+    }
+
+    /// Exempts the next announcement of an address from the ARP budget.
+    pub(super) fn expedite(&mut self, address: IpAddr) {
+        self.urgent.insert(address);
     }
 
     /// Announces everything again, because the neighbours may have learned another MAC address.
@@ -157,7 +165,7 @@ impl Announcements {
                 continue;
             };
 
-            let may_send = if address.is_ipv6() {
+            let may_send = if self.urgent.remove(&address) || address.is_ipv6() {
                 true
             } else if let Some(port) = sender.other_port {
                 let budget = self.budgets.entry(port).or_default();
@@ -239,6 +247,21 @@ mod tests {
         let refreshes = &rounds[60..];
         assert!(refreshes.iter().all(|round| round.len() == REPEATS));
         assert_eq!(BTreeMap::from_iter(refreshes.concat()).len(), 60);
+    }
+
+    #[test]
+    fn only_the_first_announcement_of_an_urgent_address_needs_no_budget() {
+        let sender = Sender::new(&interface(2), Some(&interface(2))).unwrap();
+        let held = BTreeMap::from_iter((1..=20).map(|n| ([192, 0, 2, n].into(), sender.clone())));
+        let mut announcements = Announcements::default();
+        for address in held.keys() {
+            announcements.expedite(*address);
+        }
+        announcements.set(Time::from_millis(0), held);
+
+        let [first, repeats] = [0, 500]
+            .map(|ms| announcements.take_due(Time::from_millis(ms), Refresh::Unneeded, |_| false));
+        assert_eq!((first.len(), repeats.len()), (20, 0));
     }
 
     #[test]

@@ -143,8 +143,14 @@ impl AddressKeeper {
 
     /// Sets whether this host's addresses are announced periodically. The next check follows that.
     pub fn set_refresh(&self, refresh: Refresh) {
-        if *self.refresh.borrow() != refresh {
-            self.refresh.send_replace(refresh);
+        if *self.refresh.borrow() == refresh {
+            return;
+        }
+        self.refresh.send_replace(refresh);
+
+        // The host that has returned may have been active unnoticed, and relays nothing.
+        if refresh == Refresh::Unneeded && !self.fenced.borrow().floating.is_empty() {
+            self.announce();
         }
     }
 
@@ -157,7 +163,7 @@ impl AddressKeeper {
 impl Kernel {
     /// Returns whether this host is active for a service that has `addresses` or `routes`, or has
     /// rules that would drop the packets for a floating address that keepalived adds.
-    pub fn has_service_addresses(&self) -> bool {
+    pub fn needs_teardown_on_exit(&self) -> bool {
         let fenced = self.netfilter.fenced.borrow();
         self.has_service_routes.load(Ordering::Relaxed)
             || !fenced.active.is_empty()
@@ -439,6 +445,9 @@ impl Task {
                 self.report_added(entry, &previously_held);
             }
 
+            if self.fenced.floating.contains(&entry.address) && !previously_held.contains(entry) {
+                self.announcements.expedite(entry.address);
+            }
             self.held.push(entry.clone());
             if let Some(sender) = Sender::new(interface, inventory.interface(service_interface)) {
                 senders.insert(entry.address, sender);

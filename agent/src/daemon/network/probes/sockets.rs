@@ -195,7 +195,7 @@ impl LocalAddresses {
         let info = Arc::clone(&self.info);
         let subnets = Arc::clone(&self.subnets);
         let device = device.to_owned();
-        let floating = Vec::from_iter(config.floating_addresses().map(|(_, it)| it.address));
+        let floating = Vec::from_iter(config.floating_ips());
         tokio::task::spawn_blocking(move || {
             let present = subnets_of([&device, &names().vip_interface], &floating);
             *subnets.lock() = present;

@@ -83,6 +83,8 @@ struct NetworkSnapshot {
     ip_tunnels: BTreeSet<u32>,
     /// Interfaces used by the default routes, per IP version.
     default: PerVersion<BTreeSet<u32>>,
+    /// The source addresses that the default routes name.
+    default_sources: Vec<IpAddr>,
     /// Interfaces that have an IPv6 link-local address.
     link_local: BTreeSet<u32>,
     /// The IPv4 addresses, each with its interface.
@@ -164,9 +166,34 @@ impl NetworkSnapshot {
             interface: external.name.clone(),
             vips: external.vips.clone(),
             connectivity,
+            needs_floating_address: self.default_route_needs_floating_address(external),
             next_hops: next_hops::select(&self.gateways, external),
             default_routes,
         })
+    }
+
+    /// Whether the kernel removes an IPv4 default route together with a floating address that this
+    /// host has now, because that is its source or the only way to its gateway.
+    fn default_route_needs_floating_address(&self, external: &ExternalNetwork) -> bool {
+        let is_ipv4_here =
+            |(index, net): &(u32, IpNet)| *index == external.service && net.addr().is_ipv4();
+        if !self.on_link_while_active.iter().any(is_ipv4_here) {
+            return false;
+        }
+
+        let mut sources = self.default_sources.iter();
+        let is_source = sources.any(|source| source.is_ipv4() && external.vips.contains(source));
+
+        let own_networks = self.on_link.iter().filter(|it| is_ipv4_here(it));
+        let leads_to_gateway = self.gateways.iter().any(|hop| {
+            hop.route == RouteKind::Default
+                && hop.interface == external.service
+                && hop.address.is_ipv4()
+                && !own_networks
+                    .clone()
+                    .any(|(_, net)| net.contains(&hop.address))
+        });
+        is_source || leads_to_gateway
     }
 
     /// Whether an interface has a network that stays when this host becomes a standby.
@@ -580,6 +607,9 @@ fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     }
 
     if is_usable_default_route(&route.header) {
+        let source = attribute!(route.attributes, RouteAttribute::PrefSource);
+        snapshot.default_sources.extend(source.and_then(rtnl::ip));
+
         match route.header.address_family {
             AddressFamily::Inet => snapshot.default.v4.extend(&interfaces),
             AddressFamily::Inet6 => snapshot.default.v6.extend(&interfaces),
@@ -648,6 +678,38 @@ mod tests {
         };
         facts.on_link.extend(subnets.iter().map(on_link(OTHER)));
         facts
+    }
+
+    #[test]
+    fn default_route_may_depend_on_a_floating_address() {
+        let floating: IpNet = "198.51.100.80/24".parse().unwrap();
+        let external = ExternalNetwork {
+            service: SERVICE,
+            name: "eth0".into(),
+            vips: vec![floating.addr()],
+            hosts: Vec::new(),
+        };
+
+        for (gateway, source, is_active, expected) in [
+            ("192.0.2.1", None, true, false),
+            ("192.0.2.1", Some(floating.addr()), true, true),
+            ("198.51.100.1", None, true, true),
+            ("198.51.100.1", None, false, false),
+        ] {
+            let mut facts = facts(None, &[]);
+            facts.default_sources.extend(source);
+            facts.gateways.insert(NextHop {
+                route: RouteKind::Default,
+                interface: SERVICE,
+                address: gateway.parse().unwrap(),
+            });
+            if is_active {
+                facts.on_link_while_active.push((SERVICE, floating.trunc()));
+            }
+
+            let is_needed = facts.default_route_needs_floating_address(&external);
+            assert_eq!(is_needed, expected, "{gateway} {source:?} {is_active}");
+        }
     }
 
     fn is_inside(facts: &NetworkSnapshot) -> bool {
