@@ -189,7 +189,9 @@ mod tests {
         for (index, change) in changes.into_iter().enumerate() {
             let mut node = host(&[]);
             let members = &mut node.agreement.view.as_mut().unwrap().members;
-            change(members.get_mut("b").unwrap());
+            let member = members.get_mut("b").unwrap();
+            member.set_last_resort();
+            change(member);
 
             let table = node.table_without("dns", "a").unwrap();
             assert_eq!(table.owner(0), Some("b"), "{index}");

@@ -151,7 +151,7 @@ impl Driver {
             Output::Relay(action) => self.act_for_relay(action),
             Output::RoutesForChange(routes) => self.set_routes(routes),
             Output::EarlyTakeover(takeovers) => {
-                self.run_in_order(Ordered::EarlyTakeover(takeovers))
+                self.run_in_order(Ordered::EarlyTakeover(takeovers));
             }
             Output::Cut(cut) => self.run_in_order(Ordered::Cut(cut)),
             Output::Report(_, outgoing) => self.send_report(outgoing),
