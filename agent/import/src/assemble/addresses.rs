@@ -24,7 +24,7 @@ pub(super) fn convert(config: &ConfigText, prefixes: &HashMap<IpAddr, u8>) -> Op
     let mut converted = config.clone();
     for entry in &mut converted.built {
         let service = &mut entry.service;
-        // The service `default` has no VIP of its own.
+        // Only the service `default` has no ports. It has no VIP of its own either.
         if service.ports.is_empty() {
             continue;
         }

@@ -74,6 +74,8 @@ pub(crate) struct Source {
     /// Notes that apply only if the config has `vips`, which every host has.
     pub(crate) to_review_with_vips: Vec<Note>,
     pub(crate) lost_with_vips: Vec<Note>,
+    /// Notes that apply only if the VIPs become `addresses`.
+    pub(crate) to_review_without_vips: Vec<Note>,
 }
 
 impl Source {
@@ -398,6 +400,7 @@ fn render(
         && let Some(converted) = addresses::convert(&config, &source.prefixes)
     {
         config = converted;
+        to_review.extend(source.to_review_without_vips);
     } else {
         to_review.extend(source.to_review_with_vips);
         lost.extend(source.lost_with_vips);

@@ -212,11 +212,7 @@ impl Reader<'_> {
             Purpose::RealServerCheck => "",
         };
 
-        // `ifconfig` lists a second IPv4 address only if it has a label.
-        let code = &analysis.code;
-        let mut labels = self.labels.iter();
-        let needs_label = labels.any(|label| code.contains(label) || code.contains("ifconfig"));
-        let (notes, obstacle) = if needs_label {
+        let (notes, obstacle) = if analysis.needs_label {
             let obstacle = "onemac does not give the VIP the label that it relies on";
             (&mut self.source.lost, obstacle)
         } else {

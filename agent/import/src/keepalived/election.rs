@@ -73,6 +73,7 @@ pub(super) fn vip_group(
     let trackers = &mut choose_trackers(&ranked, node_count, machine, source).to_vec();
     record_scripts(trackers, source);
     hooked_servers::mark_active_only(trackers, &preferred.scripts, source);
+    own_address::report_vip_tests(trackers, &addresses, source);
 
     let is_blocked_by_script = trackers
         .iter()

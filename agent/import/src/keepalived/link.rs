@@ -122,7 +122,8 @@ fn are_hosts_in_subnet(source: &Source, vip: IpAddr, length: u8) -> bool {
 }
 
 /// Whether a host's address, which may be an IPv6 one or come from `--host`, is outside the subnet
-/// of a VIP.
+/// of a VIP. Unlike [`reason_to_flood`], this also counts addresses that may belong to another
+/// interface, which is too weak a reason to require flooding.
 fn has_host_outside_a_subnet(instances: &[&Instance], source: &Source) -> bool {
     let is_usable = |address: &IpAddr| address_fault(*address).is_none();
     let known = source.directors.iter().filter_map(|host| host.address);

@@ -253,8 +253,6 @@ struct Reader<'a> {
     /// The `vrrp_instance` blocks, by name.
     instance_blocks: HashMap<&'a str, &'a Statement>,
     instances: Vec<vrrp::Instance>,
-    /// The labels of the VIPs, such as `eth0:1`.
-    labels: Vec<&'a str>,
     has_virtual_servers: bool,
     /// Whether instances are in strict mode by default.
     is_strict: bool,
@@ -298,7 +296,6 @@ impl<'a> Reader<'a> {
             sync_groups: file.all("vrrp_sync_group").collect(),
             instance_blocks: blocks_by_name(file, "vrrp_instance"),
             instances: Vec::new(),
-            labels: vrrp::labels(file),
             has_virtual_servers: !blocks_by_name(file, "virtual_server").is_empty(),
             is_strict: false,
             has_firewall_rules: true,

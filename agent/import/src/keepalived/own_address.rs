@@ -1,4 +1,4 @@
-//! Reports check scripts that test one particular node, by its own address or name.
+//! Reports check scripts that test one particular node, by its own address or name, or by the VIP.
 //!
 //! Under keepalived each node has its own command. All hosts run the same check, so they would all
 //! test that node, and fail together with it.
@@ -218,6 +218,30 @@ pub(super) fn report_common(
         return;
     };
     source.add_review_note_once(Note::new(tracker.line, what));
+}
+
+/// Reports the scripts that seem to need a VIP to answer before any host may have it.
+pub(super) fn report_vip_tests(trackers: &[Tracker], vips: &[IpAddr], source: &mut Source) {
+    for tracker in trackers {
+        let is_script = matches!(tracker.kind, Kind::Script { .. });
+        let can_silence = tracker.weight == 0 && !tracker.active_only;
+        // A script that lists the addresses probably tests the VIP only on the master.
+        if !is_script || !can_silence || tracker.analysis.lists_addresses() {
+            continue;
+        }
+        let Some(vip) = named_hosts(tracker).find(&[], vips) else {
+            continue;
+        };
+
+        let what = format_args!(
+            "{} names the VIP {vip}. If it fails while no host has the VIP, no host can become \
+             active after the cutover, as after a restart of keepalived on all nodes. Let it test \
+             a loopback address, or give the check `active_only: true`",
+            with_command(tracker)
+        );
+        let note = Note::new(tracker.line, what);
+        source.to_review_without_vips.push(note);
+    }
 }
 
 /// Whether an address is one that a host has without being configured with it.

@@ -209,8 +209,8 @@ impl Reader<'_> {
         let Some(line) = lines.first() else { return };
 
         let what = format!(
-            "`label {}` is dropped, because onemac does not label addresses. Anything that looks \
-             for a label to find the master must run `{IS_ACTIVE}` instead",
+            "`label {}` is dropped, because onemac does not label addresses. Anything that finds \
+             the master with `ifconfig` or by a label must run `{IS_ACTIVE}` instead",
             labels.join(", ")
         );
         self.add_review_note_once(crate::Note::new(*line, what));
@@ -455,14 +455,6 @@ fn is_broadcast(address: IpAddr, prefix_length: u8) -> bool {
         return false;
     };
     prefix_length < 31 && address.to_bits().trailing_ones() >= u32::from(32 - prefix_length)
-}
-
-/// Returns the labels of all VIPs in a file.
-pub(super) fn labels(file: &Statement) -> Vec<&str> {
-    let entries = file.all("vrrp_instance").flat_map(vip_entries);
-    entries
-        .filter_map(|entry| word_after(entry, "label"))
-        .collect()
 }
 
 /// The entries of an instance's address lists.

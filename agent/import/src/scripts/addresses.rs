@@ -68,6 +68,19 @@ pub(super) fn searches(code: &str) -> bool {
     false
 }
 
+/// Whether the code lists the host's addresses for any purpose.
+pub(super) fn lists(code: &str) -> bool {
+    let mut commands = code.lines().flat_map(simple_commands);
+    commands.any(|command| lists_addresses(&command))
+}
+
+/// Whether the code lists addresses in a way that finds a VIP only if it has a label. `ifconfig`
+/// shows no second IPv4 address without one.
+pub(super) fn needs_label(code: &str) -> bool {
+    let mut listings = code.lines().filter(|line| lists(line));
+    listings.any(|line| words(line).any(|word| word == "ifconfig" || is_label(word)))
+}
+
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && !".:".contains(c))
 }

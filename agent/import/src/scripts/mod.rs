@@ -99,6 +99,8 @@ pub struct Analysis {
     /// Whether it searches the host's addresses, as scripts do to find out if they run on the
     /// master.
     pub searches_addresses: bool,
+    /// Whether that search finds a VIP only if it has a label such as `eth0:1`.
+    pub needs_label: bool,
     /// Something it does that the sandbox of the systemd unit prevents, phrased to follow "it".
     pub needs_drop_in: Option<String>,
     /// Whether it seems to move an address through a hosting provider's API.
@@ -148,6 +150,11 @@ impl Analysis {
     #[must_use]
     pub fn runs(&self, file: &str) -> bool {
         self.run_files.contains(file)
+    }
+
+    /// Whether the command or its scripts list the host's addresses, for any purpose.
+    pub(crate) fn lists_addresses(&self) -> bool {
+        addresses::lists(&self.code)
     }
 
     /// Searches the analysed `command` and its scripts for hosts.
@@ -211,12 +218,15 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
             .clone()
             .any(|words| tests_keepalived(&words, &keepalived_names));
 
+    let searches_addresses = !is_adapted && addresses::searches(&code);
+
     Analysis {
         cannot_run,
         lacks_shebang: lacks_shebang(command, &script),
         controls_keepalived,
         tests_keepalived,
-        searches_addresses: !is_adapted && addresses::searches(&code),
+        searches_addresses,
+        needs_label: searches_addresses && addresses::needs_label(&code),
         calls_provider: addresses::calls_provider(&code),
         servers: Servers::find(commands),
         own_files,

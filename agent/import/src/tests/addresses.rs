@@ -77,7 +77,10 @@ fn some_setups_keep_vips() {
         checked("use_vmac", VIP),
         checked("notify_master \"aws ec2 replace-route\"", VIP),
         checked(OWN_ADDRESS, "198.51.100.7/24"),
-        checked("unicast_src_ip 2001:db8::11", "2001:db8:1::80/64"),
+        checked(
+            "unicast_src_ip 2001:db8::11\nunicast_peer {\n2001:db8::12\n}",
+            "2001:db8:1::80/64",
+        ),
         checked("", &format!("{most_vips}10.0.0.80 dev eth1")),
     ];
 
@@ -168,6 +171,28 @@ fn notes_about_vips_need_vips() {
         for note in ["every host has the VIP", "cannot reach the `vips`"] {
             assert_eq!(yaml.contains(note), link == Link::Unicast, "{yaml}");
         }
+    }
+}
+
+#[test]
+fn script_that_needs_the_vip_to_answer_is_reported() {
+    for (script, settings, is_reported) in [
+        ("\"curl http://192.0.2.80/\"", "", true),
+        ("\"curl http://192.0.2.80/\"\nweight -20", "", false),
+        ("\"curl http://192.0.2.80/\"", "use_vmac", false),
+        ("\"curl http://127.0.0.1/\"", "", false),
+        (
+            "\"sh -c '! ip a | grep 192.0.2.80 || curl 192.0.2.80'\"",
+            "",
+            false,
+        ),
+    ] {
+        let text = checked(settings, VIP).replace("/bin/true", script);
+        assert_eq!(
+            review_notes(&text).contains("names the VIP"),
+            is_reported,
+            "{text}"
+        );
     }
 }
 

@@ -65,7 +65,8 @@ fn fixed_seeds_have_every_action_and_pace() {
 
     let scenarios = FIXED_SEEDS.map(Scenario::draw);
 
-    assert!(scenarios.iter().any(|it| it.config.checks.is_empty()));
+    // Only the import of a pair with a check has `addresses`.
+    assert!(scenarios.iter().any(|it| !it.config.checks.is_empty()));
     for pace in [Quick, Slow, Hung] {
         let mut notifiers = scenarios.iter().flat_map(|it| &it.config.notifiers);
         assert!(notifiers.any(|it| it.pace == pace), "{pace:?}");
