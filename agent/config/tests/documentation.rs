@@ -66,7 +66,7 @@ fn documented_examples_are_valid() {
         "docs/how-to/several-networks",
         "docs/how-to/active-standby",
         "docs/how-to/load",
-        "docs/reference/roles",
+        "docs/reference/scripts",
         "docs/reference/health-checks",
         "docs/reference/events",
         "docs/how-to/director-mode",

@@ -171,7 +171,10 @@ fn service(
     } else {
         traffic(fields, context, sink)
     };
-    if let Some(vips) = &vips {
+    // Only VIPs are divided by port. Each entry of `addresses` belongs to one service as a whole.
+    if let Some(vips) = &vips
+        && !context.vips.is_empty()
+    {
         let name = name.as_deref().unwrap_or("(unnamed)");
         taken.reserve_ports(name, &ports, &protocols.with_ports, vips, sink);
         taken.reserve_portless(name, &protocols.portless, vips, sink);
