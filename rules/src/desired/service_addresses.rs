@@ -208,14 +208,19 @@ impl Plan<'_> {
 
         let mut chains = self.counting_chains();
         let mut incoming = vec![drop_stacked_tags_first()];
+        let mut requests = Vec::new();
         let mut outgoing = Vec::new();
         if addresses.iter().any(|entry| entry.address.is_ipv4()) {
             chains.push(self.service_address_arp_chain());
-            incoming.extend(ipv4_ingress_rules());
+            let [packets, arp] = ipv4_ingress_rules();
+            incoming.push(packets);
+            requests.push(arp);
             outgoing.push(ipv4_egress_rule());
         }
         if addresses.iter().any(|entry| entry.address.is_ipv6()) {
-            incoming.extend(ipv6_ingress_rules());
+            let [packets, solicitations] = ipv6_ingress_rules();
+            incoming.push(packets);
+            requests.push(solicitations);
             outgoing.extend(ipv6_egress_rules());
         }
 
@@ -224,13 +229,21 @@ impl Plan<'_> {
             .filter(|entry| entry.index.is_some())
             .map(|entry| &entry.interface);
         let interfaces: BTreeSet<_> = existing.chain([&self.wanted.interface]).collect();
+        let has_floating = !self.wanted.floating_addresses().is_empty();
         for interface in interfaces {
+            // A standby's agent learns of its neighbours from their requests for a floating address.
+            // The egress chain drops any reply.
+            let mut incoming = incoming.clone();
+            if !has_floating || *interface != self.wanted.interface {
+                incoming.extend(requests.clone());
+            }
+
             chains.push(hooked(
                 &chain_name("in", interface),
                 HookPoint::Ingress(interface.clone()).with_priority(INGRESS_PRIORITY - 1),
                 "only the active host accepts a service's addresses",
                 "Incoming frames for the services' addresses.",
-                incoming.clone(),
+                incoming,
             ));
             chains.push(hooked(
                 &chain_name("out", interface),

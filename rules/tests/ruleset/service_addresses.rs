@@ -157,9 +157,10 @@ fn floating_addresses_are_fenced_and_counted_without_vips() {
         assert_eq!(netfilter.verify(&ruleset(&active)).unwrap(), []);
         assert_eq!(passing(&mut link, ADDRESS4, ADDRESS6), [true; 7], "active");
 
+        // Requests still reach the agent, but nothing that would answer them leaves.
+        let fenced = [false, false, true, true, false, false, false];
         netfilter.drop_lease().unwrap();
-        let passed = passing(&mut link, ADDRESS4, ADDRESS6);
-        assert_eq!(passed, [false; 7], "no lease");
+        assert_eq!(passing(&mut link, ADDRESS4, ADDRESS6), fenced, "no lease");
 
         // Two of the seven frames are client packets.
         let counts = netfilter.packet_counts().unwrap()["default"];
@@ -167,7 +168,6 @@ fn floating_addresses_are_fenced_and_counted_without_vips() {
 
         let standby = with_services(&active, [service.owning([])]);
         netfilter.change(&active, &standby).unwrap();
-        let passed = passing(&mut link, ADDRESS4, ADDRESS6);
-        assert_eq!(passed, [false; 7], "standby");
+        assert_eq!(passing(&mut link, ADDRESS4, ADDRESS6), fenced, "standby");
     });
 }
