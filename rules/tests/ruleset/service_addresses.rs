@@ -149,7 +149,8 @@ fn floating_addresses_are_fenced_and_counted_without_vips() {
                 entry(ADDRESS4, INTERFACE, Some(0)),
                 entry(ADDRESS6, INTERFACE, Some(0)),
             ],
-            ..with_services(&dual_stack(), [service.clone()])
+            services: vec![service.clone()],
+            ..dual_stack()
         };
         let (mut netfilter, mut link) = (Netfilter::open().unwrap(), Link::new(&active));
 
@@ -159,15 +160,16 @@ fn floating_addresses_are_fenced_and_counted_without_vips() {
 
         // Requests still reach the agent, but nothing that would answer them leaves.
         let fenced = [false, false, true, true, false, false, false];
-        netfilter.drop_lease().unwrap();
-        assert_eq!(passing(&mut link, ADDRESS4, ADDRESS6), fenced, "no lease");
-
-        // Two of the seven frames are client packets.
-        let counts = netfilter.packet_counts().unwrap()["default"];
-        assert_eq!((counts.all, counts.accepted), (4, 2));
-
         let standby = with_services(&active, [service.owning([])]);
         netfilter.change(&active, &standby).unwrap();
         assert_eq!(passing(&mut link, ADDRESS4, ADDRESS6), fenced, "standby");
+
+        netfilter.change(&standby, &active).unwrap();
+        netfilter.drop_lease().unwrap();
+        assert_eq!(passing(&mut link, ADDRESS4, ADDRESS6), fenced, "no lease");
+
+        // Two of the seven frames are client packets, and a standby counts none.
+        let counts = netfilter.packet_counts().unwrap()["default"];
+        assert_eq!((counts.all, counts.accepted), (4, 2));
     });
 }
