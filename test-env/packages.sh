@@ -328,6 +328,7 @@ LAB_PACKAGES=(coreutils util-linux mount iproute2 nftables knot knot-dnsutils)
 TEST_PACKAGES=(conntrack curl dnsmasq-base ethtool hostname iptables iputils-ping nginx openssl procps psmisc python3 python3-minimal)
 # The start of a test's name, and the further packages that it needs.
 FURTHER_PACKAGES='
+addresses::service_interface::rehearsal keepalived
 coexistence::containers::              podman crun containernetworking-plugins
 coexistence::firewalls::works_behind   ufw firewalld dbus-daemon
 coexistence::mixed_host::              podman crun containernetworking-plugins ufw wireguard-tools wireguard-go

@@ -16,6 +16,9 @@ pub const LAB_LEASE: Duration = Duration::from_secs(3);
 pub struct ClusterConfig {
     /// The virtual IPs.
     pub vips: Vec<IpAddr>,
+    /// Whether the file has the key `vips`. Otherwise its services must have the virtual IPs as
+    /// `addresses`.
+    pub lists_vips: bool,
     /// Value of the `slices` key.
     pub slices: u32,
     /// Value of `timing.heartbeat`, including its unit.
@@ -57,6 +60,7 @@ impl ClusterConfig {
             .collect();
         Self {
             vips: vec![addr::VIP4.into(), addr::VIP6.into()],
+            lists_vips: true,
             slices: 1024,
             heartbeat: None,
             lease: Some(format!("{}s", LAB_LEASE.as_secs())),
@@ -76,8 +80,11 @@ impl ClusterConfig {
 impl fmt::Display for ClusterConfig {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "cluster: lab\nsecret_file: secret.key")?;
-        let vips: Vec<String> = self.vips.iter().map(|vip| format!("\"{vip}\"")).collect();
-        writeln!(out, "vips: [{}]\nslices: {}", vips.join(", "), self.slices)?;
+        if self.lists_vips {
+            let vips: Vec<String> = self.vips.iter().map(|vip| format!("\"{vip}\"")).collect();
+            writeln!(out, "vips: [{}]", vips.join(", "))?;
+        }
+        writeln!(out, "slices: {}", self.slices)?;
         let has_own_timing = self.more.lines().any(|line| line.starts_with("timing:"));
         if !has_own_timing && (self.heartbeat.is_some() || self.lease.is_some()) {
             writeln!(out, "timing:")?;

@@ -170,6 +170,22 @@ impl Host {
         topology::host_mac(self.number)
     }
 
+    /// Returns the names of the interfaces on which `ip address` shows an address.
+    ///
+    /// # Errors
+    /// Returns an error if the addresses cannot be listed.
+    pub fn interfaces_with(&self, address: IpAddr) -> Result<Vec<String>> {
+        let target = address.to_string();
+        let listing = self
+            .netns
+            .run("ip", &["-o", "address", "show", "to", &target])?;
+
+        let names = listing
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(1));
+        Ok(names.map(str::to_owned).collect())
+    }
+
     /// Returns the name of the host's switch port.
     #[must_use]
     pub fn port(&self) -> String {

@@ -1,10 +1,11 @@
 //! Tests a service's addresses on a second network, to which the hosts are connected through
-//! `eth1`.
+//! `eth1`. [`service_interface`] tests addresses on the first network.
 
 mod conntrack;
 mod failover;
 mod lifecycle;
 mod routes;
+mod service_interface;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;

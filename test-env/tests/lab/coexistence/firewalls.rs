@@ -10,12 +10,12 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::clients::dns::Prober;
 use onemac_test_env::measure::inventory::without_transient_chains;
 use onemac_test_env::{
-    Host, Lab, Netns, PATIENCE, Plan, PrivateDirs, Server, addr, client_v4, client_v6, fetch_tcp,
-    neighbour_v4, neighbour_v6, query_udp, warning_says,
+    Host, Lab, PATIENCE, Plan, PrivateDirs, addr, client_v4, client_v6, fetch_tcp, neighbour_v4,
+    neighbour_v6, query_udp, warning_says,
 };
 
 use crate::firewalld::Firewalld;
-use crate::host_setup::ufw_files;
+use crate::host_setup::{DockerContainer, ufw_files};
 
 const SSH: u16 = 22;
 
@@ -463,73 +463,16 @@ fn works_with_strict_rp_filter() -> Result<()> {
     ensure_all_served(&lab, "after the move", 2)
 }
 
-const PORT: u16 = 9000;
+const PORT: u16 = DockerContainer::PORT;
 
-/// The rules that Docker's documentation (moby, `iptablesdoc`) shows for the default network and
-/// `docker run -p 9000:9000 -p 9000:9000/udp`. The rule in the raw table was added in Docker 28.
-/// Docker itself is not run.
-const DOCKER: &str = "*nat
-:DOCKER - [0:0]
--A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
--A OUTPUT ! -d 127.0.0.0/8 -m addrtype --dst-type LOCAL -j DOCKER
--A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE
--A DOCKER -i docker0 -j RETURN
--A DOCKER ! -i docker0 -p tcp -m tcp --dport 9000 -j DNAT --to-destination 172.17.0.2:9000
--A DOCKER ! -i docker0 -p udp -m udp --dport 9000 -j DNAT --to-destination 172.17.0.2:9000
-COMMIT
-*filter
-:FORWARD DROP [0:0]
-:DOCKER - [0:0]
-:DOCKER-ISOLATION-STAGE-1 - [0:0]
-:DOCKER-ISOLATION-STAGE-2 - [0:0]
-:DOCKER-USER - [0:0]
--A FORWARD -j DOCKER-USER
--A FORWARD -j DOCKER-ISOLATION-STAGE-1
--A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
--A FORWARD -o docker0 -j DOCKER
--A FORWARD -i docker0 ! -o docker0 -j ACCEPT
--A FORWARD -i docker0 -o docker0 -j ACCEPT
--A DOCKER -d 172.17.0.2/32 ! -i docker0 -o docker0 -p tcp -m tcp --dport 9000 -j ACCEPT
--A DOCKER -d 172.17.0.2/32 ! -i docker0 -o docker0 -p udp -m udp --dport 9000 -j ACCEPT
--A DOCKER ! -i docker0 -o docker0 -j DROP
--A DOCKER-ISOLATION-STAGE-1 -i docker0 ! -o docker0 -j DOCKER-ISOLATION-STAGE-2
--A DOCKER-ISOLATION-STAGE-2 -o docker0 -j DROP
--A DOCKER-USER -j RETURN
-COMMIT
-*raw
--A PREROUTING -d 172.17.0.2/32 ! -i docker0 -j DROP
-COMMIT
-";
-
-/// Starts the container, and loads the rules.
-fn publish(lab: &Lab, host: &Host) -> Result<Server> {
-    let netns = Netns::create(&format!("{}docker-{}", lab.prefix(), host.name()))?;
-    host.netns().ip(&format!(
-        "link add docker0 type bridge\nlink set docker0 up\naddr add 172.17.0.1/16 dev docker0\n\
-         link add cable type veth peer name eth0 netns {}\nlink set cable master docker0 up",
-        netns.name()
-    ))?;
-    netns.ip(
-        "link set lo up\nlink set eth0 up\naddr add 172.17.0.2/16 dev eth0\nroute add default via 172.17.0.1",
-    )?;
-    host.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
-    let file = host.dir().join("docker");
-    std::fs::write(&file, DOCKER)?;
-    host.netns().run(
-        "iptables-restore",
-        &["--noflush", &file.display().to_string()],
-    )?;
-    Server::start(&netns, &host.name(), &["172.17.0.2".parse()?], PORT)
-}
-
-fn docker(services: &str) -> Result<(Lab, Vec<Server>)> {
+fn docker(services: &str) -> Result<(Lab, Vec<DockerContainer>)> {
     let mut plan = Plan::hosts(3).lease("3s");
     services.clone_into(&mut plan.config.more);
     let lab = Lab::build(&plan)?;
     let servers = lab
         .hosts()
         .iter()
-        .map(|host| publish(&lab, host))
+        .map(|host| DockerContainer::start(&lab, host))
         .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
