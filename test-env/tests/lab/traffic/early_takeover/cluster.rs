@@ -26,13 +26,15 @@ pub const SILENCE: Duration = Duration::from_millis(500);
 const LINGER: Duration = Duration::from_millis(100);
 const CLIENTS_PER_HOST: u16 = 8;
 
-/// `keys` are further keys of the service, each followed by a comma.
+/// `keys` are further keys of the service, each followed by a comma. Fragments belong to `default`,
+/// which follows it so that a client has only one owner.
 pub fn plan(hosts: u8, keys: &str) -> Plan {
     let mut plan = Plan::hosts(hosts).lease("60s");
     plan.config.heartbeat = Some(format!("{}ms", HEARTBEAT.as_millis()));
     plan.config.more = format!(
         "services: [{{ name: dns, ports: [53], protocols: [udp, tcp], {keys} \
-         check: {{ type: dns, query: example.org, record: TXT, timeout: 3s, fall: 100 }} }}]\n"
+         check: {{ type: dns, query: example.org, record: TXT, timeout: 3s, fall: 100 }} }}, \
+         {{ name: default, follows: dns }}]\n"
     );
     plan
 }
@@ -203,7 +205,7 @@ impl Cluster {
 }
 
 /// Returns the value of the metric that counts a host's early takeovers.
-pub fn early_takeovers(host: &Host) -> Result<u64> {
+pub fn early_takeovers(host: &Host) -> Result<f64> {
     let metrics = host.onemac(&["metrics"])?.stdout;
     let mut lines = metrics.lines();
     let line = lines.find(|line| line.starts_with("onemac_early_takeovers_total{"));
