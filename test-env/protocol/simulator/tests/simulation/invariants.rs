@@ -206,6 +206,7 @@ fn slice_in_a_handover_gets_one_early_answer() {
 }
 
 #[test]
+#[ignore = "slow; test-env/test --all runs it"]
 fn invariants_hold_without_vips() {
     let series = Series {
         runs: Runs::WithoutVips,
