@@ -180,15 +180,15 @@ fn invariants_hold_with_nameservers() {
         let series = Series {
             runs: Runs::Nameservers,
             is_relay_mode,
-            ..series(100)
+            ..series(60)
         };
         let summary = run_all(&series, |_| {});
-        assert_eq!((summary.violations, summary.runs), (vec![], 100));
+        assert_eq!((summary.violations, summary.runs), (vec![], 60));
 
         // Half of the runs may have any fault, and most faults silence a host.
         let counts = summary.counts;
-        assert!(counts.early_takeovers > 50, "{counts:?}");
-        assert!(counts.faults["ServerCrash"] > 25, "{counts:?}");
+        assert!(counts.early_takeovers > 30, "{counts:?}");
+        assert!(counts.faults["ServerCrash"] > 15, "{counts:?}");
     }
 }
 
@@ -210,10 +210,10 @@ fn slice_in_a_handover_gets_one_early_answer() {
 fn invariants_hold_without_vips() {
     let series = Series {
         runs: Runs::WithoutVips,
-        ..series(150)
+        ..series(100)
     };
     let summary = run_all(&series, |_| {});
-    assert_eq!((summary.violations, summary.runs), (vec![], 150));
+    assert_eq!((summary.violations, summary.runs), (vec![], 100));
 }
 
 /// In this run, a host takes a slice back before it has reported that, while the receiver's table
