@@ -663,6 +663,12 @@ mod tests {
             ),
             (
                 "## `services`",
+                "early_takeover",
+                "ports: [80]",
+                "ports: [80], early_takeover: false",
+            ),
+            (
+                "## `services`",
                 "slow_start",
                 "ports: [80]",
                 "ports: [80], slow_start: 1m",
