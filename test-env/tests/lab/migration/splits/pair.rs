@@ -105,12 +105,15 @@ impl<'a> Pair<'a> {
 
     /// Waits until both agents have found the source filter, and fails if they warn about it.
     pub fn ensure_filter_raises_no_alarm(&self) -> Result<()> {
-        for host in self.lab.hosts() {
-            self.lab
-                .wait_until("the relay test's result", PATIENCE, || {
-                    let hosts = host.status()?["hosts"].to_string();
-                    Ok(hosts.contains("source-filter"))
-                })?;
+        // A pair with scripts has no `vips`, so it relays nothing and runs no relay test.
+        if !self.layout.has_scripts() {
+            for host in self.lab.hosts() {
+                self.lab
+                    .wait_until("the relay test's result", PATIENCE, || {
+                        let hosts = host.status()?["hosts"].to_string();
+                        Ok(hosts.contains("source-filter"))
+                    })?;
+            }
         }
         thread::sleep(WARNING_DELAY);
 
