@@ -40,7 +40,7 @@ pub struct Client {
 pub fn partial_reasons(status: &Status) -> Vec<String> {
     let mut reasons = Vec::new();
 
-    if status.receivers.is_some() {
+    if status.receivers.is_some() && !has_every_address(status) {
         reasons.push(format!(
             "in relay mode, only the host that receives a VIP's traffic sees all of its clients \
              ({}), and the others see only their own",
@@ -65,6 +65,12 @@ pub fn partial_reasons(status: &Status) -> Vec<String> {
         reasons.push("the `addresses` on other interfaces are not sampled".into());
     }
     reasons
+}
+
+/// Whether clients use only floating addresses, and this host has all of them.
+fn has_every_address(status: &Status) -> bool {
+    let mut receivers = status.receivers.iter().flatten();
+    status.vips_of_every_host().is_empty() && receivers.all(|(_, host)| *host == status.host)
 }
 
 impl Display for Listing {
