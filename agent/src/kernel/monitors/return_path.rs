@@ -52,7 +52,7 @@ struct State {
     broken_from: PerVersion<Option<Time>>,
     counts_earlier_loss: PerVersion<bool>,
     ignores_default_route: bool,
-    /// [`Routing::needs_floating_address`] of the last scan that had an IPv4 default route. Only an
+    /// [`Routing::needs_floating_address`] of the last scan with an intact IPv4 return path. Only an
     /// `active` hook would add such a route again, so its loss must not keep this host from serving.
     route_needed_floating_address: bool,
 }
@@ -108,11 +108,15 @@ impl ReturnPath {
             return;
         };
 
-        if routing.connectivity.v4.default_route {
-            state.route_needed_floating_address = routing.needs_floating_address;
-        }
+        let has_route = routing.connectivity.v4.default_route;
+        let needs_floating_address = routing.needs_floating_address;
         state.routing = Some(routing);
         state.compare_with_baseline(now);
+
+        // An ordinary route depends on the floating address too while the host's own is missing.
+        if has_route && state.losses.v4.is_none() {
+            state.route_needed_floating_address = needs_floating_address;
+        }
 
         // A host whose link has only just come up has no clients to keep.
         let grace = if had_carrier { GRACE } else { Duration::ZERO };
@@ -249,6 +253,24 @@ mod tests {
             let is_broken = path.is_broken(clock::now() + GRACE, IpVersion::V4);
             assert_eq!(is_broken, !needs_floating_address);
         }
+    }
+
+    #[test]
+    fn route_that_outlived_the_hosts_own_address_is_still_missed() {
+        let path = ReturnPath::new(Warnings::default());
+        let without_address = Connectivity {
+            network: false,
+            ..WORKING
+        };
+
+        path.check(Some(routing(WORKING)));
+        path.check(Some(Routing {
+            needs_floating_address: true,
+            ..routing(without_address)
+        }));
+        path.check(Some(routing(NO_ROUTE)));
+
+        assert!(path.is_broken(clock::now() + GRACE, IpVersion::V4));
     }
 
     #[test]
