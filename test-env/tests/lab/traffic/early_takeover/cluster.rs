@@ -12,7 +12,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::clients::dns::{Lookup, Outcome};
+use onemac_test_env::clients::dns::{Lookup, Outcome, Prober};
 use onemac_test_env::faults::pair::drop_at_switch;
 use onemac_test_env::{Host, Lab, PATIENCE, Plan, client_v4, client_v6, poll_until};
 use serde_json::Value;
@@ -82,23 +82,30 @@ impl Cluster {
         self.find_owners()
     }
 
-    /// Asks the clients, and compares their answers with the hosts' slices, which a command moves
-    /// only after it has returned.
+    /// Sends the clients' queries over TCP, which no host answers early. It tries again if slices
+    /// move meanwhile, as they may after a command has returned.
     fn find_owners(&mut self) -> Result<()> {
+        let prober = Prober::with_clients(self.lab.clients(), self.clients());
         let mut owners = BTreeMap::new();
         self.lab
             .wait_until("an owner for each client", PATIENCE, || {
                 let before = self.ownership()?;
-                for (client, outcome) in self.round()? {
-                    ensure!(outcome.hosts.len() == 1, "{client} got {outcome:?}");
-                    owners.insert(client, outcome.hosts.concat());
+                for log in prober.tcp()?.clients {
+                    let owner = log.server().context("a client got no answer")?;
+                    owners.insert(log.client, owner.to_string());
                 }
 
                 self.lab.wait_settled()?;
                 Ok(self.ownership()? == before)
             })?;
+
         self.owners = owners;
-        Ok(())
+        self.wait_for_owners()
+    }
+
+    fn clients(&self) -> Vec<IpAddr> {
+        let count = CLIENTS_PER_HOST * self.lab.hosts().len() as u16;
+        [client_v4(count), client_v6(count)].concat()
     }
 
     pub fn clients_of(&self, host: &Host) -> Vec<IpAddr> {
@@ -136,8 +143,7 @@ impl Cluster {
 
     /// Sends one query from every client.
     pub fn round(&self) -> Result<BTreeMap<IpAddr, Outcome>> {
-        let count = CLIENTS_PER_HOST * u16::try_from(self.lab.hosts().len())?;
-        let clients = [client_v4(count), client_v6(count)].concat();
+        let clients = self.clients();
         let send = || clients.iter().copied().map(Lookup::send).collect();
         let mut lookups: Vec<Lookup> = self.lab.clients().within(send)?;
         let mut read =

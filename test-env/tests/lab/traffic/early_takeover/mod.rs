@@ -224,10 +224,17 @@ fn apply(cluster: &mut Cluster, keys: &str) -> Result<()> {
 fn ensure_nothing_is_reported(host: &Host, events_before: usize) -> Result<()> {
     // These events of the start can lag behind the status.
     let of_the_start = ["host_alive", "service_well", "slices_moved"];
+    let of_a_busy_machine = [
+        "host-slow",
+        "memory-not-locked",
+        "run-directory-slow",
+        "slow-ruleset-update",
+    ];
 
     for event in &host.events()?[events_before..] {
         let is_late = of_the_start.iter().any(|kind| event["kind"] == *kind);
-        ensure!(is_late, "{} reports {event}", host.name());
+        let is_unrelated = of_a_busy_machine.iter().any(|code| event["code"] == *code);
+        ensure!(is_late || is_unrelated, "{} reports {event}", host.name());
     }
     Ok(())
 }
