@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use nix::sys::signal::Signal;
 use onemac_test_env::measure::machine::retry_on_disturbance;
-use onemac_test_env::{LAB_LEASE, Snapshot, ensure_on_time, has_warning};
+use onemac_test_env::{LAB_LEASE, Snapshot, ensure_on_time, warning_says};
 
 use super::*;
 
@@ -82,10 +82,41 @@ fn three_hosts_survive_a_power_cut_and_a_lost_default_route() -> Result<()> {
 
     h2.netns().ip("route del default")?;
     wait_for_master(&lab, h3)?;
-    ensure!(has_warning(&h2.status()?, "return-path-lost"));
+    wait_for_lost_route(&lab, h2)?;
 
     h2.restore_routes_via("eth0")?;
     wait_for_master(&lab, h2)
+}
+
+/// The VIP keeps the default route alive until the master steps down.
+#[test]
+#[ignore = "needs root"]
+fn master_whose_address_returns_without_a_route_stays_out() -> Result<()> {
+    let lab = build(&plan(2, ALL_PORTS))?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let _servers = start_servers(&lab)?;
+    start_agents(&lab)?;
+
+    let own_address = format!("{}/24 dev eth0", h1.v4());
+    h1.netns()
+        .sysctl(&[("net.ipv4.conf.all.promote_secondaries", "1")])?;
+    h1.netns().ip(&format!("address del {own_address}"))?;
+    wait_for_master(&lab, h2)?;
+
+    h1.netns().ip(&format!("address add {own_address}"))?;
+    wait_for_lost_route(&lab, h1)?;
+    wait_for_master(&lab, h2)?;
+
+    h1.restore_routes_via("eth0")?;
+    wait_for_master(&lab, h1)
+}
+
+fn wait_for_lost_route(lab: &Lab, host: &Host) -> Result<()> {
+    lab.wait_until("a warning about the default route", PATIENCE, || {
+        let status = host.status()?;
+        Ok(warning_says(&status, "return-path-lost", "default route"))
+    })?;
+    Ok(())
 }
 
 #[test]

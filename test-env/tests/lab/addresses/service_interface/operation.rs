@@ -12,6 +12,8 @@ use serde_json::Value;
 use super::*;
 
 const METRICS_PORT: u16 = 9946;
+/// A restart must end within the lease, which can take more than a lab's usual one on a single CPU.
+const RESTART_LEASE: &str = "6s";
 
 /// Adds routes from which the kernel removes a VIP, however briefly that is missing.
 fn add_routes_from_vips(host: &Host) -> Result<()> {
@@ -63,7 +65,8 @@ fn ensure_move_is_refused(lab: &Lab, config: &ClusterConfig) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn restart_and_reloads_keep_the_vips_and_their_connections() -> Result<()> {
-    let with_ports = |ports: &str| plan(2, &format!("ports: [{}, {ports}]", tcp::PORT));
+    let with_ports =
+        |ports: &str| plan(2, &format!("ports: [{}, {ports}]", tcp::PORT)).lease(RESTART_LEASE);
     let lab = build(&with_ports("9000"))?;
     let (h1, h2) = (lab.host(1), lab.host(2));
     let _servers = start_servers(&lab)?;
@@ -84,7 +87,7 @@ fn restart_and_reloads_keep_the_vips_and_their_connections() -> Result<()> {
         ensure_undisturbed(&lab, &mut sessions, &format!("with the ports {ports}"))?;
     }
 
-    let active_active = Plan::hosts(2).link("relay").config;
+    let active_active = Plan::hosts(2).link("relay").lease(RESTART_LEASE).config;
     ensure_move_is_refused(&lab, &active_active)?;
     ensure_undisturbed(&lab, &mut sessions, "in the refused change")?;
 
