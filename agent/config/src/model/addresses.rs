@@ -14,7 +14,11 @@ impl ClusterConfig {
     /// Returns the VIPs, followed by the floating addresses.
     #[must_use]
     pub fn client_addresses(&self) -> Vec<IpAddr> {
-        self.vips.iter().copied().chain(self.floating_ips()).collect()
+        self.vips
+            .iter()
+            .copied()
+            .chain(self.floating_ips())
+            .collect()
     }
 
     /// Returns the client addresses or, if there are none, the addresses on other interfaces. The
