@@ -304,7 +304,8 @@ fn remedy_for_overlap_is_a_valid_command_with_a_lock_of_its_own() {
         let setting = note.split('`').find(|part| part.starts_with("command: "));
         let (start, _) = imported.yaml.split_once("\nservices:").unwrap();
         let remedied = format!(
-            "{start}\nservices: [{{ name: s, ports: [80], check: {{ type: exec, {} }} }}]\n",
+            "{start}\nvips: [192.0.2.1]\n\
+             services: [{{ name: s, ports: [80], check: {{ type: exec, {} }} }}]\n",
             setting.unwrap()
         );
 
