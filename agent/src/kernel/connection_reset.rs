@@ -11,6 +11,7 @@ use onemac_linux::sock_diag::{self, States, Transport};
 use onemac_rules::{DesiredState, Protocol, Service};
 
 use crate::util::clock;
+use crate::util::names::pluralize;
 
 /// An address and a port.
 pub type Endpoint = (IpAddr, u16);
@@ -28,8 +29,8 @@ pub fn cut_connections(wanted: &DesiredState, names: &BTreeSet<String>) -> Close
             Ok(connections) if connections.is_empty() => {}
             Ok(connections) => {
                 tracing::info!(
-                    "closed {} connections of service {}, which has `cut_connections`",
-                    connections.len(),
+                    "closed {} of service {}, which has `cut_connections`",
+                    pluralize(connections.len() as u64, "connection"),
                     service.name
                 );
                 closed.connections.extend(connections);

@@ -14,8 +14,18 @@ use crate::util::clock;
 const POLL: Duration = Duration::from_millis(10);
 
 impl Driver {
+    /// Removes the floating addresses before the `stopped` hooks of a host that keeps its slices to
+    /// the end, as keepalived does before `notify_stop`. They stay for a restart.
+    pub(super) fn release_addresses_for_stop(&mut self) {
+        if !self.connections.closer.is_restart() {
+            self.roles.release_floating_addresses();
+        }
+    }
+
     /// Queues the `stopped` hooks, and waits until every hook has finished or timed out.
     pub(super) async fn stop_roles(&mut self) {
+        self.release_addresses_for_stop();
+
         let roles = &mut self.roles;
         for transition in self.agent.give_up_roles(&self.context.config) {
             roles.report_transition(&self.context, &transition);

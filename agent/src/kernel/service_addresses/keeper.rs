@@ -56,6 +56,7 @@ enum Request {
     Settle(std::sync::mpsc::Sender<()>),
     Announce,
     Check,
+    ReleaseFloating,
 }
 
 /// What ends the task's wait.
@@ -84,6 +85,7 @@ impl AddressKeeper {
             routes: routes.subscribe(),
             retained: retained.subscribe(),
             has_had_default_route: false,
+            has_released_floating: false,
             held: Vec::new(),
             withheld: BTreeSet::new(),
             conflicts: BTreeMap::new(),
@@ -154,6 +156,11 @@ impl AddressKeeper {
         }
     }
 
+    /// Removes the floating addresses for good. Hooks that are queued after this wait for it.
+    pub fn release_floating(&self) {
+        let _ = self.requests.send(Request::ReleaseFloating);
+    }
+
     /// Announces this host's addresses again.
     pub fn announce(&self) {
         let _ = self.requests.send(Request::Announce);
@@ -179,6 +186,8 @@ struct Task {
     retained: watch::Receiver<BTreeSet<String>>,
     /// Whether `routes` has ever had a default route. A reload that removes it is not a fault.
     has_had_default_route: bool,
+    /// Whether the agent is exiting, and has given up the floating addresses whatever the rules say.
+    has_released_floating: bool,
     /// The addresses that the interfaces had after the last check.
     held: Vec<ServiceAddress>,
     /// Addresses that another machine had when a reload introduced them. They are added once they
@@ -230,6 +239,7 @@ impl Task {
                     continue;
                 }
                 Wakeup::Request(Request::Announce) => self.announcements.restart(clock::now()),
+                Wakeup::Request(Request::ReleaseFloating) => self.has_released_floating = true,
                 Wakeup::Request(Request::Settle(done)) => {
                     self.kernel.netfilter.finish().await;
                     settle_reply = Some(done);
@@ -296,7 +306,11 @@ impl Task {
             let _ = self.kernel.netfilter.check().await;
         }
 
-        let fenced = rules.borrow_and_update().clone();
+        let mut fenced = rules.borrow_and_update().clone();
+        if self.has_released_floating {
+            fenced.release_floating();
+        }
+
         self.has_had_default_route |= self.routes.borrow().has_default_route;
         self.kernel
             .return_path

@@ -66,6 +66,14 @@ impl Fenced {
         }
     }
 
+    /// Gives up the floating addresses, and the routes of their services, which may depend on them.
+    fn release_floating(&mut self) {
+        let is_floating = |entry: &mut ServiceAddress| self.floating.contains(&entry.address);
+        for entry in self.active.extract_if(.., is_floating) {
+            self.active_services.remove(&entry.service);
+        }
+    }
+
     fn has_other_interfaces(&self) -> bool {
         self.all.len() > self.floating.len()
     }
@@ -103,4 +111,32 @@ pub(super) async fn remove_all(links: &Links, routes: &mut ServiceRoutes) -> Res
     let routes = routes.remove_except(links, &BTreeSet::new()).await;
     let addresses = Inventory::read().await?.remove_except(&[]).await;
     Ok([routes?, addresses?].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_leaves_the_addresses_on_other_interfaces() {
+        let entry = |service: &str, host: u8, interface: &str| ServiceAddress {
+            service: service.into(),
+            address: IpAddr::from([192, 0, 2, host]),
+            prefix_length: 24,
+            interface: interface.into(),
+            index: Some(0),
+        };
+        let (web, db) = (entry("web", 80, "eth0"), entry("db", 81, "eth1"));
+        let mut fenced = Fenced {
+            floating: vec![web.address],
+            active: vec![web, db.clone()],
+            active_services: ["web".to_owned(), "db".to_owned()].into(),
+            ..Fenced::default()
+        };
+
+        fenced.release_floating();
+
+        assert_eq!(fenced.active, [db]);
+        assert_eq!(Vec::from_iter(fenced.active_services), ["db"]);
+    }
 }

@@ -108,6 +108,11 @@ impl Closer {
         });
     }
 
+    /// Returns whether the agent has been told that another one will replace it.
+    pub fn is_restart(&mut self) -> bool {
+        self.restart.is_restart()
+    }
+
     /// Stops the sweep in progress. Its slices stay on the schedule.
     pub fn cancel(&self) {
         if let Some(sweep) = &self.running {

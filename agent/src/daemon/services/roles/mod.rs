@@ -78,6 +78,11 @@ impl RoleRunner {
         self.addresses.set_refresh(refresh);
     }
 
+    /// See [`AddressKeeper::release_floating`].
+    pub fn release_floating_addresses(&self) {
+        self.addresses.release_floating();
+    }
+
     /// Waits until a transition's hooks have ended, which [`Self::poll_hooks`] then passes on.
     pub async fn hooks_ended(&self) {
         self.hooks.job_ended().await;
