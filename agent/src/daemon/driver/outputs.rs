@@ -180,6 +180,10 @@ impl Driver {
                 self.roles.report_transition(&self.context, &transition);
             }
             Output::Hooks(transition) => {
+                // The last host's `stopped` hooks come this way.
+                if self.agent.exit_checkpoint().is_some() {
+                    self.release_addresses_for_stop();
+                }
                 self.roles.queue_hooks(&self.context, transition);
             }
             Output::Action(action) => self.act(action),
