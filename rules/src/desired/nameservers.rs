@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use super::dns_notify::drop_error_about_notify;
 use super::slices::lookup::IPPROTO_ICMP;
 use super::slices::ports::has;
-use super::terms::fields::{IP4_PROTOCOL, IP6_NEXT};
+use super::terms::fields::{Client, IP4_PROTOCOL, IP6_NEXT, RAW_DESTINATION4, RAW_DESTINATION6};
 use super::terms::ip::IpTerms;
 use super::terms::quick::{value, word};
 use super::terms::sets::fixed;
@@ -147,6 +147,16 @@ pub(super) fn quoted_port(version: &IpTerms) -> RawField {
         offset: quoted_udp_header(version) + 2,
         len: 2,
     }
+}
+
+/// Returns the sender of that datagram, to which the error is addressed.
+pub(super) fn quoted_client(version: &IpTerms) -> Client {
+    let source_port = RawField {
+        offset: quoted_udp_header(version),
+        ..quoted_port(version)
+    };
+    let destination = version.pick([RAW_DESTINATION4, RAW_DESTINATION6]);
+    destination.with_port_at(source_port)
 }
 
 fn quoted_udp_header(version: &IpTerms) -> u32 {

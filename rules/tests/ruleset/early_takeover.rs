@@ -1,6 +1,7 @@
 //! Tests which packets a host accepts in the slices of an early takeover, and what it does while its
 //! own port is closed. Most require root.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use onemac_rules::{
@@ -191,46 +192,57 @@ fn query_from_a_peer_is_answered_and_never_passed_on() {
     });
 }
 
+/// Returns whether the error about a datagram leaves the service interface, in each IP version.
+fn are_errors_sent(link: &mut Link, port: u16, message: &[u8]) -> [bool; 2] {
+    let versions = [
+        (IpAddr::from(CLIENT4), IpAddr::from(VIP4), 3),
+        (CLIENT6.into(), VIP6.into(), 1),
+    ];
+    versions.map(|(client, vip, unreachable)| {
+        let from = SocketAddr::new(client, 4000);
+        let quote = udp_packet(from, SocketAddr::new(vip, port), message);
+        let error = icmp_packet(vip, client, unreachable, &quote);
+        link.passes_out(&ethernet_ip(PEER.0, PROBE_MAC, &error))
+    })
+}
+
 #[test]
 #[ignore = "needs root"]
-fn port_unreachable_is_dropped_only_for_queries_to_a_closed_port() {
-    in_namespace(|| {
-        let mut open = with_nameservers(dual_stack());
-        open.services[0].early = Some(EarlyTakeover::default());
-        let mut closed = open.clone();
-        closed.services[0].early = Some(EarlyTakeover {
-            closed_ports: [53].into(),
-            ..EarlyTakeover::default()
+fn port_unreachable_is_dropped_only_for_queries_that_a_peer_answers() {
+    for affinity in [Affinity::Client, Affinity::Network, Affinity::ClientPort] {
+        in_namespace(|| {
+            let base = with_nameservers(dual_stack());
+            let covering = |covered: BTreeSet<u32>| {
+                let mut wanted = base.clone();
+                wanted.services[0].affinity = affinity;
+                wanted.services[0].early = Some(EarlyTakeover {
+                    covered,
+                    closed_ports: [53].into(),
+                    ..EarlyTakeover::default()
+                });
+                wanted
+            };
+
+            let clients = [IpAddr::from(CLIENT4), CLIENT6.into()];
+            let slices =
+                clients.map(|it| affinity.slice_of(it, Some(4000), base.slices, base.seed));
+            let covered = covering(slices.into());
+            let others = covering((0..base.slices).filter(|it| !slices.contains(it)).collect());
+
+            let mut netfilter = Netfilter::open().unwrap();
+            netfilter.install(&ruleset(&others)).unwrap();
+            let link = &mut Link::new(&base);
+            assert_eq!(are_errors_sent(link, 53, &QUERY), [true; 2]);
+
+            netfilter.change(&others, &covered).unwrap();
+            assert_eq!(are_errors_sent(link, 53, &QUERY), [false; 2]);
+            assert_eq!(are_errors_sent(link, 443, &QUERY), [true; 2]);
+            assert_eq!(are_errors_sent(link, 53, &[0xff; 12]), [true; 2]);
+
+            netfilter.drop_lease().unwrap();
+            assert_eq!(are_errors_sent(link, 53, &QUERY), [true; 2]);
         });
-
-        let mut netfilter = Netfilter::open().unwrap();
-        netfilter.install(&ruleset(&open)).unwrap();
-        let mut link = Link::new(&open);
-        let mut are_sent = |port: u16, message: &[u8]| {
-            let versions = [
-                (IpAddr::from(CLIENT4), IpAddr::from(VIP4), 3),
-                (CLIENT6.into(), VIP6.into(), 1),
-            ];
-            versions.map(|(client, vip, unreachable)| {
-                let from = SocketAddr::new(client, 4000);
-                let quote = udp_packet(from, SocketAddr::new(vip, port), message);
-                let error = icmp_packet(vip, client, unreachable, &quote);
-                link.passes_out(&ethernet_ip(PEER.0, PROBE_MAC, &error))
-            })
-        };
-
-        netfilter.change(&open, &closed).unwrap();
-        assert_eq!(are_sent(53, &QUERY), [false; 2]);
-        assert_eq!(are_sent(443, &QUERY), [true; 2]);
-        assert_eq!(are_sent(53, &[0xff; 12]), [true; 2]);
-
-        netfilter.change(&closed, &open).unwrap();
-        assert_eq!(are_sent(53, &QUERY), [true; 2]);
-
-        netfilter.change(&open, &closed).unwrap();
-        netfilter.drop_lease().unwrap();
-        assert_eq!(are_sent(53, &QUERY), [true; 2]);
-    });
+    }
 }
 
 /// A packet of a settled slice passes only chains that exist without early takeover too.

@@ -48,8 +48,9 @@ pub struct EarlyTakeover {
     pub peer: Option<String>,
     /// The slices in which this host answers queries without owning them.
     pub slices: SliceSet,
-    /// Whether to send no "port unreachable", which would arrive before another host's answer.
-    pub hides_closed_port: bool,
+    /// The own slices whose queries a peer answers. They get no "port unreachable", which would
+    /// arrive before that answer. The clients of other slices are better off with the error.
+    pub covered: SliceSet,
     /// In relay mode, the own slices whose queries go to other hosts, by MAC address.
     pub passed_on: BTreeMap<[u8; 6], SliceSet>,
 }

@@ -155,16 +155,24 @@ impl EarlyService {
         }
 
         let mut takeover = EarlyTakeover::default();
-        if !self.is_receiver(facts.me, facts) {
-            let gets_queries = |peer| facts.receivers.is_none() || self.is_receiver(peer, facts);
-            takeover.hides_closed_port = ready.into_keys().any(gets_queries);
-        } else if let Some(table) = self.table_without(facts.me, facts) {
+        let is_receiver = self.is_receiver(facts.me, facts);
+        if facts.receivers.is_some() && !is_receiver {
+            if ready.into_keys().any(|peer| self.is_receiver(peer, facts)) {
+                takeover.covered = own.clone();
+            }
+        } else if !ready.is_empty()
+            && let Some(table) = self.table_without(facts.me, facts)
+        {
             for slice in own.iter() {
-                if let Some(mac) = table.owner(slice).and_then(|owner| ready.get(owner)) {
+                let Some(mac) = table.owner(slice).and_then(|owner| ready.get(owner)) else {
+                    continue;
+                };
+
+                takeover.covered.insert(slice);
+                if is_receiver {
                     takeover.passed_on.entry(*mac).or_default().insert(slice);
                 }
             }
-            takeover.hides_closed_port = !takeover.passed_on.is_empty();
         }
         takeover
     }

@@ -65,7 +65,8 @@ pub fn early_takeovers(
             let routes = slices.iter().map(|slice| (slice, MacAddr(mac)));
             early.passed_on.extend(routes);
         }
-        if takeover.hides_closed_port {
+        if !takeover.covered.is_empty() {
+            early.covered.extend(takeover.covered.iter());
             let ports = addresses.iter().map(|address| address.port());
             early.closed_ports.extend(ports);
         }

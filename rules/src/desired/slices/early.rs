@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::desired::nameservers::{
-    HEADER_LEN, Opcode, is_for_nameserver, is_request, quoted_port, quotes_request,
+    HEADER_LEN, Opcode, is_for_nameserver, is_request, quoted_client, quoted_port, quotes_request,
 };
 use crate::desired::relay::chains::{back, from_peer};
 use crate::desired::terms::ip::{IpTerms, V4};
@@ -29,6 +29,8 @@ pub(super) const EARLY: &str = "early";
 pub(crate) const PASS_ON: &str = "pass-on";
 /// Name prefix of the set of closed ports.
 const CLOSED: &str = "closed";
+/// Name prefix of the set of own slices that another host answers.
+const COVERED: &str = "covered";
 
 /// What happens to a service's DNS queries, beyond what the states of its slices say. It applies to
 /// unfragmented UDP queries with one question, and only while the lease is valid.
@@ -38,13 +40,17 @@ pub struct EarlyTakeover {
     pub slices: BTreeSet<u32>,
     /// In relay mode, the slices whose queries are sent to another host, unless they come from one.
     pub passed_on: BTreeMap<u32, MacAddr>,
-    /// The ports, at most 32, for whose queries no "port unreachable" leaves the service interface.
+    /// The slices whose queries to `closed_ports` get no "port unreachable" through the service
+    /// interface.
+    pub covered: BTreeSet<u32>,
+    /// The ports that the server has closed, at most 32.
     pub closed_ports: BTreeSet<u16>,
 }
 
 impl EarlyTakeover {
     pub(super) fn affected_slices(&self) -> impl Iterator<Item = &u32> {
-        self.slices.iter().chain(self.passed_on.keys())
+        let slices = self.slices.iter().chain(&self.covered);
+        slices.chain(self.passed_on.keys())
     }
 
     fn closed_port_keys(&self) -> impl Iterator<Item = Key> {
@@ -70,12 +76,21 @@ impl Service {
         (self.early.is_some() && self.routes.is_some()).then(|| self.object_name(PASS_ON))
     }
 
+    pub(super) fn covered_set(&self) -> String {
+        self.object_name(COVERED)
+    }
+
     fn closed_set(&self) -> String {
         self.object_name(CLOSED)
     }
 
     pub(super) fn early_element(&self, slice: u32) -> Option<Element> {
         let slice = self.early.as_ref()?.slices.get(&slice)?;
+        Some(Element::plain(Key::Slice(*slice)))
+    }
+
+    pub(super) fn covered_element(&self, slice: u32) -> Option<Element> {
+        let slice = self.early.as_ref()?.covered.get(&slice)?;
         Some(Element::plain(Key::Slice(*slice)))
     }
 
@@ -114,6 +129,12 @@ impl Plan<'_> {
             "The slices of an early takeover. They have no entry in the map settled.",
             |slice| service.early_element(slice),
         );
+        let covered = self.slice_set(
+            service.covered_set(),
+            "own slices whose DNS queries another host answers while the port is closed",
+            "The slices whose clients get no error about a closed port.",
+            |slice| service.covered_element(slice),
+        );
         let closed_ports = fixed(
             &service.closed_set(),
             closed_port_key_type(),
@@ -131,7 +152,7 @@ impl Plan<'_> {
             )
         });
 
-        let mut sets = vec![slices, closed_ports];
+        let mut sets = vec![slices, covered, closed_ports];
         sets.extend(passed_on);
         sets
     }
@@ -208,9 +229,11 @@ impl Plan<'_> {
                 continue;
             };
 
+            let client = quoted_client(version).with_port(service.affinity);
             let is_answered = [
                 is_in(quoted_port(version), service.closed_set()),
                 from_vip,
+                is_in(self.slice_of(client), service.covered_set()),
                 self.has_lease(),
                 Statement::Counter,
                 drop(),

@@ -292,6 +292,7 @@ pub(crate) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
 
     if to.early.is_some() {
         edits.push(change.edit(to.early_set(), Service::early_element));
+        edits.push(change.edit(to.covered_set(), Service::covered_element));
     }
     if let Some(map) = to.pass_on_map() {
         edits.push(change.edit(map, Service::pass_on_element));

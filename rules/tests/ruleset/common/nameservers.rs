@@ -25,6 +25,7 @@ pub(super) fn examples() -> [(&'static str, DesiredState); 2] {
     for service in &mut flooding.services {
         service.early = (service.name != "web").then(|| EarlyTakeover {
             slices: [20, 21].into(),
+            covered: [23].into(),
             closed_ports: [53].into(),
             ..EarlyTakeover::default()
         });

@@ -140,7 +140,7 @@ fn time_until_unhealthy() -> SimTime {
 
 fn hides_closed_port(world: &World, host: usize) -> bool {
     let takeover = world.hosts[host].kernel.early_takeovers.get(SERVICE);
-    takeover.is_some_and(|it| it.hides_closed_port)
+    takeover.is_some_and(|it| !it.covered.is_empty())
 }
 
 #[test]
@@ -238,6 +238,21 @@ fn closed_port_is_not_hidden_unless_a_peer_can_answer() {
         let ms = crash_bound(&world) / MS;
         advance(&mut world, ms);
         assert_eq!(describe_remainder(&world), None);
+    }
+}
+
+#[test]
+fn closed_port_is_hidden_only_in_the_slices_that_a_peer_answers() {
+    for config in flooding(3) {
+        let with_old_peer = Releases::Hosts(bits(&[0]), PREVIOUS_PROTOCOL);
+        let mut world = start(&config.with_releases(with_old_peer));
+        world.inject_fault(crash(1, FOREVER));
+        let ms = crash_bound(&world) / MS;
+        advance(&mut world, ms);
+
+        let takeover = |host: usize| &world.hosts[host].kernel.early_takeovers[SERVICE];
+        assert_eq!(takeover(1).covered, takeover(2).slices);
+        assert!(!unanswered(&world).is_empty());
     }
 }
 
