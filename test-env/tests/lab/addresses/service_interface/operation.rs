@@ -105,6 +105,34 @@ fn restart_and_reloads_keep_the_vips_and_their_connections() -> Result<()> {
     ensure_move_is_refused(&lab, lab.config())
 }
 
+#[test]
+#[ignore = "needs root"]
+fn last_host_removes_the_vips_before_its_stopped_hook() -> Result<()> {
+    let lab = build(&plan(2, ALL_PORTS))?;
+    let host = lab.host(1);
+
+    let script = format!("/bin/ip address >{}/$ONEMAC_ROLE", host.dir().display());
+    let hook = format!("when: [active, stopped], user: root, command: [/bin/sh, -c, '{script}']");
+    let keys = format!("{ALL_PORTS}, role_hooks: [{{ {hook} }}]");
+    host.write_config(&plan(2, &keys).config)?;
+
+    host.start_agent()?;
+    wait_for_address(&lab, host, VIPS[0])?;
+    lab.wait_active_hooks(host, "app")?;
+    ensure!(host.stop_agent()?.success());
+
+    for (role, has_vips) in [("active", true), ("stopped", false)] {
+        let listing = fs::read_to_string(host.dir().join(role)).context(role)?;
+        ensure!(listing.contains(" eth0"), "{role}: {listing}");
+
+        for vip in VIPS {
+            let is_listed = listing.contains(&format!(" {vip}/"));
+            ensure!(is_listed == has_vips, "{role}: {listing}");
+        }
+    }
+    Ok(())
+}
+
 fn json(host: &Host, arguments: &[&str]) -> Result<Value> {
     let output = run(host, &[arguments, &["--json"]].concat())?;
     Ok(serde_json::from_str(&output)?)
