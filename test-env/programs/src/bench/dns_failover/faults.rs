@@ -91,14 +91,18 @@ impl Site {
 
     /// Injects a fault, and returns for how long the client's queries were lost.
     pub fn strike(&self, fault: Fault) -> Result<Duration> {
-        // The client's thread inherits the priority.
-        with_exact_timing(|| {
-            thread::scope(|scope| {
-                let client = scope.spawn(|| self.lab.clients().within(|| lost_time(self.client)));
-                sleep(LEAD);
-                self.inject(fault)?;
-                client.join().unwrap_or_else(|panic| resume_unwind(panic))
-            })
+        let client = || self.lab.clients().within(|| lost_time(self.client));
+
+        thread::scope(|scope| {
+            let client = scope.spawn(|| with_exact_timing(client));
+            sleep(LEAD);
+
+            // At real-time priority, the nft processes of all pairs would starve the daemons.
+            match fault {
+                Fault::NoReception => self.inject(fault)?,
+                _ => with_exact_timing(|| self.inject(fault))?,
+            }
+            client.join().unwrap_or_else(|panic| resume_unwind(panic))
         })
     }
 
