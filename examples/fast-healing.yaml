@@ -1,5 +1,5 @@
-# Fast failover: the clients of a failed host are served again in about 0.3 s (longer with many services). A failed
-# server on a running host is detected by its health check, which has its own `interval`.
+# Fast failover: the clients of a failed host are served again shortly after its lease has expired (later with many
+# services). A failed server on a running host is detected by its health check, which has its own `interval`.
 #
 # A short lease needs hosts that never stall. If the agent is not scheduled for 200 ms, its lease may expire and the host
 # then stops serving. Keep the default timing on busy hosts and virtual machines.

@@ -165,12 +165,8 @@ fn code_map_uses_full_paths() {
 
 #[test]
 fn operator_pages_do_not_link_to_the_internals() {
-    // The index lists every page, and the figures link to their methods.
-    let exempt = [
-        "docs/internals",
-        "docs/README.md",
-        "docs/reference/figures.md",
-    ];
+    // The index lists every page.
+    let exempt = ["docs/internals", "docs/README.md"];
 
     for (page, text) in pages() {
         if !page.starts_with("docs") || exempt.iter().any(|path| page.starts_with(path)) {

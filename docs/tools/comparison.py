@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Draws the measured failover time and the calculated capacity next to keepalived.
 
-    test-env/bench/takeover --json > takeover.json
+    test-env/bench/takeover --minutes 3 --json > takeover.json
     docs/reference/scale.py --json > gains.json
     docs/tools/comparison.py takeover.json gains.json > docs/reference/comparison.svg
 """

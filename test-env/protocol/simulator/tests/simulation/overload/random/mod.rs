@@ -14,7 +14,9 @@
 //!
 //! The last two are totals over all seeds, with an allowance for chance. Many incidents exceed the
 //! servers' capacity, so the lost requests are only meaningful beside those of the control. The
-//! published results take about two minutes of CPU time:
+//! comparison saves many requests when all hosts are slow. It loses slightly more when all but one
+//! are slow, or when one is slow and the others have a spike. This command shows that with 30
+//! incidents of each kind, in about two minutes of CPU time:
 //!
 //! ```sh
 //! OVERLOAD_SEEDS=20000..20270 cargo test -p onemac-sim --test simulation overload::random \
