@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::Driver;
 use crate::daemon::process::run_files;
-use crate::observe::conditions::codes::host::RECORD_NOT_SAVED;
 use crate::storage::generation::Generation;
 use crate::util::clock;
 
@@ -33,8 +32,7 @@ impl Driver {
             self.send_reply(requester, result);
         }
 
-        let unsaved = self.files.unsaved_records();
-        self.context.warnings.set_all(&RECORD_NOT_SAVED, unsaved);
+        self.files.warn_of_unsaved_records(&self.context.warnings);
     }
 
     /// Stores the latest findings, because this process is about to end.

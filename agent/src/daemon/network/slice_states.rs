@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use onemac_config::ClusterConfig;
 use onemac_core::slice_states::{ServiceSlices, SliceState as CoreState, SliceStates};
 use onemac_decisions::early_takeover::EarlyTakeovers;
-use onemac_decisions::nameservers::early_services;
+use onemac_decisions::nameservers::early_addresses;
 use onemac_rules::{EarlyTakeover, MacAddr, Service, SliceState};
 
 use crate::config::setup;
@@ -54,8 +54,9 @@ pub fn early_takeovers(
     takeovers: &EarlyTakeovers,
 ) -> BTreeMap<String, EarlyTakeover> {
     let mut converted = BTreeMap::new();
-    for (service, addresses) in early_services(config) {
-        let Some(takeover) = takeovers.get(&service) else {
+    for (name, takeover) in takeovers {
+        let service = config.service(name);
+        let Some(addresses) = service.and_then(|service| early_addresses(config, service)) else {
             continue;
         };
 
@@ -70,7 +71,7 @@ pub fn early_takeovers(
             let ports = addresses.iter().map(|address| address.port());
             early.closed_ports.extend(ports);
         }
-        converted.insert(service, early);
+        converted.insert(name.clone(), early);
     }
     converted
 }

@@ -16,7 +16,9 @@ use crate::config::setup;
 use crate::daemon::context::Context;
 use crate::daemon::services::roles::completed_roles;
 use crate::observe::conditions::LocalFault;
+use crate::observe::conditions::codes::host::RECORD_NOT_SAVED;
 use crate::observe::problems::ProblemId;
+use crate::observe::warnings::Warnings;
 use crate::storage::active_config;
 use crate::storage::boot_file::BootFile;
 use crate::storage::catalog::{self, ACTIVE_CONFIG, APPLIED, LAST_RUN, LEAVING, OVERRIDES, SHARES};
@@ -40,6 +42,8 @@ pub struct RunFiles {
     pub last_active: DurableFile<LastActiveHosts>,
     pub boot_waits: BootWaitsFile,
     pub recorder: Recorder,
+    /// Whether [`Self::warn_of_unsaved_records`] has left a warning raised.
+    pub has_unsaved_records: bool,
 }
 
 impl RunFiles {
@@ -97,12 +101,16 @@ impl RunFiles {
         replies
     }
 
-    /// Returns a warning for each record of the database's primary that could not be written.
-    pub fn unsaved_records(&self) -> impl Iterator<Item = LocalFault> {
-        self.bars
-            .fault()
-            .into_iter()
-            .chain(self.last_active.fault())
+    /// Keeps a warning for each record of the database's primary that could not be written.
+    pub fn warn_of_unsaved_records(&mut self, warnings: &Warnings) {
+        let faults = [self.bars.fault(), self.last_active.fault()];
+        let has_faults = faults.iter().any(Option::is_some);
+
+        // This runs after every step, and other threads share the warnings' lock.
+        if has_faults || self.has_unsaved_records {
+            warnings.set_all(&RECORD_NOT_SAVED, faults.into_iter().flatten());
+        }
+        self.has_unsaved_records = has_faults;
     }
 
     fn update_durable(&mut self, agent: &Agent) {

@@ -86,9 +86,10 @@ impl Probes {
             self.own_addresses.is_on_link(*router) || !targets::is_in_vip_subnet(config, *router)
         });
 
+        let versions = client_versions(config);
         let [v4, v6] = IpVersion::BOTH.map(|version| {
             path.carrier
-                && client_versions(config).contains(&version)
+                && versions.contains(&version)
                 && self.own_addresses.address(version, &config.vips).is_some()
         });
 
