@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use onemac_config::{Check, CheckKind, ClusterConfig, Mode, Protocol, Service};
+use onemac_config::{ClusterConfig, Mode, Protocol, Service};
 
 use crate::core_config::service_at;
 
@@ -53,16 +53,12 @@ fn is_nameserver(service: &Service) -> bool {
     is_served_here && service.has_dns_check()
 }
 
-fn dns_checks(service: &Service) -> impl Iterator<Item = &Check> {
-    let checks = service.check.iter();
-    checks.filter(|check| matches!(check.kind, CheckKind::Dns { .. }))
-}
-
 /// Returns the service's ports that carry DNS. Its others may carry any protocol, such as QUIC.
 fn dns_ports(config: &ClusterConfig, service: &Service, vip: IpAddr) -> Vec<u16> {
     let is_own = |port: &u16| service_at(config, vip, Protocol::Udp, *port) == service.name;
 
-    let checked = dns_checks(service).filter_map(|check| service.check_port(check));
+    let dns_checks = service.check.iter().filter(|check| check.is_dns());
+    let checked = dns_checks.filter_map(|check| service.check_port(check));
     let mut ports: Vec<u16> = checked.chain([DNS_PORT]).filter(is_own).collect();
 
     // The checks query another server, such as the one behind a proxy.

@@ -65,6 +65,12 @@ impl Check {
     pub fn tests_for_primary(&self) -> bool {
         matches!(self.role, Some(CheckRole::Primary | CheckRole::Managed))
     }
+
+    /// Whether this is a DNS check.
+    #[must_use]
+    pub fn is_dns(&self) -> bool {
+        matches!(self.kind, CheckKind::Dns { .. })
+    }
 }
 
 /// What a role check tests for.
@@ -105,8 +111,7 @@ impl Service {
     /// Whether one of the service's checks is a DNS check.
     #[must_use]
     pub fn has_dns_check(&self) -> bool {
-        let mut checks = self.check.iter();
-        checks.any(|check| matches!(check.kind, CheckKind::Dns { .. }))
+        self.check.iter().any(Check::is_dns)
     }
 
     /// Whether one of the service's checks tests for the primary.

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{CheckKind, ClusterConfig};
+use onemac_config::{Check, ClusterConfig};
 use onemac_core::node::Node;
 use onemac_core::report::NameserverState;
 use onemac_core::slices::SliceSet;
@@ -99,9 +99,10 @@ impl EarlyTakeoverRules {
     /// Records that a check, which is identified by its service and index, has passed at `at`.
     pub fn record_pass(&mut self, at: Time, config: &ClusterConfig, (name, index): (&str, usize)) {
         let check = config.service(name).and_then(|it| it.check.get(index));
-        let is_dns = check.is_some_and(|check| matches!(check.kind, CheckKind::Dns { .. }));
 
-        if is_dns && let Some(service) = self.services.get_mut(name) {
+        if check.is_some_and(Check::is_dns)
+            && let Some(service) = self.services.get_mut(name)
+        {
             // The result may have been on its way when the port closed.
             service.closed_at.take_if(|closed_at| *closed_at < at);
         }

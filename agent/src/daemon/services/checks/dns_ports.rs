@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use nix::net::if_::if_nametoindex;
 use onemac_checks::{Outcome, PortWatch};
-use onemac_config::CheckKind;
 use onemac_decisions::nameservers::early_services;
 use onemac_linux::sock_diag::UdpLookup;
 use tokio::sync::mpsc;
@@ -62,7 +61,7 @@ impl DnsPorts {
 
     pub fn record_check(&self, outcome: &Outcome) {
         if outcome.result.is_ok()
-            && matches!(outcome.job.check.kind, CheckKind::Dns { .. })
+            && outcome.job.check.is_dns()
             && let Some(has_passed) = self.passed.get(&outcome.service)
         {
             has_passed.store(true, Ordering::Relaxed);
