@@ -10,7 +10,6 @@
 //! therefore be left to its owner.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use crate::desired::nameservers::{
     HEADER_LEN, Opcode, is_for_nameserver, is_request, quoted_client, quoted_port, quotes_request,
@@ -19,7 +18,7 @@ use crate::desired::relay::chains::{back, from_peer};
 use crate::desired::terms::ip::{IpTerms, V4};
 use crate::desired::terms::sets::fixed;
 use crate::desired::{
-    DELIVERED, PACKET_HOST, Plan, Service, chain, drop, goto, is, is_in, is_not, join, jump, rule,
+    DELIVERED, PACKET_HOST, Plan, Service, chain, drop, goto, is_in, is_not, join, jump, rule,
 };
 use crate::model::*;
 
@@ -225,7 +224,7 @@ impl Plan<'_> {
     pub(crate) fn drop_errors_about_queries(&self, version: &IpTerms) -> Vec<Rule> {
         let mut rules = Vec::new();
         for service in self.all().filter(|service| service.early.is_some()) {
-            let Some(from_vip) = self.match_from_service_vip(service, version) else {
+            let Some(from_vip) = self.match_service_vip_in(version.saddr, service, version) else {
                 continue;
             };
 
@@ -245,16 +244,5 @@ impl Plan<'_> {
             ));
         }
         rules
-    }
-
-    /// Like [`Self::match_service_vip`], for the packets from those VIPs.
-    fn match_from_service_vip(&self, service: &Service, version: &IpTerms) -> Option<Statement> {
-        match Vec::from_iter(self.vips_of(service, version))[..] {
-            [] => None,
-            _ if service.vips.is_empty() => Some(version.match_from_vip()),
-            [IpAddr::V4(vip)] => Some(is(version.saddr, Value::Ipv4(vip))),
-            [IpAddr::V6(vip)] => Some(is(version.saddr, Value::Ipv6(vip))),
-            _ => Some(is_in(version.saddr, service.vips_set(version))),
-        }
     }
 }

@@ -110,18 +110,29 @@ impl Plan<'_> {
         service: &Service,
         version: &IpTerms,
     ) -> Option<Statement> {
+        self.match_service_vip_in(version.daddr, service, version)
+    }
+
+    /// Like [`Self::match_service_vip`], for either the source or the destination address.
+    pub(crate) fn match_service_vip_in(
+        &self,
+        address: Field,
+        service: &Service,
+        version: &IpTerms,
+    ) -> Option<Statement> {
         let vips = self.vips_of(service, version);
         let first = vips.first()?;
 
         if service.vips.is_empty() {
-            return Some(version.match_vip());
+            return Some(is_in(address, version.vips));
         }
         if vips.len() > 1 {
-            return Some(is_in(version.daddr, service.vips_set(version)));
+            return Some(is_in(address, service.vips_set(version)));
         }
-        Some(match first {
-            IpAddr::V4(vip) => is(IP4_DADDR, Value::Raw(vip.octets().to_vec())),
-            IpAddr::V6(vip) => is(Field::Ip6Daddr, Value::Ipv6(*vip)),
+        Some(match (first, address) {
+            (IpAddr::V4(vip), Field::IpDaddr) => is(IP4_DADDR, Value::Raw(vip.octets().to_vec())),
+            (IpAddr::V4(vip), _) => is(address, Value::Ipv4(*vip)),
+            (IpAddr::V6(vip), _) => is(address, Value::Ipv6(*vip)),
         })
     }
 
