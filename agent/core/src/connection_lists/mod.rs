@@ -141,7 +141,7 @@ impl<C: Clone> ConnectionLists<C> {
     }
 
     /// Returns the connections that a host has listed for a slice.
-    pub fn list(&self, host: &str, service: &str, slice: u32) -> Option<&[C]> {
+    fn list(&self, host: &str, service: &str, slice: u32) -> Option<&[C]> {
         let key = (host.into(), service.into(), slice);
         self.known.get(&key).map(Vec::as_slice)
     }

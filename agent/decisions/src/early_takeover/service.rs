@@ -153,25 +153,45 @@ impl EarlyService {
         for report in self.peers_in(NameserverState::Ready, facts) {
             ready.insert(report.host.as_str(), report.mac);
         }
+        if ready.is_empty() {
+            return EarlyTakeover::default();
+        }
+
+        let is_flooding = facts.receivers.is_none();
+        if is_flooding || self.is_receiver(facts.me, facts) {
+            return self.leave_to_successors(own, &ready, facts);
+        }
+
+        // This host's queries pass through the receiver, which answers all of them.
+        let mut takeover = EarlyTakeover::default();
+        if ready.into_keys().any(|peer| self.is_receiver(peer, facts)) {
+            takeover.covered = own.clone();
+        }
+        takeover
+    }
+
+    /// Leaves each own slice to its successor, if that is among the `ready` peers. A receiver must
+    /// also pass the queries on, because no other host gets them.
+    fn leave_to_successors(
+        &mut self,
+        own: &SliceSet,
+        ready: &BTreeMap<&str, [u8; 6]>,
+        facts: Facts,
+    ) -> EarlyTakeover {
+        let is_receiver = self.is_receiver(facts.me, facts);
+        let Some(table) = self.table_without(facts.me, facts) else {
+            return EarlyTakeover::default();
+        };
 
         let mut takeover = EarlyTakeover::default();
-        let is_receiver = self.is_receiver(facts.me, facts);
-        if facts.receivers.is_some() && !is_receiver {
-            if ready.into_keys().any(|peer| self.is_receiver(peer, facts)) {
-                takeover.covered = own.clone();
-            }
-        } else if !ready.is_empty()
-            && let Some(table) = self.table_without(facts.me, facts)
-        {
-            for slice in own.iter() {
-                let Some(mac) = table.owner(slice).and_then(|owner| ready.get(owner)) else {
-                    continue;
-                };
+        for slice in own.iter() {
+            let Some(mac) = table.owner(slice).and_then(|owner| ready.get(owner)) else {
+                continue;
+            };
 
-                takeover.covered.insert(slice);
-                if is_receiver {
-                    takeover.passed_on.entry(*mac).or_default().insert(slice);
-                }
+            takeover.covered.insert(slice);
+            if is_receiver {
+                takeover.passed_on.entry(*mac).or_default().insert(slice);
             }
         }
         takeover

@@ -91,6 +91,10 @@ fn format_finding(label: &str, finding: &Finding) -> String {
 
 /// Describes which delivery probes arrive, for the IP versions that have a VIP.
 fn probes(ages: &Map<String, Value>, vips: &[IpAddr], agent_uptime: Duration) -> String {
+    if ages.len() < 2 || vips.is_empty() {
+        return String::new();
+    }
+
     let mut versions = Vec::new();
     if vips.iter().any(IpAddr::is_ipv4) {
         versions.push(("IPv4", "v4_ms"));
@@ -115,21 +119,15 @@ fn probes(ages: &Map<String, Value>, vips: &[IpAddr], agent_uptime: Duration) ->
         }
     }
 
-    if !text.is_empty() && agent_uptime < FIRST_PROBES {
+    if text.is_empty() {
+        return "ok  every host receives the probes that the other hosts send to the VIPs\n".into();
+    }
+
+    if agent_uptime < FIRST_PROBES {
         text += "This is normal while the agent has only just started. Run `onemac doctor` again \
                  in ten seconds.\n";
     }
-
-    match ages.len() {
-        0 | 1 => String::new(),
-        _ if vips.is_empty() => String::new(),
-        _ if text.is_empty() => {
-            "ok  every host receives the probes that the other hosts send to the VIPs\n".into()
-        }
-        _ => format!(
-            "\nThe hosts send probes to the VIPs to test that client traffic reaches them:\n{text}"
-        ),
-    }
+    format!("\nThe hosts send probes to the VIPs to test that client traffic reaches them:\n{text}")
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use onemac_config::Role;
-use onemac_core::report::HostState;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::roles::Transition;
 
@@ -151,6 +150,5 @@ impl World {
 
 fn is_faultless(agent: &Agent) -> bool {
     let member = agent.as_member();
-    let is_member = !matches!(agent.state(), HostState::Joining | HostState::Left);
-    is_member && member.unhealthy.is_empty() && !member.no_delivery
+    agent.state().is_member() && member.unhealthy.is_empty() && !member.no_delivery
 }
