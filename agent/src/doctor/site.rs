@@ -32,7 +32,7 @@ impl Site<'_> {
         ExternalNetwork {
             service: service.index,
             name: service.name.clone(),
-            vips: self.config.client_addresses(),
+            client_addresses: self.config.client_addresses(),
             hosts: self.host_addresses(),
         }
     }

@@ -185,7 +185,7 @@ impl Kernel {
         let external = internal::ExternalNetwork {
             service: service.index,
             name: wanted.interface.clone(),
-            vips: wanted.client_addresses(),
+            client_addresses: wanted.client_addresses(),
             hosts: hosts.to_vec(),
         };
         let internal::Scan {
@@ -271,9 +271,9 @@ impl Kernel {
     }
 
     /// Updates the client and host addresses that an internal interface must not lead to.
-    pub fn set_external_addresses(&self, vips: Vec<IpAddr>, hosts: Vec<IpAddr>) {
+    pub fn set_external_addresses(&self, client_addresses: Vec<IpAddr>, hosts: Vec<IpAddr>) {
         self.external.send_modify(|external| {
-            external.vips = vips;
+            external.client_addresses = client_addresses;
             external.hosts = hosts;
         });
     }

@@ -22,7 +22,7 @@ const LONG_QUEUE_BYTES: u32 = 32 * 1024;
 /// Where the clients of a service reach its server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServicePorts {
-    pub(crate) vips: Vec<IpAddr>,
+    pub(crate) client_addresses: Vec<IpAddr>,
     pub(crate) ports: Vec<PortRange>,
     /// The service's protocols.
     pub protocols: Vec<Protocol>,
@@ -45,7 +45,7 @@ impl ServicePorts {
         }
 
         Some(ServicePorts {
-            vips: config.client_addresses_of(&service.name),
+            client_addresses: config.client_addresses_of(&service.name),
             ports,
             protocols,
         })
@@ -54,7 +54,7 @@ impl ServicePorts {
     /// Returns those of one protocol's [`listeners`] that receive the service's requests.
     fn select(&self, listeners: &[SocketInfo]) -> Vec<SocketInfo> {
         let candidates = listeners.iter().filter(|socket| self.has_port_of(socket));
-        let vips = BTreeSet::from_iter(self.vips.iter().copied());
+        let vips = BTreeSet::from_iter(self.client_addresses.iter().copied());
 
         // A socket that is bound to a VIP takes precedence over one on the wildcard address.
         let mut bound_vips: BTreeMap<u16, BTreeSet<IpAddr>> = BTreeMap::new();
@@ -95,7 +95,7 @@ impl ServicePorts {
             // Health checks connect from the VIP.
             let address = socket.local.ip();
             self.has_port_of(socket)
-                && self.vips.contains(&address)
+                && self.client_addresses.contains(&address)
                 && socket.remote.ip() != address
         })?;
         Ok(sockets.iter().map(|socket| socket.cookie).collect())
@@ -104,7 +104,7 @@ impl ServicePorts {
     /// Keeps only the protocol and port of one socket.
     pub(crate) fn narrowed_to(&self, socket: &SocketInfo) -> Self {
         ServicePorts {
-            vips: self.vips.clone(),
+            client_addresses: self.client_addresses.clone(),
             ports: vec![PortRange::single(socket.local.port())],
             protocols: vec![protocol_of(socket)],
         }

@@ -102,10 +102,12 @@ fn wildcard_socket_counts_unless_each_vip_has_its_own() {
     let sockets = sockets_on(addresses.map(|address| address.parse().unwrap()));
     assert_eq!(service.select(&sockets), sockets[..1]);
 
-    service.vips.push("2001:db8::1".parse().unwrap());
+    service
+        .client_addresses
+        .push("2001:db8::1".parse().unwrap());
     assert_eq!(service.select(&sockets), [sockets[0], sockets[2]]);
 
-    service.vips.push("192.0.2.2".parse().unwrap());
+    service.client_addresses.push("192.0.2.2".parse().unwrap());
     assert_eq!(service.select(&sockets), sockets[..3]);
 }
 
@@ -151,7 +153,7 @@ fn measure(protocol: Protocol, traffic: impl FnOnce()) -> OverflowMeter {
 
 fn service_at(address: SocketAddr) -> ServicePorts {
     ServicePorts {
-        vips: vec![address.ip()],
+        client_addresses: vec![address.ip()],
         ports: vec![PortRange::single(address.port())],
         protocols: vec![Protocol::Udp, Protocol::Tcp],
     }

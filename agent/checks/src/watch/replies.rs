@@ -75,7 +75,7 @@ impl ReplyTap {
 fn filter(service: &ServicePorts) -> Vec<Instruction> {
     let mut program = Vec::from(leaves_host());
     program.extend(parse_ip_header());
-    program.extend(bpf::require_address(&service.vips));
+    program.extend(bpf::require_address(&service.client_addresses));
     program.extend(carries_data(&service.protocols));
 
     // The source port.

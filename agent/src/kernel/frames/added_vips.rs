@@ -150,7 +150,7 @@ fn router_addresses(agent: &Status, new: &ClusterConfig) -> Result<Vec<IpAddr>> 
     let external = ExternalNetwork {
         service: if_nametoindex(name.as_str()).map_err(cannot!("find the interface {name}"))?,
         name: name.clone(),
-        vips: agent.vips.clone(),
+        client_addresses: agent.vips.clone(),
         hosts: new.hosts.iter().map(|host| host.gossip.ip()).collect(),
     };
     runtime()?.block_on(internal::routers(&external))

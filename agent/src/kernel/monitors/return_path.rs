@@ -26,7 +26,7 @@ const GRACE: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default)]
 pub struct Routing {
     pub interface: String,
-    pub vips: Vec<IpAddr>,
+    pub client_addresses: Vec<IpAddr>,
     pub connectivity: PerVersion<Connectivity>,
     /// Whether the IPv4 default route would disappear if this host stepped down.
     pub needs_floating_address: bool,
@@ -200,7 +200,7 @@ impl State {
         let has_left_with_role = version == IpVersion::V4 && self.route_needed_floating_address;
         let is_ignored =
             missing == Missing::DefaultRoute && (self.ignores_default_route || has_left_with_role);
-        if is_ignored || !versions(&routing.vips).contains(&version) {
+        if is_ignored || !versions(&routing.client_addresses).contains(&version) {
             return None;
         }
 
@@ -230,7 +230,7 @@ mod tests {
 
     fn routing(state: Connectivity) -> Routing {
         Routing {
-            vips: vec!["192.0.2.53".parse().unwrap()],
+            client_addresses: vec!["192.0.2.53".parse().unwrap()],
             connectivity: PerVersion {
                 v4: state,
                 v6: state,

@@ -64,7 +64,7 @@ pub struct ExternalNetwork {
     pub service: u32,
     pub name: String,
     /// The VIPs and the floating addresses.
-    pub vips: Vec<IpAddr>,
+    pub client_addresses: Vec<IpAddr>,
     /// Addresses of the cluster's hosts.
     pub hosts: Vec<IpAddr>,
 }
@@ -102,7 +102,7 @@ impl NetworkSnapshot {
         handle: &Handle,
         external: &ExternalNetwork,
     ) -> Option<AsymmetricRoute> {
-        if !external.vips.iter().any(IpAddr::is_ipv4) {
+        if !external.client_addresses.iter().any(IpAddr::is_ipv4) {
             return None;
         }
 
@@ -113,7 +113,8 @@ impl NetworkSnapshot {
             .map(|(_, address)| address);
         // The kernel rejects a VIP as the source until the agent has started, so also try the
         // host's own addresses.
-        let sources = external.vips.iter().filter(|vip| vip.is_ipv4()).chain(own);
+        let served = external.client_addresses.iter();
+        let sources = served.filter(|address| address.is_ipv4()).chain(own);
         let interfaces =
             reverse_path::interfaces_to_clients(handle, sources.copied().collect()).await;
 
@@ -164,7 +165,7 @@ impl NetworkSnapshot {
 
         Some(Routing {
             interface: external.name.clone(),
-            vips: external.vips.clone(),
+            client_addresses: external.client_addresses.clone(),
             connectivity,
             needs_floating_address: self.default_route_needs_floating_address(external),
             next_hops: next_hops::select(&self.gateways, external),
@@ -182,7 +183,8 @@ impl NetworkSnapshot {
         }
 
         let mut sources = self.default_sources.iter();
-        let is_source = sources.any(|source| source.is_ipv4() && external.vips.contains(source));
+        let is_source =
+            sources.any(|source| source.is_ipv4() && external.client_addresses.contains(source));
 
         let own_networks = self.on_link.iter().filter(|it| is_ipv4_here(it));
         let leads_to_gateway = self.gateways.iter().any(|hop| {
@@ -259,7 +261,7 @@ impl NetworkSnapshot {
         let overlaps = self
             .networks_on(external.service)
             .any(|other| other.contains(network) || network.contains(other));
-        let mut cluster_addresses = external.vips.iter().chain(&external.hosts);
+        let mut cluster_addresses = external.client_addresses.iter().chain(&external.hosts);
         overlaps || cluster_addresses.any(|address| network.contains(address))
     }
 }
@@ -686,7 +688,7 @@ mod tests {
         let external = ExternalNetwork {
             service: SERVICE,
             name: "eth0".into(),
-            vips: vec![floating.addr()],
+            client_addresses: vec![floating.addr()],
             hosts: Vec::new(),
         };
 
@@ -714,13 +716,13 @@ mod tests {
 
     fn is_inside(facts: &NetworkSnapshot) -> bool {
         let [a, b, c] = ["192.0.2.53", "2001:db8::53", "10.77.0.12"].map(|a| a.parse().unwrap());
-        let (vips, hosts) = (vec![a, b], vec![c]);
+        let (client_addresses, hosts) = (vec![a, b], vec![c]);
         let found = classify(
             facts,
             &ExternalNetwork {
                 service: SERVICE,
                 name: "eth0".into(),
-                vips,
+                client_addresses,
                 hosts,
             },
         );

@@ -54,7 +54,7 @@ pub(super) fn select(all: &BTreeSet<NextHop>, external: &ExternalNetwork) -> Vec
             hop.interface == external.service
                 && version_of(&hop.address) == version
                 && !external.hosts.contains(&hop.address)
-                && !external.vips.contains(&hop.address)
+                && !external.client_addresses.contains(&hop.address)
         });
 
         let best_kind = candidates.clone().map(|hop| hop.route).min();
@@ -97,7 +97,7 @@ mod tests {
         let external = ExternalNetwork {
             service: 2,
             name: "eth0".into(),
-            vips: Vec::new(),
+            client_addresses: Vec::new(),
             hosts: vec![PEER.parse().unwrap()],
         };
         let management = NextHop {
