@@ -5,7 +5,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::observe::conditions::codes::service::{HOST_FAILS_CLIENTS, SERVICE_OVERLOADED};
+use crate::observe::conditions::codes::service::{
+    HOST_FAILS_CLIENTS, SERVICE_OVERLOADED, SERVICE_UNSERVED,
+};
 use crate::observe::conditions::subject_state;
 use crate::observe::overview::group_by;
 use crate::observe::status::{Status, Subject, Warning};
@@ -191,6 +193,10 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
             Some(_) if [SERVICE_OVERLOADED.id, HOST_FAILS_CLIENTS.id].contains(&&*warning.code) => {
                 lines.push(dated(warning));
             }
+            // It would omit each host's reason too, so only a long list is merged.
+            Some(_) if warning.code == SERVICE_UNSERVED.id && warnings.len() <= SENTENCES => {
+                lines.push(dated(warning));
+            }
             Some(about) => {
                 let group = groups.entry(cause(about)).or_default();
                 group.add(about, warning);
@@ -295,7 +301,7 @@ fn brief(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::conditions::{Condition, Failover};
+    use crate::observe::conditions::{Condition, Failover, UnavailableHost};
     use crate::observe::status::{Problem, example};
 
     fn unhealthy(service: &str, host: &str, reason: &str) -> Warning {
@@ -324,6 +330,27 @@ mod tests {
             what.ends_with("refused (since 2027-01-31 03:00:00Z)"),
             "{what}"
         );
+    }
+
+    #[test]
+    fn few_unserved_services_keep_their_reasons() {
+        let mut status = example();
+        for service in ["db", "default"] {
+            let unavailable = vec![UnavailableHost {
+                name: "b".into(),
+                why: "the host is down".into(),
+            }];
+            let service = service.into();
+            let condition = Condition::ServiceUnserved {
+                service,
+                unavailable,
+            };
+            status.warnings.push(condition.into());
+        }
+
+        let what = &group_warnings(&status)[0].what;
+        assert_eq!(what.len(), 2, "{what:?}");
+        assert!(what[1].ends_with("; b: the host is down"), "{what:?}");
     }
 
     fn down(host: &str) -> Warning {

@@ -311,7 +311,7 @@ fn lists_any_port(service: &Service, protocol: Protocol, ports: &[u16]) -> bool 
 /// Returns an error if this is the last host that serves a service.
 ///
 /// Draining all services is allowed even if the config assigns some of them only to this host. The
-/// returned text lists those services.
+/// returned text lists those services, and those that have no healthy host to move to.
 fn ensure_other_host_serves(
     configs: &Configs,
     node: &Node,
@@ -325,6 +325,7 @@ fn ensure_other_host_serves(
     };
 
     let mut only_here = Vec::new();
+    let mut unhealthy_elsewhere = Vec::new();
     for name in drained {
         let configured: Vec<&HostStatus> = hosts
             .iter()
@@ -336,24 +337,38 @@ fn ensure_other_host_serves(
 
         if service.is_none() && hosts.len() > 1 && configured.len() == 1 {
             only_here.push(name);
-        } else {
-            ensure_successor(local, &configured, &name)?;
+        } else if find_successor(local, &configured, &name)? == Successor::Unhealthy {
+            unhealthy_elsewhere.push(name);
         }
     }
 
-    if only_here.is_empty() {
-        return Ok(String::new());
+    let mut remarks = String::new();
+    if !only_here.is_empty() {
+        let names = only_here.join(", ");
+        remarks += &format!("; no other host is configured to serve {names}");
     }
-    let names = only_here.join(", ");
-    Ok(format!("; no other host is configured to serve {names}"))
+    if !unhealthy_elsewhere.is_empty() {
+        let names = unhealthy_elsewhere.join(", ");
+        remarks += &format!(
+            "; warning: no other host is healthy and ready to serve {names} (see `onemac status`)"
+        );
+    }
+    Ok(remarks)
+}
+
+/// The best of the hosts that could take a service over.
+#[derive(PartialEq)]
+enum Successor {
+    Healthy,
+    Unhealthy,
 }
 
 /// Returns an error unless one of the `configured` hosts can take a service over from `local`.
-fn ensure_successor(
+fn find_successor(
     local: &HostStatus,
     configured: &[&HostStatus],
     service: &str,
-) -> Result<(), String> {
+) -> Result<Successor, String> {
     let me = &local.name;
     let mut others = configured.to_vec();
     others.retain(|host| host.name != *me && accepts_clients(host, service));
@@ -364,8 +379,12 @@ fn ensure_successor(
         ));
     }
 
+    if others.iter().any(|host| is_healthy(host, service)) {
+        return Ok(Successor::Healthy);
+    }
+
     // If no host is healthy, all hosts serve.
-    if is_healthy(local, service) && !others.iter().any(|host| is_healthy(host, service)) {
+    if is_healthy(local, service) {
         let others: Vec<&str> = others.iter().map(|host| host.name.as_str()).collect();
         return Err(format!(
             "no other host can serve {service}: VIP traffic does not reach {others}, or the \
@@ -373,7 +392,7 @@ fn ensure_successor(
             others = others.join(", ")
         ));
     }
-    Ok(())
+    Ok(Successor::Unhealthy)
 }
 
 fn is_configured_for(host: &HostStatus, service: &str) -> bool {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use onemac_config::ClusterConfig;
 use onemac_config::{Check, CheckKind, Keyword, PortRange, Service};
 use onemac_core::node::HostStatus;
+use onemac_core::report::HostState;
 use onemac_core::service::Ineligible;
 use onemac_core::slices::SliceSet;
 use onemac_decisions::agent::Agent;
@@ -101,12 +102,7 @@ impl Snapshot<'_> {
     pub(super) fn eligibility(&self, host: &HostStatus, service: &str) -> ServiceEligibility {
         use Exclusion::{Check, HeldDown, LinkedService, NoDelivery, Standby};
 
-        let exclusion = match host.ineligible.get(service) {
-            Some(ineligible) => Some(exclusion(*ineligible)),
-            // A newly started incarnation has no view yet.
-            None if !host.report.state.is_serving() => Some(Exclusion::Absent),
-            None => None,
-        };
+        let exclusion = exclusion_of(host, service);
         let reason = health_reason(self.agent, host, service);
         let reason = reason.as_ref();
         let moving = if host.alive {
@@ -132,7 +128,7 @@ impl Snapshot<'_> {
                 None | Some(NoDelivery | LinkedService | Check | HeldDown | Standby)
             ),
             healthy: reason.is_none_or(Unhealthy::is_standby),
-            why: self.explain_exclusion(host, service, exclusion, reason),
+            why: explain_exclusion(self.agent, &self.context.config, host, service),
             excluded: exclusion,
             check: self.check_state(host, service, reason),
             waits_for,
@@ -174,52 +170,6 @@ impl Snapshot<'_> {
         Some(Overload { loss_percent })
     }
 
-    /// Says why a host does not serve a service, or serves it only as a last resort.
-    fn explain_exclusion(
-        &self,
-        host: &HostStatus,
-        service: &str,
-        exclusion: Option<Exclusion>,
-        reason: Option<&Unhealthy>,
-    ) -> Option<String> {
-        use Exclusion::{
-            Absent, Check, Drained, HeldDown, LinkedService, NoDelivery, NotListed, Off, Standby,
-            WeightZero,
-        };
-
-        let health = reason.map(|reason| {
-            if reason.is_fault() && !may_lack_endpoint(&self.context.config, host, service) {
-                format!("unhealthy: {reason}")
-            } else {
-                reason.to_string()
-            }
-        });
-
-        match exclusion {
-            Some(Off) => Some("the service is disabled (`mode: off`)".into()),
-            Some(NotListed) => Some("the host is not listed in the service's `hosts`".into()),
-            Some(Absent) => Some(self.absence_reason(host)),
-            Some(Drained) => Some("drained by an operator".into()),
-            Some(WeightZero) => Some("the host has weight 0".into()),
-            Some(NoDelivery) => Some("the host cannot receive or reply to VIP traffic".into()),
-            Some(Check) => health.or_else(|| Some("unhealthy".into())),
-            Some(LinkedService) => Some(self.linked_reason(host, service)),
-            Some(HeldDown) => Some(
-                "held down after repeated pauses or network faults; it returns automatically"
-                    .into(),
-            ),
-            Some(Standby) => Some("standby (another host is active)".into()),
-            None if health.is_none() && stays_active(self.agent, host, service) => {
-                excluded(host, service).map(|excluded| {
-                    format!("the host {excluded}, but has become active and stays so")
-                })
-            }
-            None => health
-                .or_else(|| excluded(host, service).map(|excluded| format!("the host {excluded}")))
-                .map(|why| format!("{why}; still serving because no other host is available")),
-        }
-    }
-
     fn check_state(
         &self,
         host: &HostStatus,
@@ -253,44 +203,100 @@ impl Snapshot<'_> {
             _ => CheckState::Unchecked,
         }
     }
+}
 
-    fn absence_reason(&self, host: &HostStatus) -> String {
-        match self.state_of(host) {
-            State::Left => "the host has left the cluster".into(),
-            State::Unknown => "no heartbeat has been received from the host yet".into(),
-            _ if host.alive && host.report.config != self.agent.config() => {
-                "the host has a different configuration".into()
-            }
-            State::Serving | State::Draining => {
-                "the host is not a member of the cluster yet".into()
-            }
-            state => format!("the host is {state}"),
+pub(super) fn state_of(host: &HostStatus) -> State {
+    match host.report.state {
+        _ if host.heard_ms.is_none() => State::Unknown,
+        HostState::Left => State::Left,
+        _ if !host.alive => State::Down,
+        state => state.into(),
+    }
+}
+
+fn exclusion_of(host: &HostStatus, service: &str) -> Option<Exclusion> {
+    match host.ineligible.get(service) {
+        Some(ineligible) => Some(exclusion(*ineligible)),
+        // A newly started incarnation has no view yet.
+        None if !host.report.state.is_serving() => Some(Exclusion::Absent),
+        None => None,
+    }
+}
+
+/// Says why a host does not serve a service, or serves it only as a last resort.
+pub(super) fn explain_exclusion(
+    agent: &Agent,
+    config: &ClusterConfig,
+    host: &HostStatus,
+    service: &str,
+) -> Option<String> {
+    use Exclusion::{
+        Absent, Check, Drained, HeldDown, LinkedService, NoDelivery, NotListed, Off, Standby,
+        WeightZero,
+    };
+
+    let health = health_reason(agent, host, service).map(|reason| {
+        if reason.is_fault() && !may_lack_endpoint(config, host, service) {
+            format!("unhealthy: {reason}")
+        } else {
+            reason.to_string()
         }
+    });
+
+    match exclusion_of(host, service) {
+        Some(Off) => Some("the service is disabled (`mode: off`)".into()),
+        Some(NotListed) => Some("the host is not listed in the service's `hosts`".into()),
+        Some(Absent) => Some(absence_reason(agent, host)),
+        Some(Drained) => Some("drained by an operator".into()),
+        Some(WeightZero) => Some("the host has weight 0".into()),
+        Some(NoDelivery) => Some("the host cannot receive or reply to VIP traffic".into()),
+        Some(Check) => health.or_else(|| Some("unhealthy".into())),
+        Some(LinkedService) => Some(linked_reason(config, host, service)),
+        Some(HeldDown) => Some(
+            "held down after repeated pauses or network faults; it returns automatically".into(),
+        ),
+        Some(Standby) => Some("standby (another host is active)".into()),
+        None if health.is_none() && stays_active(agent, host, service) => excluded(host, service)
+            .map(|excluded| format!("the host {excluded}, but has become active and stays so")),
+        None => health
+            .or_else(|| excluded(host, service).map(|excluded| format!("the host {excluded}")))
+            .map(|why| format!("{why}; still serving because no other host is available")),
+    }
+}
+
+fn absence_reason(agent: &Agent, host: &HostStatus) -> String {
+    match state_of(host) {
+        State::Left => "the host has left the cluster".into(),
+        State::Unknown => "no heartbeat has been received from the host yet".into(),
+        _ if host.alive && host.report.config != agent.config() => {
+            "the host has a different configuration".into()
+        }
+        State::Serving | State::Draining => "the host is not a member of the cluster yet".into(),
+        state => format!("the host is {state}"),
+    }
+}
+
+/// Names the service that keeps `service` off a host.
+fn linked_reason(config: &ClusterConfig, host: &HostStatus, service: &str) -> String {
+    let leader = config.leader_name_of(service);
+    let services = setup::services(config).into_iter();
+    let linked =
+        services.filter(|other| other != service && config.leader_name_of(other) == leader);
+
+    for other in linked {
+        let state = match host.report.health_failures.get(&other) {
+            _ if host.report.drained.contains(&other) => "drained",
+            Some(reason) if reason.is_fault() => "unhealthy",
+            Some(_) => "not active",
+            None => continue,
+        };
+        return format!(
+            "it moves together with {other}, which is {state} on {}",
+            host.name
+        );
     }
 
-    /// Names the service that keeps `service` off a host.
-    fn linked_reason(&self, host: &HostStatus, service: &str) -> String {
-        let config = &self.context.config;
-        let leader = config.leader_name_of(service);
-        let services = setup::services(config).into_iter();
-        let linked =
-            services.filter(|other| other != service && config.leader_name_of(other) == leader);
-
-        for other in linked {
-            let state = match host.report.health_failures.get(&other) {
-                _ if host.report.drained.contains(&other) => "drained",
-                Some(reason) if reason.is_fault() => "unhealthy",
-                Some(_) => "not active",
-                None => continue,
-            };
-            return format!(
-                "it moves together with {other}, which is {state} on {}",
-                host.name
-            );
-        }
-
-        "it moves together with another service".into()
-    }
+    "it moves together with another service".into()
 }
 
 /// Returns the latest health check error for a service on a host, if the service is unhealthy

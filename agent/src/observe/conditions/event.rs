@@ -222,9 +222,13 @@ pub fn admin_change(
 ) -> String {
     let host = host.unwrap_or("this host");
     match drained {
-        [] if weight == 0 => format!("{host} has weight 0, so it gets no new clients"),
+        [] if weight == 0 => {
+            format!("{host} has weight 0, so it gets new clients only as a last resort")
+        }
         [] => format!("{host} is in service with weight {weight}"),
-        _ if is_fully_drained => format!("{host} is drained, so it gets no new clients"),
+        _ if is_fully_drained => {
+            format!("{host} is drained, so it gets new clients only as a last resort")
+        }
         _ => format!(
             "{host} is drained for {}, and has weight {weight}",
             join_with_and(drained)

@@ -138,12 +138,16 @@ pub enum Condition {
     /// The config file differs from the active configuration.
     ConfigFileChanged { file: String, change: FileChange },
     /// No host is eligible to serve a service.
-    ServiceUnserved { service: String },
+    ServiceUnserved {
+        service: String,
+        unavailable: Vec<UnavailableHost>,
+    },
     /// A host that was taken out of service keeps serving because no other host can.
     LastResort {
         host: String,
         service: String,
         excluded: Excluded,
+        unavailable: Vec<UnavailableHost>,
     },
     /// A host that was taken out of service has become active, and keeps the service.
     StaysActive {
@@ -242,6 +246,14 @@ pub enum Excluded {
     Leaving,
     Drained,
     ZeroWeight,
+}
+
+/// A host that is configured for a service, but does not serve it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnavailableHost {
+    pub name: String,
+    /// The reason, in the words of the status.
+    pub why: String,
 }
 
 /// What has happened to the clients of a service that is unhealthy on a host.

@@ -43,7 +43,7 @@ impl Condition {
         let state = self.kind();
         match self {
             Self::HostDown { host, .. } => Some(Subject::host(host, state)),
-            Self::ServiceUnserved { service }
+            Self::ServiceUnserved { service, .. }
             | Self::Load(LoadFault::Overloaded { service, .. }) => {
                 Some(Subject::service(service, state))
             }

@@ -42,7 +42,8 @@ fn kind_and_subject_keep_their_documented_values() {
     );
     assert_eq!(
         fields(Condition::ServiceUnserved {
-            service: "web".into()
+            service: "web".into(),
+            unavailable: Vec::new(),
         }),
         json!({
             "code": "service-unserved", "kind": "served by no host", "urgent": true,
@@ -212,4 +213,12 @@ fn health_reasons_keep_their_wire_format() {
     ]
     .map(|reason| Unhealthy::decode(&reason.encode()).is_fault());
     assert_eq!(faults, [false, false, true, true]);
+}
+
+#[test]
+fn event_says_that_a_drained_host_may_still_serve() {
+    assert_eq!(
+        super::event::admin_change(Some("b"), 1, &["dns".into()], true),
+        "b is drained, so it gets new clients only as a last resort"
+    );
 }

@@ -2,9 +2,12 @@
 
 use std::fmt;
 
-use super::{Condition, Excluded, Failover, FileChange, Unhealthy, hold, rotation};
+use super::{
+    Condition, Excluded, Failover, FileChange, UnavailableHost, Unhealthy, hold, rotation,
+};
 use crate::config::instance::names;
-use crate::util::names::{format_age, join_with_and};
+use crate::observe::overview::group_by;
+use crate::util::names::{format_age, join_abbreviated, join_with_and};
 
 /// The human-readable description of a condition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -261,8 +264,14 @@ impl Condition {
                  stays active until then",
             ),
 
-            Self::ServiceUnserved { service } => Text::new(
-                format!("no host is serving {service}, so its clients get no reply"),
+            Self::ServiceUnserved {
+                service,
+                unavailable,
+            } => Text::new(
+                format!(
+                    "no host is serving {service}, so its clients get no reply{}",
+                    reasons(unavailable)
+                ),
                 "`onemac status` shows the reason for each host; put one back in service with \
                  `onemac resume` or `onemac weight`, or fix the service on one of them",
             ),
@@ -270,10 +279,12 @@ impl Condition {
                 host,
                 service,
                 excluded,
+                unavailable,
             } => Text::new(
                 format!(
                     "{host} is still serving {service} although it {excluded}, because no other \
-                     host is available"
+                     host is available{}",
+                    reasons(unavailable)
                 ),
                 "start another host, put one back in service with `onemac resume` or `onemac \
                  weight`, or fix the service on one",
@@ -403,6 +414,15 @@ fn file_change_text(file: &str, change: &FileChange) -> Text {
             ),
         ),
     }
+}
+
+/// Returns "; a, b: REASON" for each reason.
+fn reasons(hosts: &[UnavailableHost]) -> String {
+    let mut text = String::new();
+    for (why, names) in group_by(hosts.iter().map(|host| (&host.why, &host.name))) {
+        text += &format!("; {}: {why}", join_abbreviated(&names));
+    }
+    text
 }
 
 fn stays_active(host: &str, service: &str, excluded: Excluded) -> Text {

@@ -212,11 +212,11 @@ fn services() -> Vec<Condition> {
         service: web(), hosts: Vec::new(), hosts_with_room: Vec::new(), is_critical, balance: None,
     });
     vec![
-        ServiceUnserved { service: web() },
+        ServiceUnserved { service: web(), unavailable: Vec::new() },
         TwoPrimaries { service: web(), barred: peer(), active: None },
         AwaitsLastActive { service: web(), host: peer(), awaited: peers(), was_last_active: false },
-        LastResort { host: peer(), service: web(), excluded: Excluded::Drained },
-        LastResort { host: peer(), service: web(), excluded: Excluded::Leaving },
+        LastResort { host: peer(), service: web(), excluded: Excluded::Drained, unavailable: Vec::new() },
+        LastResort { host: peer(), service: web(), excluded: Excluded::Leaving, unavailable: Vec::new() },
         unhealthy(Failover::Moved),
         unhealthy(Failover::NoHealthyHost),
         RealServerUnhealthy { service: web(), server: text(), reason: text() },

@@ -128,7 +128,7 @@ impl<'a> Scope<'a> {
                 ..whole.only_host(hosts)
             },
 
-            Condition::ServiceUnserved { service }
+            Condition::ServiceUnserved { service, .. }
             | Condition::Local(LocalFault::RoleHookFailed { service, .. })
             | Condition::Load(
                 LoadFault::Overloaded { service, .. } | LoadFault::NoSignal { service, .. },

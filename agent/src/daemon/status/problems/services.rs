@@ -5,8 +5,10 @@ use onemac_core::report::HostState;
 use onemac_core::service::Ineligible;
 
 use super::Detector;
-use crate::daemon::status::standing::{health_reason, may_lack_endpoint, stays_active};
-use crate::observe::conditions::{Condition, Excluded, Failover, Unhealthy};
+use crate::daemon::status::standing::{
+    explain_exclusion, health_reason, may_lack_endpoint, stays_active,
+};
+use crate::observe::conditions::{Condition, Excluded, Failover, UnavailableHost, Unhealthy};
 
 /// Returns the reason, if any, why a host should serve a service only as a last resort.
 pub fn excluded(host: &HostStatus, service: &str) -> Option<Excluded> {
@@ -20,9 +22,29 @@ pub fn excluded(host: &HostStatus, service: &str) -> Option<Excluded> {
 
 impl Detector<'_> {
     pub(super) fn unserved_services(&self) -> Vec<Condition> {
-        let services = self.unserved_service_names().into_iter().cloned();
+        let services = self.unserved_service_names().into_iter();
         services
-            .map(|service| Condition::ServiceUnserved { service })
+            .map(|service| Condition::ServiceUnserved {
+                service: service.clone(),
+                unavailable: self.unavailable_hosts(service),
+            })
+            .collect()
+    }
+
+    /// Returns the hosts that are configured for a service but do not serve it.
+    fn unavailable_hosts(&self, service: &str) -> Vec<UnavailableHost> {
+        let hosts = self.core.hosts.iter();
+        hosts
+            .filter_map(|host| {
+                let why = match (host.ineligible.get(service)?, excluded(host, service)) {
+                    (Ineligible::NotListed, _) => return None,
+                    // A host only stands by for a last resort if it is out of service too.
+                    (Ineligible::Standby, Some(excluded)) => format!("the host {excluded}"),
+                    _ => explain_exclusion(self.agent, self.config, host, service)?,
+                };
+                let name = host.name.clone();
+                Some(UnavailableHost { name, why })
+            })
             .collect()
     }
 
@@ -113,6 +135,7 @@ impl Detector<'_> {
             host: host.name.clone(),
             service: service.clone(),
             excluded,
+            unavailable: self.unavailable_hosts(service),
         })
     }
 

@@ -1,5 +1,10 @@
+use onemac_core::node::Input;
+use onemac_core::service::Ineligible;
+use onemac_decisions::agent::Output;
+use onemac_decisions::commands::AdminCommand;
 use onemac_decisions::comparison::ports::Port;
 use onemac_decisions::exchange::Via;
+use onemac_decisions::sensors::NoSockets;
 
 use super::*;
 use crate::malformed_input::conversation::{self, config};
@@ -48,20 +53,51 @@ impl Cluster {
         }
     }
 
+    fn handle(&mut self, host: usize, input: Input) {
+        let conversation::Host { agent, now } = &mut self.hosts[host];
+        agent.handle(*now, input);
+        self.run(Duration::from_secs(2));
+    }
+
+    fn fail_check(&mut self, host: usize, service: &str) {
+        let input = Input::Health {
+            service: service.into(),
+            health_failure: Some("refused".into()),
+        };
+        self.handle(host, input);
+    }
+
+    fn message(&self, code: &str) -> String {
+        let conditions = self.detect(&[], |_| {}).conditions;
+        let found = conditions.iter().find(|it| it.code().id == code);
+        found
+            .unwrap_or_else(|| panic!("{conditions:?}"))
+            .text()
+            .what
+    }
+
     fn detect<'a>(
         &'a self,
         findings: &'a [Finding],
         change: impl FnOnce(&mut Detector<'_>),
     ) -> Detected {
         let conversation::Host { agent, now } = &self.hosts[0];
-        let core = agent.status(*now);
+        self.detect_in(&agent.status(*now), findings, change)
+    }
 
+    fn detect_in(
+        &self,
+        core: &CoreStatus,
+        findings: &[Finding],
+        change: impl FnOnce(&mut Detector<'_>),
+    ) -> Detected {
+        let conversation::Host { agent, now } = &self.hosts[0];
         let mut detector = Detector {
             now: *now,
             config: config(),
             host: &config().hosts[0],
             agent,
-            core: &core,
+            core,
             lease_ms: 800,
             is_stalled_by_update: false,
             path: &self.path,
@@ -111,10 +147,69 @@ fn silent_peer_is_down_and_not_stopping() {
 }
 
 #[test]
+fn last_resort_names_the_reason_of_each_other_host() {
+    let mut cluster = Cluster::settled();
+    cluster.handle(0, Input::Drain { service: None });
+    cluster.fail_check(1, "dns");
+    cluster.hosts.pop();
+    cluster.run(Duration::from_secs(5));
+
+    assert_eq!(
+        cluster.message("last-resort"),
+        "a is still serving dns although it is drained, because no other host is available; b: \
+         unhealthy: refused; c: the host is down"
+    );
+}
+
+#[test]
+fn unserved_service_names_the_reasons_of_its_own_hosts() {
+    let mut cluster = Cluster::settled();
+    cluster.hosts.pop();
+    cluster.hosts.pop();
+    cluster.run(Duration::from_secs(5));
+
+    let conversation::Host { agent, now } = &cluster.hosts[0];
+    let mut core = agent.status(*now);
+    core.hosts[0]
+        .ineligible
+        .insert("web".into(), Ineligible::NoDelivery);
+    let detected = cluster.detect_in(&core, &[], |_| {});
+
+    let mut conditions = detected.conditions.iter();
+    let unserved = conditions.find(|it| it.code().id == "service-unserved");
+    assert_eq!(
+        unserved.unwrap().text().what,
+        "no host is serving web, so its clients get no reply; a: the host cannot receive or reply \
+         to VIP traffic; b: the host is down"
+    );
+}
+
+#[test]
+fn drain_warns_only_if_no_healthy_host_is_left() {
+    for (failing, warns) in [(0..2, false), (0..3, true)] {
+        let mut cluster = Cluster::settled();
+        for host in failing {
+            cluster.fail_check(host, "dns");
+        }
+
+        let conversation::Host { agent, now } = &mut cluster.hosts[0];
+        agent.submit_command(*now, None, AdminCommand::Drain { service: None });
+        let mut outputs = std::iter::from_fn(|| agent.poll(*now, &mut NoSockets::default()));
+        let reply = outputs.find_map(|output| match output {
+            Output::Reply(_, reply) => reply.ok(),
+            _ => None,
+        });
+
+        let reply = reply.unwrap();
+        assert_eq!(reply.contains("ready to serve dns ("), warns, "{reply}");
+    }
+}
+
+#[test]
 fn peer_that_leaves_counts_as_stopping_for_a_moment() {
     let mut cluster = Cluster::settled();
     let conversation::Host { agent, now } = &mut cluster.hosts[2];
-    agent.handle(*now, onemac_core::node::Input::Leave);
+    agent.handle(*now, Input::Leave);
 
     cluster.run(Duration::from_secs(1));
     assert_eq!(cluster.detect(&[], |_| {}).stopping_hosts, ["c"]);
@@ -128,7 +223,7 @@ fn peer_that_leaves_counts_as_stopping_for_a_moment() {
 fn this_host_counts_as_stopping_too() {
     let mut cluster = Cluster::settled();
     let conversation::Host { agent, now } = &mut cluster.hosts[0];
-    agent.handle(*now, onemac_core::node::Input::Leave);
+    agent.handle(*now, Input::Leave);
 
     cluster.run(Duration::from_secs(1));
     assert_eq!(cluster.detect(&[], |_| {}).stopping_hosts, ["a"]);
