@@ -9,6 +9,7 @@ use onemac_config::{ClusterConfig, Mode};
 
 pub use self::verdict::{Level, Verdict};
 use crate::config::setup::DEFAULT_SERVICE;
+use crate::observe::conditions::Unhealthy;
 use crate::observe::conditions::codes::{Code, network};
 use crate::observe::status::{
     Backend, CheckState, Exclusion, Host, Overload, ReducedShare, Service, ServiceMode, State,
@@ -112,7 +113,7 @@ impl Standing {
             && slices == 0
             && let Some(seconds) = service.held_down_s
         {
-            Some(hold_down_remark(check, seconds))
+            Some(hold_down_remark(service, check, seconds))
         } else if is_heard && check == CheckState::Waiting {
             state.map(|state| boot_wait_remark(&state.waits_for))
         } else if is_heard && needs_reason(role, excluded, check) {
@@ -202,11 +203,17 @@ fn share_remark(share: ReducedShare) -> String {
     )
 }
 
-fn hold_down_remark(check: CheckState, seconds: u64) -> String {
-    if check == CheckState::Failing {
-        format!("held down for another {seconds} s")
-    } else {
-        format!("`preempt_delay` expires in {seconds} s")
+fn hold_down_remark(service: &Service, check: CheckState, seconds: u64) -> String {
+    let reason = service.why.as_deref().map(Unhealthy::decode);
+
+    match (check, reason) {
+        (CheckState::Failing, Some(Unhealthy::Flapping)) => {
+            format!("held down for another {seconds} s")
+        }
+        (CheckState::Failing, _) => {
+            format!("the last check failed (the hold-down ends in {seconds} s)")
+        }
+        _ => format!("`preempt_delay` expires in {seconds} s"),
     }
 }
 

@@ -38,10 +38,10 @@ fn hold_down_grows_for_flapping_server() -> Result<()> {
         let third = pauses.len() == 3;
         if third {
             let text = flapping.onemac(&["status"])?.stdout;
-            ensure!(
-                text.contains("dns") && text.contains("held down for another"),
-                "{text}"
-            );
+            // The wording depends on whether the check has noticed the recovery yet.
+            let shows_time =
+                text.contains("held down for another") || text.contains("the hold-down ends in");
+            ensure!(text.contains("dns") && shows_time, "{text}");
             let told = service_status(flapping, "dns")?;
             ensure!(
                 told["held_out_s"].as_u64() > Some(0) && told["owned"] == 0,

@@ -1,6 +1,7 @@
 //! Tests of the rendered status in the situations that an operator is likely to see.
 
 use onemac_core::node::HoldReason;
+use onemac_core::unhealthy::Unhealthy;
 
 use super::*;
 use crate::control::messages::{CheckState, Exclusion, Host, Service, ServiceMode, State, example};
@@ -447,7 +448,20 @@ fn local_hold_down_is_shown() {
     let mut status = healthy();
     exclude(&mut status, 0, Exclusion::Check, CheckState::Failing);
     status.services[0].held_down_s = Some(2);
+    status.services[0].why = Some(Unhealthy::Flapping.encode());
     assert!(text(&status, None, false).contains("unhealthy; held down for another 2 s"));
+}
+
+#[test]
+fn failing_check_is_not_shown_as_merely_held_down() {
+    let mut status = healthy();
+    exclude(&mut status, 0, Exclusion::Check, CheckState::Failing);
+    status.services[0].held_down_s = Some(2);
+    status.services[0].why = Some("connection refused".into());
+
+    let text = text(&status, None, false);
+    assert!(text.contains("unhealthy; the last check failed"), "{text}");
+    assert!(!text.contains("held down"), "{text}");
 }
 
 /// Returns a status with 64 services that are unhealthy on every host, with errors that differ only
