@@ -14,10 +14,11 @@ use std::thread;
 use std::time::Duration;
 
 use fastrand::Rng;
-use onemac_config::{Check, ClusterConfig, Host, Mode, Service};
+use onemac_config::{Check, CheckKind, ClusterConfig, Host, Mode, Service, program_name};
 use onemac_core::attempt::Attempt;
 use onemac_core::health::{Pace, Rules};
 use onemac_core::time::Time;
+use onemac_import::scripts::without_env;
 use onemac_linux::sys::drop_realtime_priority;
 use tokio::runtime;
 use tokio::sync::Semaphore;
@@ -290,7 +291,7 @@ impl SharedResources {
                 service: job.service.clone(),
                 index: job.index,
                 job: Arc::clone(&job),
-                result: result.map_err(|failure| failure.to_string()),
+                result: result.map_err(|failure| failure.with_program(program_of(&job))),
                 is_refused,
                 is_unexamined,
                 at: (self.clock)(),
@@ -316,6 +317,17 @@ impl SharedResources {
             }
         }
     }
+}
+
+/// Returns the file name of a job's program. Its arguments may hold a password, and its directory
+/// would crowd the cause out of the reason that other hosts get.
+fn program_of(job: &Job) -> Option<&str> {
+    let CheckKind::Exec { command, .. } = &job.check.kind else {
+        return None;
+    };
+    program_name(without_env(command).first()?)
+        .rsplit('/')
+        .next()
 }
 
 /// Returns how many of the [`SOCKETS`] permits an attempt takes.
@@ -379,7 +391,8 @@ impl History {
         if counts && failure.output.is_some() && !self.has_logged_output {
             self.has_logged_output = true;
             let failure = failure.with_local_output();
-            tracing::info!("a command of service {} {failure}", job.service);
+            let program = program_of(job).unwrap_or_default();
+            tracing::info!("the command {program} of service {} {failure}", job.service);
         }
     }
 }

@@ -156,6 +156,16 @@ impl Cause {
         Cause::Noted(Box::new(self), note)
     }
 
+    /// Whether the text says what a command did, as in "exited with status 7", but not which one.
+    pub(crate) fn lacks_program(&self) -> bool {
+        match self {
+            Self::Noted(cause, _) => cause.lacks_program(),
+            Self::TimedOut { step, .. } => *step == Step::Exit,
+            Self::Command(CommandError::Exited(_) | CommandError::TooMuchOutput { .. }) => true,
+            _ => false,
+        }
+    }
+
     /// Returns what this says about the server. A dropped connection has no ending of its own,
     /// because both broken and overloaded servers drop connections.
     pub(crate) fn ending(&self) -> Option<Ending> {

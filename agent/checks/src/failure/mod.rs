@@ -51,6 +51,14 @@ impl Failure {
         }
     }
 
+    /// Returns the text, with the command's `program` as its subject if it needs one.
+    pub(crate) fn with_program(&self, program: Option<&str>) -> String {
+        match program {
+            Some(program) if self.cause.lacks_program() => format!("{program} {self}"),
+            _ => self.to_string(),
+        }
+    }
+
     /// Whether a command was not started, because another user can change it.
     pub(crate) fn is_refusal(&self) -> bool {
         matches!(*self.cause, Cause::Command(CommandError::Refused { .. }))

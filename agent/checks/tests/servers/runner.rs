@@ -331,7 +331,7 @@ fn thread_and_commands_run_at_normal_priority() {
         results.blocking_recv().unwrap().result.unwrap_err()
     });
     // The last digit is the policy, which is 0 for SCHED_OTHER.
-    assert_eq!(policy.join().unwrap(), "exited with status 10");
+    assert_eq!(policy.join().unwrap(), "sh exited with status 10");
 }
 
 /// A lease on a file makes every `open` of it block, as on a mount that hangs.
@@ -381,4 +381,26 @@ async fn script_that_cannot_be_opened_fails_only_its_own_check() {
         }
     };
     timeout(LONG, recovery).await.unwrap();
+}
+
+#[test]
+fn failed_command_is_named_without_its_directory_or_arguments() {
+    let command = [
+        "/usr/bin/env",
+        "KEY=hunter2",
+        "/bin/sh",
+        "-c",
+        "echo no; exit 7",
+    ];
+    let kind = CheckKind::Exec {
+        command: command.map(ToOwned::to_owned).to_vec(),
+        user: None,
+    };
+    let jobs = vec![job("named", kind, 0, 1000, 30_000)];
+    let (_runner, mut results) = Runner::start(jobs, 9, clock).unwrap();
+
+    assert_eq!(
+        results.blocking_recv().unwrap().result.unwrap_err(),
+        "sh exited with status 7 (see the output on its host)"
+    );
 }
