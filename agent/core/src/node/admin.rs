@@ -320,14 +320,21 @@ fn without_endpoint(reason: &str) -> Option<&str> {
     address.parse::<SocketAddr>().is_ok().then_some(cause)
 }
 
-/// Truncates `text` to at most `bytes` bytes, replacing the remainder with an ellipsis.
+/// Truncates `text` to at most `bytes` bytes, replacing the remainder with an ellipsis. It cuts
+/// between words, unless that would lose half of the room.
 fn truncate_with_ellipsis(text: &str, bytes: usize) -> String {
     if text.len() <= bytes {
         return text.into();
     }
 
     let room = bytes.saturating_sub('…'.len_utf8());
-    let end = text.floor_char_boundary(room);
+    let limit = text.floor_char_boundary(room);
+
+    let spaces = text.match_indices(' ').map(|(position, _)| position);
+    let end = match spaces.take_while(|&position| position <= limit).last() {
+        Some(position) if position > room / 2 => position,
+        _ => limit,
+    };
     format!("{}…", &text[..end])
 }
 
@@ -396,9 +403,20 @@ mod tests {
     }
 
     #[test]
-    fn truncates_long_reason_at_char_boundary() {
+    fn truncates_long_reason_between_words() {
         assert_eq!(truncate_with_ellipsis("answered 503", 12), "answered 503");
-        assert_eq!(truncate_with_ellipsis("answered 5030", 12), "answered …");
+        assert_eq!(truncate_with_ellipsis("answered 503000", 14), "answered…");
+        assert_eq!(
+            truncate_with_ellipsis("answered 503 late", 15),
+            "answered 503…"
+        );
+    }
+
+    #[test]
+    fn long_word_is_cut_at_a_char_boundary() {
         assert_eq!(truncate_with_ellipsis("éééé", 6), "é…");
+
+        let standby = format!("{STANDBY_PREFIX}{}", "x".repeat(MAX_REASON_LEN));
+        assert!(Unhealthy::decode(&shorten_reason(&standby)).is_standby());
     }
 }
