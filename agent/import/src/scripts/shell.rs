@@ -337,8 +337,19 @@ fn ends_word(character: char) -> bool {
 mod tests {
     use super::*;
 
+    fn assert_earlier_command_is_found(code: &str) {
+        let found = commands(&format!("earlier\n{code}"));
+        assert_eq!(found[0].words, ["earlier"], "before {code:.60}");
+    }
+
     #[test]
-    fn any_code_is_read_to_its_end() {
+    fn unmatched_parentheses_hide_no_later_command() {
+        let found = commands(&format!("{}\nlater", ")".repeat(10_000)));
+        assert_eq!(found[0].words, ["later"]);
+    }
+
+    #[test]
+    fn malformed_code_hides_no_earlier_command() {
         let pieces = [
             "$(",
             "((",
@@ -363,10 +374,10 @@ mod tests {
         for first in pieces {
             for second in pieces {
                 for third in pieces {
-                    commands(&[first, second, third].concat().repeat(3));
+                    assert_earlier_command_is_found(&[first, second, third].concat().repeat(3));
                 }
             }
-            commands(&first.repeat(10_000));
+            assert_earlier_command_is_found(&first.repeat(10_000));
         }
     }
 }
