@@ -93,6 +93,10 @@ impl Announcer {
     }
 
     /// Returns the announcement that is due, if any, and counts it as sent.
+    ///
+    /// The schedule ends once all hosts are in service after the announcements of a change. A host
+    /// that merely keeps its addresses in a later partition is then silent. Its refreshes would move
+    /// the clients back and forth between it and the host that has taken over.
     pub fn poll(&mut self, now: Time, refresh: Refresh) -> Option<Announcement> {
         let changed = self.changed?;
         let (due_at, announcement) = match (ANNOUNCE_AFTER_MS.get(self.sent), refresh) {
@@ -100,7 +104,10 @@ impl Announcer {
             (None, Refresh::Needed) => {
                 (self.last_sent_at + REFRESH_INTERVAL, Announcement::Refresh)
             }
-            (None, Refresh::Unneeded) => return None,
+            (None, Refresh::Unneeded) => {
+                self.changed = None;
+                return None;
+            }
         };
         if now < due_at {
             return None;
@@ -134,5 +141,17 @@ mod tests {
     fn refreshes_follow_the_announcements_of_a_change() {
         let expected = [&ANNOUNCE_AFTER_MS[..], &[18_000, 28_000]].concat();
         assert_eq!(times_in_30_seconds(Refresh::Needed), expected);
+    }
+
+    #[test]
+    fn ended_schedule_is_not_refreshed() {
+        let mut announcer = Announcer::default();
+        announcer.restart(Time::from_millis(0));
+        for second in 0..20 {
+            announcer.poll(Time::from_millis(second * 1000), Refresh::Unneeded);
+        }
+
+        let later = Time::from_millis(60_000);
+        assert_eq!(announcer.poll(later, Refresh::Needed), None);
     }
 }

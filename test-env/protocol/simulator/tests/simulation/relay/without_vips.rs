@@ -101,6 +101,32 @@ fn standby_boots_beside_a_serving_master() {
     }
 }
 
+/// Both hosts have the addresses and reach the router. As under keepalived, the clients move once.
+#[test]
+fn clients_stay_on_the_new_master_during_a_partition() {
+    const START_MS: u64 = 15_000;
+    const LENGTH_MS: u64 = 60_000;
+
+    for config in configs(2) {
+        let plan = [
+            at(START_MS, cut(&[0], &[1], LENGTH_MS)),
+            at(START_MS, cut(&[1], &[0], LENGTH_MS)),
+        ];
+        let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
+        world.neighbours.keeps_entries = true;
+        advance(&mut world, START_MS + config.recovery_bound() / MS);
+
+        let has_left_standby = |world: &World| {
+            let mut vips = world.vips.iter();
+            vips.any(|vip| world.neighbours.next_hop(*vip) != Some(1))
+        };
+        let end = (START_MS + LENGTH_MS) * MS;
+        assert_eq!(world.run(end, has_left_standby), Ok(false), "{config:?}");
+
+        assert_master_within(&mut world, 0, config.recovery_bound());
+    }
+}
+
 #[test]
 fn master_that_loses_its_default_route_hands_over() {
     for config in configs(2) {
