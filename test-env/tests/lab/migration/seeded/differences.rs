@@ -6,6 +6,8 @@
 //!   preferred node.
 //! - How long a recovered host takes to get the clients back from a healthy one. onemac holds a
 //!   flapping check down, but the clients are served meanwhile.
+//! - A master that loses its lease or its link while the backup is down. The backup may have started
+//!   and taken over meanwhile, so the master listens for two leases, as after a start.
 
 use std::time::Duration;
 
