@@ -4,7 +4,7 @@ mod local_output;
 mod problems;
 mod standing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::SystemTime;
 
@@ -44,7 +44,7 @@ use crate::observe::conditions::codes::config::SLOW_RULESET_UPDATE;
 use crate::observe::conditions::{Condition, Severity, Text, Unhealthy, event};
 use crate::observe::overview;
 use crate::observe::problems::Detected;
-use crate::observe::status::ServiceAddress;
+use crate::observe::status::{PacketRates, ServiceAddress};
 
 pub struct Snapshot<'a> {
     pub now: Time,
@@ -298,17 +298,8 @@ impl Snapshot<'_> {
         })
     }
 
-    fn state_of(&self, host: &HostStatus) -> State {
-        match host.report.state {
-            _ if host.heard_ms.is_none() => State::Unknown,
-            HostState::Left => State::Left,
-            _ if !host.alive => State::Down,
-            state => state.into(),
-        }
-    }
-
     fn host(&self, host: &HostStatus, secrets_in_use: Option<&PeerSecrets>) -> Host {
-        let state = self.state_of(host);
+        let state = standing::state_of(host);
 
         // Ignore a failed host's last claims, because other hosts have taken over those slices.
         let live = host.alive.then_some(&host.report);
@@ -322,7 +313,7 @@ impl Snapshot<'_> {
 
         let is_draining = live.is_some_and(|report| report.state == HostState::Draining);
         let packets_per_second = if host.alive {
-            self.transports.anti_entropy.traffic_of(&host.name)
+            self.packet_rates(&host.name)
         } else {
             None
         };
@@ -358,6 +349,14 @@ impl Snapshot<'_> {
                 .map(|secrets| names(&secrets.accepts))
                 .unwrap_or_default(),
         }
+    }
+
+    /// Returns a host's latest measurement, without the services that have been removed since.
+    fn packet_rates(&self, host: &str) -> Option<PacketRates> {
+        let services = BTreeSet::from_iter(setup::services(&self.context.config));
+        let mut rates = self.transports.anti_entropy.traffic_of(host)?;
+        rates.retain(|service, _| services.contains(service));
+        Some(rates)
     }
 
     /// Returns a service's status on this host. Only the real servers' totals include the other

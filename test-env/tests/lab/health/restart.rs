@@ -90,6 +90,12 @@ fn reload_adds_changes_and_removes_checks() -> Result<()> {
     wait_service_moved_off(&lab, lab.host(2), "dns", "returned fresh instead of served")?;
     wait_service_moved_off(&lab, lab.host(2), "mirror", "connection refused")?;
 
+    // A measurement can outlast its service, so there must be one when the service is removed.
+    lab.wait_until("a packet rate of the new service", PATIENCE, || {
+        let status = lab.host(1).status()?;
+        Ok(status["hosts"][0]["packets_per_second"]["mirror"].is_number())
+    })?;
+
     // With its check removed, the DNS service counts as healthy. The removed service no longer
     // appears in any host's status.
     let unchecked: String = DNS
