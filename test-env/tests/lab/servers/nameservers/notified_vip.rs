@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
+use onemac_test_env::measure::machine::retry_on_disturbance;
 use onemac_test_env::{
-    Host, Lab, Netns, PATIENCE, Plan, Process, addr, client_v4, client_v6, has_warning,
+    Host, Lab, Netns, PATIENCE, Plan, Process, addr, client_v4, client_v6, ensure_on_time,
+    has_warning,
 };
 
 use super::{Client, clients_per_host};
@@ -20,19 +22,19 @@ const ZONES: [&str; 2] = ["example.org", "example.net"];
 #[test]
 #[ignore = "needs root"]
 fn all_clients_get_a_new_record_with_flooding() -> Result<()> {
-    all_clients_get_a_new_record("")
+    retry_on_disturbance(|| all_clients_get_a_new_record(""))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn all_clients_get_a_new_record_in_relay_mode() -> Result<()> {
-    all_clients_get_a_new_record("link: relay")
+    retry_on_disturbance(|| all_clients_get_a_new_record("link: relay"))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn all_clients_get_a_new_record_with_xdp() -> Result<()> {
-    all_clients_get_a_new_record("xdp: native")
+    retry_on_disturbance(|| all_clients_get_a_new_record("xdp: native"))
 }
 
 fn all_clients_get_a_new_record(setting: &str) -> Result<()> {
@@ -49,17 +51,30 @@ fn all_clients_get_a_new_record(setting: &str) -> Result<()> {
         }
     }
 
-    let mut clients = clients_per_host(&lab, client_v4(100), 1)?;
-    clients.extend(clients_per_host(&lab, client_v6(100), 1)?);
+    let result = change_zones(&lab, &primary);
+    if let Err(error) = &result {
+        // A host without a lease owns no clients and accepts no NOTIFY. The primary does not repeat
+        // a message that another host has answered.
+        for host in lab.hosts() {
+            let expired = &host.status()?["counters"]["leases_lapsed"];
+            ensure_on_time!(expired == 0, "{} lost its lease: {error:#}", host.name());
+        }
+    }
+    result
+}
+
+fn change_zones(lab: &Lab, primary: &Primary) -> Result<()> {
+    let mut clients = clients_per_host(lab, client_v4(100), 1)?;
+    clients.extend(clients_per_host(lab, client_v6(100), 1)?);
     primary.publish(2)?;
-    wait_for_clients(&lab, &clients, 2)?;
+    wait_for_clients(lab, &clients, 2)?;
 
     // Hosts without clients must be up to date when they get them back.
     let output = lab.host(2).onemac(&["drain"])?;
     ensure!(output.code == 0, "{output:?}");
-    make_unhealthy(&lab, lab.host(3))?;
+    make_unhealthy(lab, lab.host(3))?;
     primary.publish(3)?;
-    wait_for_hosts(&lab, 3)
+    wait_for_hosts(lab, 3)
 }
 
 fn plan(setting: &str) -> Plan {
