@@ -219,7 +219,7 @@ fn expect_retries(expected: usize, body: impl FnOnce() -> Result<()>) -> Result<
     fs::write(&log, "")?;
     let mut child = Command::new(env::current_exe()?);
     let output = child
-        .args(["--exact", "--include-ignored", &test])
+        .args(["--include-ignored", "--exact", &test])
         .env(CHILD, "1")
         .env(RETRY_LOG, &log)
         .output()?;
