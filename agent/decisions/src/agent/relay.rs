@@ -72,7 +72,7 @@ impl Agent {
         self.relay.record_packets(now, packets);
     }
 
-    /// Returns whether the services' `addresses` must be announced periodically. They have this
+    /// Returns whether announcements of the services' `addresses` must be repeated. They have this
     /// host's own MAC address in every link mode.
     pub fn address_refresh(&self) -> Refresh {
         let mut services = self.configs.active().services.iter();

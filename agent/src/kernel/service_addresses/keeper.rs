@@ -143,7 +143,7 @@ impl AddressKeeper {
         }
     }
 
-    /// Sets whether this host's addresses are announced periodically. The next check follows that.
+    /// Sets whether the announcements of a change are repeated. The next check follows that.
     pub fn set_refresh(&self, refresh: Refresh) {
         if *self.refresh.borrow() == refresh {
             return;
