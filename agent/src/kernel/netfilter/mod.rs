@@ -35,6 +35,7 @@ use tokio::sync::{Notify, mpsc as async_mpsc, oneshot};
 use self::host_firewall::Requested;
 pub use self::kept_socket::with_kept_socket;
 use self::lease::LeaseHandle;
+pub use self::local_dnat::LocalDnat;
 pub use self::stalls::UpdateStalls;
 use self::thread_state::State;
 use self::watch::Watch;

@@ -2,13 +2,15 @@
 //! anything by itself.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::clients::tcp::{EchoServer, PORT, Session};
-use onemac_test_env::{AgentOptions, Host, Lab, Netns, Plan, Vrrp, client_v4};
+use onemac_test_env::{
+    AgentOptions, Host, Lab, Netns, Plan, RealServer, Vrrp, client_v4, client_v6,
+};
 use serde_json::Value;
 
 use super::drains::start_with_late_peer;
@@ -175,6 +177,62 @@ fn clients_of_a_published_port_are_woken_even_on_the_standby() -> Result<()> {
     lab.host(1).power_off()?;
     ensure_reset(&mut sessions)?;
     ensure_one_event(h2, sessions.len())
+}
+
+/// nftables does not show the rule, and the server's sockets do not show the VIP.
+#[test]
+#[ignore = "needs root"]
+fn clients_that_ip6tables_legacy_translates_are_woken() -> Result<()> {
+    const GREETING: u8 = 77;
+    const INNER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 2);
+
+    let lab = start(&plan(2, "unicast", "", STANDBY))?;
+    let h1 = lab.host(1).netns();
+    h1.ip(&format!("addr add {INNER}/128 dev lo nodad"))?;
+    let _server = EchoServer::start(h1, GREETING, &[INNER.into()])?;
+
+    let rule = format!("-t nat -A PREROUTING -p tcp --dport {PORT} -j DNAT --to {INNER}");
+    h1.run("ip6tables-legacy", &Vec::from_iter(rule.split(' ')))?;
+
+    let mut sessions = Vec::new();
+    for client in client_v6(10) {
+        let session = Session::open(lab.clients(), (client, 0).into())?;
+        ensure!(session.host() == GREETING);
+        sessions.push(session);
+    }
+    sleep(LISTED_AGE);
+
+    lab.host(1).power_off()?;
+    ensure_reset(&mut sessions)?;
+    ensure_one_event(lab.host(2), sessions.len())
+}
+
+/// The only NAT rules here are onemac's own.
+#[test]
+#[ignore = "needs root"]
+fn clients_of_a_director_with_snat_are_woken() -> Result<()> {
+    const GREETING: u8 = 77;
+
+    let service = format!(
+        "{{ name: echo, ports: [{PORT}], protocols: [tcp], mode: single, hosts: [h1, h2], \
+         preempt: true, backends: {{ method: nat, snat: true, \
+         servers: [{{ address: 10.77.0.151 }}] }} }}"
+    );
+    let lab = Lab::build(&plan(2, "unicast", "", &service).with_gossip_network())?;
+    let real_server = RealServer::start_behind_directors(&lab, 1)?;
+    let _server = EchoServer::start(real_server.netns(), GREETING, &[real_server.v4()])?;
+    lab.start_agents()?;
+    lab.wait_settled()?;
+
+    let mut sessions = Vec::new();
+    for client in client_v4(10) {
+        sessions.push(Session::open(lab.clients(), (client, 0).into())?);
+    }
+    sleep(LISTED_AGE);
+
+    lab.host(1).power_off()?;
+    ensure_reset(&mut sessions)?;
+    ensure_one_event(lab.host(2), sessions.len())
 }
 
 #[test]
