@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::{env, fs};
 
-use onemac_config::program_name;
+use onemac_config::{base_name, program_name};
 use rustix::process::{getegid, geteuid};
 
 use crate::failure::io_text;
@@ -156,9 +156,9 @@ fn files_to_run(command: &[String]) -> Vec<&str> {
         return Vec::new();
     };
 
-    let next = match program.rsplit('/').next() {
-        Some("env" | "sudo") => arguments.iter().position(|word| !is_assignment(word)),
-        Some(name) if INTERPRETERS.contains(&name) => Some(0),
+    let next = match base_name(program) {
+        "env" | "sudo" => arguments.iter().position(|word| !is_assignment(word)),
+        name if INTERPRETERS.contains(&name) => Some(0),
         _ => None,
     };
     let inner = next.map_or(&[][..], |index| &arguments[index..]);

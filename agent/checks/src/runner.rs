@@ -14,7 +14,9 @@ use std::thread;
 use std::time::Duration;
 
 use fastrand::Rng;
-use onemac_config::{Check, CheckKind, ClusterConfig, Host, Mode, Service, program_name};
+use onemac_config::{
+    Check, CheckKind, ClusterConfig, Host, Mode, Service, base_name, program_name,
+};
 use onemac_core::attempt::Attempt;
 use onemac_core::health::{Pace, Rules};
 use onemac_core::time::Time;
@@ -325,9 +327,8 @@ fn program_of(job: &Job) -> Option<&str> {
     let CheckKind::Exec { command, .. } = &job.check.kind else {
         return None;
     };
-    program_name(without_env(command).first()?)
-        .rsplit('/')
-        .next()
+    let entry = without_env(command).first()?;
+    Some(base_name(program_name(entry)))
 }
 
 /// Returns how many of the [`SOCKETS`] permits an attempt takes.

@@ -74,7 +74,7 @@ pub use model::{
 pub use notes::Note;
 pub use print::services_to_yaml;
 pub use problem::{Problem, Problems};
-pub use program::program_name;
+pub use program::{base_name, program_name};
 pub use read::GOSSIP_PLACEHOLDER;
 
 /// Parses and validates a cluster configuration.

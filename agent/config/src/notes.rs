@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::keywords::{AllFailed, Mode, Partition, Protocol, Role};
 use crate::model::{CheckKind, ClusterConfig, PortRange, Service};
+use crate::program::base_name;
 
 /// A warning and its suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +70,7 @@ fn signalling_program(command: &[String]) -> Option<&str> {
         return None;
     }
 
-    let mut programs = words.filter_map(|word| word.rsplit('/').next());
+    let mut programs = words.map(base_name);
     programs.find(|program| matches!(*program, "kill" | "killall" | "pkill"))
 }
 

@@ -6,3 +6,9 @@
 pub fn program_name(entry: &str) -> &str {
     entry.split(char::is_whitespace).next().unwrap_or_default()
 }
+
+/// Returns the last component of a path.
+#[must_use]
+pub fn base_name(path: &str) -> &str {
+    path.rsplit_once('/').map_or(path, |(_, name)| name)
+}

@@ -12,7 +12,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{Method, Protocol};
+use onemac_config::{Method, Protocol, base_name};
 
 use self::ordered::OrderedMap;
 use crate::assemble::{Source, assemble};
@@ -171,7 +171,7 @@ fn ipvsadm_arguments(words: &[String]) -> Option<&[String]> {
 }
 
 fn is_program(path: &str, name: &str) -> bool {
-    path.rsplit('/').next() == Some(name)
+    base_name(path) == name
 }
 
 #[derive(Default)]

@@ -16,6 +16,8 @@ mod shell;
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
+use onemac_config::base_name;
+
 pub use named_hosts::NamedHosts;
 pub(crate) use named_hosts::is_same_host;
 use servers::Servers;
@@ -392,10 +394,6 @@ fn is_message(words: &[&str]) -> bool {
     program.is_some_and(|program| {
         ["echo", "printf", "logger", "log", "print"].contains(&base_name(program))
     })
-}
-
-fn base_name(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
 }
 
 /// Returns the path and the text of each script that these lines source or call by its absolute
