@@ -212,7 +212,6 @@ pub async fn run(
                 last_active: DurableFile::open(&context.file, run_dir),
                 boot_waits: BootWaitsFile::open(run_dir),
                 recorder,
-                has_unsaved_records: false,
             };
             let resources = Resources {
                 socket,

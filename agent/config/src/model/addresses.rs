@@ -14,12 +14,8 @@ impl ClusterConfig {
     /// Returns the VIPs, followed by the floating addresses.
     #[must_use]
     pub fn client_addresses(&self) -> Vec<IpAddr> {
-        self.client_ips().collect()
-    }
-
-    /// Like [`Self::client_addresses`], but without allocating.
-    pub fn client_ips(&self) -> impl Iterator<Item = IpAddr> {
-        self.vips.iter().copied().chain(self.floating_ips())
+        let vips = self.vips.iter().copied();
+        vips.chain(self.floating_ips()).collect()
     }
 
     /// Returns the client addresses or, if there are none, the addresses on other interfaces. The

@@ -145,7 +145,7 @@ impl ProbeConfig {
             vips: config.vips.clone(),
             port: probe_port(config),
             heartbeat: config.timing.heartbeat,
-            client_versions: client_versions(config).to_vec(),
+            client_versions: client_versions(config),
             hosts: config.hosts.len(),
             lease: config.timing.lease,
         }
@@ -176,20 +176,12 @@ pub fn versions(vips: &[IpAddr]) -> Vec<IpVersion> {
 /// Returns the IP versions in which a host needs a return path and probes its routers. These are
 /// the versions of the client addresses. If there are none, that of the gossip addresses still
 /// shows which host has lost the network.
-pub fn client_versions(config: &ClusterConfig) -> &'static [IpVersion] {
-    let has_ipv4 = config.client_ips().any(|address| address.is_ipv4());
-    let has_ipv6 = config.client_ips().any(|address| address.is_ipv6());
-
-    match (has_ipv4, has_ipv6) {
-        (true, true) => &IpVersion::BOTH,
-        (true, false) => &[IpVersion::V4],
-        (false, true) => &[IpVersion::V6],
-        (false, false) => match config.hosts.first().map(|host| host.gossip.ip()) {
-            Some(IpAddr::V4(_)) => &[IpVersion::V4],
-            Some(IpAddr::V6(_)) => &[IpVersion::V6],
-            None => &[],
-        },
+pub fn client_versions(config: &ClusterConfig) -> Vec<IpVersion> {
+    let mut addresses = config.client_addresses();
+    if addresses.is_empty() {
+        addresses.extend(config.hosts.first().map(|host| host.gossip.ip()));
     }
+    versions(&addresses)
 }
 
 /// Schedules this host's probes and interprets those of its peers.

@@ -42,8 +42,6 @@ pub struct RunFiles {
     pub last_active: DurableFile<LastActiveHosts>,
     pub boot_waits: BootWaitsFile,
     pub recorder: Recorder,
-    /// Whether [`Self::warn_of_unsaved_records`] has left a warning raised.
-    pub has_unsaved_records: bool,
 }
 
 impl RunFiles {
@@ -102,15 +100,9 @@ impl RunFiles {
     }
 
     /// Keeps a warning for each record of the database's primary that could not be written.
-    pub fn warn_of_unsaved_records(&mut self, warnings: &Warnings) {
+    pub fn warn_of_unsaved_records(&self, warnings: &Warnings) {
         let faults = [self.bars.fault(), self.last_active.fault()];
-        let has_faults = faults.iter().any(Option::is_some);
-
-        // This runs after every step, and other threads share the warnings' lock.
-        if has_faults || self.has_unsaved_records {
-            warnings.set_all(&RECORD_NOT_SAVED, faults.into_iter().flatten());
-        }
-        self.has_unsaved_records = has_faults;
+        warnings.set_all(&RECORD_NOT_SAVED, faults.into_iter().flatten());
     }
 
     fn update_durable(&mut self, agent: &Agent) {
