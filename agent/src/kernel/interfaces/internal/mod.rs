@@ -7,55 +7,32 @@
 //! because otherwise this host could respond to packets from a second NIC without holding the slice
 //! or a lease.
 
+mod monitor;
 mod next_hops;
+mod read;
 pub mod tunnels;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::pin::pin;
-use std::time::{Duration, Instant};
 
-use futures_util::{Stream, StreamExt, TryStreamExt};
 use ipnet::IpNet;
-use netlink_packet_route::AddressFamily;
-use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::InfoKind;
-use netlink_packet_route::route::{
-    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType,
-};
-use rtnetlink::{Handle, MulticastGroup, new_multicast_connection};
-
-use tokio::sync::watch;
+use rtnetlink::Handle;
 
 use onemac_core::delivery::{IpVersion, PerVersion};
 use onemac_decisions::delivery::return_path::Connectivity;
 use onemac_decisions::delivery::version_of;
-use onemac_rules::MAX_INTERNAL_INTERFACES;
 
+pub(crate) use self::monitor::spawn_monitor;
 use self::next_hops::{NextHop, RouteKind};
+use self::read::{read_snapshot, read_snapshot_once};
 use super::link::Interface;
 use super::lister::Lister;
-use crate::config::instance::names;
-use crate::kernel::Kernel;
-use crate::kernel::monitors::return_path::{ReturnPath, Routing};
-use crate::kernel::monitors::reverse_path::{self, AsymmetricRoute, ReversePath};
-use crate::kernel::routing::routes;
-use crate::kernel::rtnl::{self, attribute};
+use crate::kernel::monitors::return_path::Routing;
+use crate::kernel::monitors::reverse_path::{self, AsymmetricRoute};
+use crate::kernel::rtnl;
 use crate::kernel::service_addresses::own_metric;
-use crate::observe::conditions::KernelFault;
-use crate::observe::conditions::codes::host::CONTAINERS_NOT_ROUTED;
-use crate::observe::warnings::Warnings;
 use crate::util::error::Result;
-
-/// How long to wait for more notifications after the first one.
-const DEBOUNCE: Duration = Duration::from_millis(20);
-/// Minimum delay between two scans, as a fixed duration and as a multiple of the last scan's
-/// duration. Scans can be slow because some hosts have a million routes.
-const MIN_SCAN_DELAY: Duration = Duration::from_millis(100);
-const SCAN_DELAY_FACTOR: u32 = 20;
-
-/// Delay before retrying a failed scan.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The interfaces and addresses that an internal interface must not be connected to.
 #[derive(Clone, Debug)]
@@ -300,185 +277,6 @@ pub async fn default_routes() -> Result<PerVersion<bool>> {
     })
 }
 
-/// Spawns a task that keeps the ruleset's list of internal interfaces up to date. It also warns
-/// about routes that cause client requests to be dropped.
-pub(crate) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<String>) -> Result<()> {
-    use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Link};
-    let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule];
-    let (connection, handle, notifications) =
-        new_multicast_connection(&groups).map_err(cannot!("subscribe to interface changes"))?;
-    tokio::spawn(connection);
-
-    let monitor = Monitor {
-        handle,
-        lister: Lister::connect()?,
-        external: kernel.external.subscribe(),
-        known,
-        guest_networks: kernel.guest_networks.clone(),
-        reverse_path: kernel.reverse_path.clone(),
-        return_path: kernel.return_path.clone(),
-        warnings: kernel.warnings.clone(),
-    };
-    let update_rules = kernel.netfilter.internal_interface_updater();
-    tokio::spawn(monitor.run(notifications, update_rules));
-    Ok(())
-}
-
-/// The task that scans the interfaces and routes whenever they change.
-struct Monitor {
-    handle: Handle,
-    lister: Lister,
-    external: watch::Receiver<ExternalNetwork>,
-    /// The internal interfaces that the ruleset lists.
-    known: BTreeSet<String>,
-    guest_networks: watch::Sender<Vec<IpNet>>,
-    reverse_path: ReversePath,
-    return_path: ReturnPath,
-    warnings: Warnings,
-}
-
-/// What ends the monitor's wait.
-enum Wakeup {
-    ScanDue,
-    SubscriptionEnded,
-    Shutdown,
-}
-
-impl Monitor {
-    /// Rescans the interfaces whenever the network changes. `update_rules` receives the names of
-    /// the internal ones, and returns `false` if the netfilter thread has exited.
-    ///
-    /// Each scan also updates the warnings about the routes to clients. After a failed scan, no
-    /// interface counts as internal.
-    async fn run(
-        mut self,
-        mut notifications: impl Stream + Unpin,
-        update_rules: impl Fn(BTreeSet<String>) -> bool,
-    ) {
-        // Start with a scan, to catch changes made before the subscription.
-        loop {
-            drain_during(&mut notifications, tokio::time::sleep(DEBOUNCE)).await;
-
-            // Scanning does not itself cause notifications, so any that arrive during it trigger
-            // another scan.
-            let started_at = Instant::now();
-            let external = self.external.borrow_and_update().clone();
-            let (snapshot, changed_during_scan) = drain_during(
-                &mut notifications,
-                read_snapshot(&self.handle, &self.lister),
-            )
-            .await;
-            let scan_failed = snapshot.is_err();
-            if let Ok(snapshot) = &snapshot {
-                self.guest_networks
-                    .send_replace(snapshot.guest_networks(&external));
-                self.update_route_monitoring(snapshot, &external).await;
-            }
-
-            let internal = self.classify_and_warn(snapshot, &external);
-            if internal != self.known {
-                tracing::debug!("container interfaces on this host: {internal:?}");
-                if !update_rules(internal.clone()) {
-                    return;
-                }
-                self.known = internal;
-            }
-
-            let pause = MIN_SCAN_DELAY.max(started_at.elapsed() * SCAN_DELAY_FACTOR);
-            let ((), changed_during_pause) =
-                drain_during(&mut notifications, tokio::time::sleep(pause)).await;
-            if changed_during_scan || changed_during_pause {
-                continue;
-            }
-
-            match self.wait(&mut notifications, scan_failed).await {
-                Wakeup::ScanDue => {}
-                Wakeup::SubscriptionEnded => {
-                    self.warnings.raise(KernelFault::InterfaceMonitorStopped);
-                    return;
-                }
-                Wakeup::Shutdown => return,
-            }
-        }
-    }
-
-    async fn wait(
-        &mut self,
-        notifications: &mut (impl Stream + Unpin),
-        scan_failed: bool,
-    ) -> Wakeup {
-        tokio::select! {
-            notification = notifications.next() => match notification {
-                Some(_) => Wakeup::ScanDue,
-                None => Wakeup::SubscriptionEnded,
-            },
-            changed = self.external.changed() => match changed {
-                Ok(()) => Wakeup::ScanDue,
-                Err(_) => Wakeup::Shutdown,
-            },
-            // Retry on a timer, because on a quiet host the next notification may be days away.
-            () = tokio::time::sleep(RETRY_DELAY), if scan_failed => Wakeup::ScanDue,
-        }
-    }
-
-    /// Updates the monitors of the reverse path filter and the return path.
-    async fn update_route_monitoring(
-        &self,
-        snapshot: &NetworkSnapshot,
-        external: &ExternalNetwork,
-    ) {
-        let route = snapshot.asymmetric_route(&self.handle, external).await;
-        self.reverse_path.set_route(route);
-        self.return_path.check(snapshot.routing(external));
-    }
-
-    /// Returns the internal interfaces, of which there are none if the scan has failed.
-    fn classify_and_warn(
-        &self,
-        snapshot: Result<NetworkSnapshot>,
-        external: &ExternalNetwork,
-    ) -> BTreeSet<String> {
-        let internal = match snapshot {
-            Ok(snapshot) => internal_names(&snapshot, external),
-            Err(error) => {
-                tracing::warn!(
-                    "{error}; containers on this host cannot use the VIPs until the next attempt \
-                     succeeds"
-                );
-                BTreeSet::new()
-            }
-        };
-
-        let count = internal.len();
-        let fault = (count > MAX_INTERNAL_INTERFACES)
-            .then_some(KernelFault::TooManyContainerInterfaces { count });
-        self.warnings.set(&CONTAINERS_NOT_ROUTED, fault);
-        internal
-    }
-}
-
-/// Awaits `wait` while draining the notification queue, which would otherwise grow without bound.
-/// Also returns whether any notifications arrived.
-async fn drain_during<T>(
-    notifications: &mut (impl Stream + Unpin),
-    wait: impl Future<Output = T>,
-) -> (T, bool) {
-    let mut wait = pin!(wait);
-    let mut was_notified = false;
-    let mut is_open = true;
-
-    loop {
-        let notification = tokio::select! {
-            output = &mut wait => return (output, was_notified),
-            notification = notifications.next(), if is_open => notification,
-        };
-        match notification {
-            Some(_) => was_notified = true,
-            None => is_open = false,
-        }
-    }
-}
-
 /// Whether an interface is a VPN without Ethernet frames. It delivers each packet to one machine,
 /// so a gateway on it means nothing. OpenVPN's default topology routes its clients through one.
 fn is_ip_tunnel(device: &Interface) -> bool {
@@ -508,149 +306,10 @@ fn internal_names(snapshot: &NetworkSnapshot, external: &ExternalNetwork) -> BTr
         .collect()
 }
 
-async fn read_snapshot_once() -> Result<NetworkSnapshot> {
-    read_snapshot(&rtnl::connect()?, &Lister::connect()?).await
-}
-
-/// Reads the host's interfaces, addresses and routes from the kernel.
-async fn read_snapshot(handle: &Handle, lister: &Lister) -> Result<NetworkSnapshot> {
-    let mut snapshot = NetworkSnapshot {
-        devices: lister.interfaces().await?,
-        ..NetworkSnapshot::default()
-    };
-    for device in &snapshot.devices {
-        if is_ip_tunnel(device) {
-            snapshot.ip_tunnels.insert(device.index);
-        }
-        if names().belongs_to_other_instance(&device.name) {
-            snapshot.used_by_other_instances.extend(device.macvlan_on);
-        }
-    }
-
-    let addresses = lister.addresses().await?;
-    for message in &addresses {
-        let metric = attribute!(message.attributes, AddressAttribute::RoutePriority);
-        snapshot.on_link_list(metric).extend(subnet(message));
-    }
-    snapshot.own_v4 = addresses.iter().filter_map(local_ipv4_address).collect();
-
-    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let request = handle.route().dump().match_family(family);
-        let mut routes = Box::pin(rtnl::decodable(request.execute()));
-        while let Some(route) = routes
-            .try_next()
-            .await
-            .map_err(cannot!("list the routes"))?
-        {
-            record_route(&route, &mut snapshot);
-        }
-    }
-
-    for (index, network) in &snapshot.on_link {
-        if is_link_local(network) {
-            snapshot.link_local.insert(*index);
-        }
-    }
-
-    // No client is reachable through link-local addresses alone, or the agent's placeholder route.
-    snapshot
-        .on_link
-        .retain(|(index, net)| !is_link_local(net) && *net != routes::placeholders(*index));
-    Ok(snapshot)
-}
-
-fn is_link_local(network: &IpNet) -> bool {
-    matches!(network, IpNet::V6(v6) if v6.addr().is_unicast_link_local())
-}
-
-fn local_ipv4_address(message: &AddressMessage) -> Option<(u32, IpAddr)> {
-    let address = *attribute!(message.attributes, AddressAttribute::Local)?;
-    address.is_ipv4().then_some((message.header.index, address))
-}
-
-/// Returns the subnet of an address, or of its peer if it has one.
-fn subnet(message: &AddressMessage) -> Option<(u32, IpNet)> {
-    let address = *attribute!(message.attributes, AddressAttribute::Address)?;
-    let network = IpNet::new(address, message.header.prefix_len).ok()?;
-    Some((message.header.index, network.trunc()))
-}
-
-/// Adds a unicast route's gateways to the snapshot, and records either its interfaces as uplinks or
-/// its destination as on-link. The interfaces of a usable default route also go into
-/// `snapshot.default`. `snapshot.ip_tunnels` must already be complete.
-fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
-    if route.header.kind != RouteType::Unicast {
-        return;
-    }
-
-    let hops =
-        attribute!(route.attributes, RouteAttribute::MultiPath).map_or(&[][..], Vec::as_slice);
-    let mut interfaces: Vec<u32> = Vec::new();
-    interfaces.extend(attribute!(route.attributes, RouteAttribute::Oif));
-    interfaces.extend(hops.iter().map(|hop| hop.interface_index));
-
-    for hop in hops {
-        if let Some(gateway) = rtnl::hop_gateway(hop) {
-            snapshot.gateways.insert(NextHop {
-                route: RouteKind::of(&route.header),
-                interface: hop.interface_index,
-                address: gateway,
-            });
-        }
-    }
-    if let Some(&interface) = interfaces.first()
-        && let Some(gateway) = rtnl::gateway(&route.attributes)
-    {
-        snapshot.gateways.insert(NextHop {
-            route: RouteKind::of(&route.header),
-            interface,
-            address: gateway,
-        });
-    }
-
-    if is_usable_default_route(&route.header) {
-        let source = attribute!(route.attributes, RouteAttribute::PrefSource);
-        snapshot.default_sources.extend(source.and_then(rtnl::ip));
-
-        match route.header.address_family {
-            AddressFamily::Inet => snapshot.default.v4.extend(&interfaces),
-            AddressFamily::Inet6 => snapshot.default.v6.extend(&interfaces),
-            _ => {}
-        }
-    }
-
-    let prefix_length = route.header.destination_prefix_length;
-    let has_gateway =
-        rtnl::has_gateway(&route.attributes) || hops.iter().any(rtnl::hop_has_gateway);
-    let is_tunnelled = interfaces
-        .iter()
-        .all(|index| snapshot.ip_tunnels.contains(index));
-    // A network behind an IP tunnel, such as a VPN's, counts as on-link even with a gateway.
-    if prefix_length == 0 || (has_gateway && !is_tunnelled) {
-        snapshot.uplinks.extend(interfaces);
-    } else if let Some(destination) = rtnl::destination(route)
-        && let Ok(network) = IpNet::new(destination, prefix_length)
-    {
-        let metric = attribute!(route.attributes, RouteAttribute::Priority);
-        for index in interfaces {
-            snapshot.on_link_list(metric).push((index, network));
-        }
-    }
-}
-
-fn is_usable_default_route(header: &RouteHeader) -> bool {
-    // Only the main table counts, because routes in other tables apply to only some packets.
-    let is_main = header.table == RouteHeader::RT_TABLE_MAIN;
-    let is_down = header
-        .flags
-        .intersects(RouteFlags::Dead | RouteFlags::LinkDown);
-    header.destination_prefix_length == 0 && is_main && !is_down
-}
-
 #[cfg(test)]
 mod tests {
+    use super::read::record_route;
     use super::*;
-    use futures_util::FutureExt;
     use rtnetlink::RouteMessageBuilder;
     use std::net::Ipv4Addr;
 
@@ -728,30 +387,6 @@ mod tests {
         );
         assert!(found.is_subset(&[OTHER].into()), "{found:?}");
         !found.is_empty()
-    }
-
-    #[tokio::test]
-    async fn notifications_are_drained_while_waiting() {
-        let (sender, mut news) = tokio::sync::mpsc::unbounded_channel();
-        let mut stream = pin!(futures_util::stream::poll_fn(
-            |context| news.poll_recv(context)
-        ));
-        let moment = || tokio::time::sleep(Duration::from_millis(20));
-        assert_eq!(drain_during(&mut stream, moment()).await, ((), false));
-        (0..10_000).for_each(|n| sender.send(n).unwrap());
-        assert_eq!(drain_during(&mut stream, moment()).await, ((), true));
-        // On a busy machine, draining the queue can take several waits.
-        while drain_during(&mut stream, moment()).await.1 {}
-        assert!(
-            stream.next().now_or_never().is_none(),
-            "all of it was taken"
-        );
-        drop(sender);
-        assert_eq!(
-            drain_during(&mut stream, moment()).await,
-            ((), false),
-            "nobody is left to tell anything"
-        );
     }
 
     #[test]
