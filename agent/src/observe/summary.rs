@@ -183,20 +183,23 @@ fn with_start(what: &str, since: Option<&str>) -> String {
     }
 }
 
+/// Returns whether one of `count` warnings has details that a merged sentence would omit.
+fn stays_unmerged(warning: &Warning, count: usize) -> bool {
+    let code = warning.code.as_str();
+    let has_counts_per_host = [SERVICE_OVERLOADED.id, HOST_FAILS_CLIENTS.id].contains(&code);
+    let has_reasons_per_host = code == SERVICE_UNSERVED.id;
+
+    // In a long list, the reasons mostly repeat.
+    has_counts_per_host || (has_reasons_per_host && count <= SENTENCES)
+}
+
 fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
     let mut lines = Vec::new();
     let mut groups: BTreeMap<Cause, Group<'_>> = BTreeMap::new();
     for warning in warnings {
         match &warning.about {
             None => lines.push(dated(warning)),
-            // A merged sentence would omit the hosts and their counts.
-            Some(_) if [SERVICE_OVERLOADED.id, HOST_FAILS_CLIENTS.id].contains(&&*warning.code) => {
-                lines.push(dated(warning));
-            }
-            // It would omit each host's reason too, so only a long list is merged.
-            Some(_) if warning.code == SERVICE_UNSERVED.id && warnings.len() <= SENTENCES => {
-                lines.push(dated(warning));
-            }
+            Some(_) if stays_unmerged(warning, warnings.len()) => lines.push(dated(warning)),
             Some(about) => {
                 let group = groups.entry(cause(about)).or_default();
                 group.add(about, warning);

@@ -337,7 +337,7 @@ fn ensure_other_host_serves(
 
         if service.is_none() && hosts.len() > 1 && configured.len() == 1 {
             only_here.push(name);
-        } else if find_successor(local, &configured, &name)? == Successor::Unhealthy {
+        } else if successor_health(local, &configured, &name)? == SuccessorHealth::Unhealthy {
             unhealthy_elsewhere.push(name);
         }
     }
@@ -356,19 +356,19 @@ fn ensure_other_host_serves(
     Ok(remarks)
 }
 
-/// The best of the hosts that could take a service over.
+/// The health of the best host that could take a service over.
 #[derive(PartialEq)]
-enum Successor {
+enum SuccessorHealth {
     Healthy,
     Unhealthy,
 }
 
 /// Returns an error unless one of the `configured` hosts can take a service over from `local`.
-fn find_successor(
+fn successor_health(
     local: &HostStatus,
     configured: &[&HostStatus],
     service: &str,
-) -> Result<Successor, String> {
+) -> Result<SuccessorHealth, String> {
     let me = &local.name;
     let mut others = configured.to_vec();
     others.retain(|host| host.name != *me && accepts_clients(host, service));
@@ -380,7 +380,7 @@ fn find_successor(
     }
 
     if others.iter().any(|host| is_healthy(host, service)) {
-        return Ok(Successor::Healthy);
+        return Ok(SuccessorHealth::Healthy);
     }
 
     // If no host is healthy, all hosts serve.
@@ -392,7 +392,7 @@ fn find_successor(
             others = others.join(", ")
         ));
     }
-    Ok(Successor::Unhealthy)
+    Ok(SuccessorHealth::Unhealthy)
 }
 
 fn is_configured_for(host: &HostStatus, service: &str) -> bool {

@@ -158,8 +158,9 @@ impl EarlyService {
         }
 
         let is_flooding = facts.receivers.is_none();
-        if is_flooding || self.is_receiver(facts.me, facts) {
-            return self.leave_to_successors(own, &ready, facts);
+        let is_receiver = self.is_receiver(facts.me, facts);
+        if is_flooding || is_receiver {
+            return self.leave_to_successors(own, &ready, is_receiver, facts);
         }
 
         // This host's queries pass through the receiver, which answers all of them.
@@ -176,9 +177,9 @@ impl EarlyService {
         &mut self,
         own: &SliceSet,
         ready: &BTreeMap<&str, [u8; 6]>,
+        is_receiver: bool,
         facts: Facts,
     ) -> EarlyTakeover {
-        let is_receiver = self.is_receiver(facts.me, facts);
         let Some(table) = self.table_without(facts.me, facts) else {
             return EarlyTakeover::default();
         };

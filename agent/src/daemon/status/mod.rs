@@ -4,7 +4,7 @@ mod local_output;
 mod problems;
 mod standing;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::SystemTime;
 
@@ -44,7 +44,7 @@ use crate::observe::conditions::codes::config::SLOW_RULESET_UPDATE;
 use crate::observe::conditions::{Condition, Severity, Text, Unhealthy, event};
 use crate::observe::overview;
 use crate::observe::problems::Detected;
-use crate::observe::status::{PacketRates, ServiceAddress};
+use crate::observe::status::ServiceAddress;
 
 pub struct Snapshot<'a> {
     pub now: Time,
@@ -303,7 +303,7 @@ impl Snapshot<'_> {
 
         // Ignore a failed host's last claims, because other hosts have taken over those slices.
         let live = host.alive.then_some(&host.report);
-        let slices = setup::services(&self.context.config)
+        let slices: BTreeMap<_, _> = setup::services(&self.context.config)
             .into_iter()
             .map(|service| {
                 let claimed = live.and_then(|report| report.claims.get(&service));
@@ -312,11 +312,14 @@ impl Snapshot<'_> {
             .collect();
 
         let is_draining = live.is_some_and(|report| report.state == HostState::Draining);
-        let packets_per_second = if host.alive {
-            self.packet_rates(&host.name)
-        } else {
-            None
-        };
+
+        // The latest measurement may include services that have been removed since.
+        let mut packets_per_second =
+            live.and_then(|_| self.transports.anti_entropy.traffic_of(&host.name));
+        if let Some(rates) = &mut packets_per_second {
+            rates.retain(|service, _| slices.contains_key(service));
+        }
+
         let remaining = live.map_or(RemainingConnections::default(), |report| report.left);
         let last_frame = self.agent.exchange().last_frame_from(&host.name);
 
@@ -349,14 +352,6 @@ impl Snapshot<'_> {
                 .map(|secrets| names(&secrets.accepts))
                 .unwrap_or_default(),
         }
-    }
-
-    /// Returns a host's latest measurement, without the services that have been removed since.
-    fn packet_rates(&self, host: &str) -> Option<PacketRates> {
-        let services = BTreeSet::from_iter(setup::services(&self.context.config));
-        let mut rates = self.transports.anti_entropy.traffic_of(host)?;
-        rates.retain(|service, _| services.contains(service));
-        Some(rates)
     }
 
     /// Returns a service's status on this host. Only the real servers' totals include the other

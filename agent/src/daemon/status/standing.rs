@@ -235,13 +235,7 @@ pub(super) fn explain_exclusion(
         WeightZero,
     };
 
-    let health = health_reason(agent, host, service).map(|reason| {
-        if reason.is_fault() && !may_lack_endpoint(config, host, service) {
-            format!("unhealthy: {reason}")
-        } else {
-            reason.to_string()
-        }
-    });
+    let health = || explain_health(agent, config, host, service);
 
     match exclusion_of(host, service) {
         Some(Off) => Some("the service is disabled (`mode: off`)".into()),
@@ -250,18 +244,46 @@ pub(super) fn explain_exclusion(
         Some(Drained) => Some("drained by an operator".into()),
         Some(WeightZero) => Some("the host has weight 0".into()),
         Some(NoDelivery) => Some("the host cannot receive or reply to VIP traffic".into()),
-        Some(Check) => health.or_else(|| Some("unhealthy".into())),
+        Some(Check) => health().or_else(|| Some("unhealthy".into())),
         Some(LinkedService) => Some(linked_reason(config, host, service)),
         Some(HeldDown) => Some(
             "held down after repeated pauses or network faults; it returns automatically".into(),
         ),
         Some(Standby) => Some("standby (another host is active)".into()),
-        None if health.is_none() && stays_active(agent, host, service) => excluded(host, service)
-            .map(|excluded| format!("the host {excluded}, but has become active and stays so")),
-        None => health
-            .or_else(|| excluded(host, service).map(|excluded| format!("the host {excluded}")))
-            .map(|why| format!("{why}; still serving because no other host is available")),
+        None => explain_last_resort(agent, host, service, health()),
     }
+}
+
+fn explain_health(
+    agent: &Agent,
+    config: &ClusterConfig,
+    host: &HostStatus,
+    service: &str,
+) -> Option<String> {
+    let reason = health_reason(agent, host, service)?;
+    if reason.is_fault() && !may_lack_endpoint(config, host, service) {
+        Some(format!("unhealthy: {reason}"))
+    } else {
+        Some(reason.to_string())
+    }
+}
+
+/// Says why a host serves although it should not. Returns `None` if nothing speaks against it.
+fn explain_last_resort(
+    agent: &Agent,
+    host: &HostStatus,
+    service: &str,
+    health: Option<String>,
+) -> Option<String> {
+    let excluded = excluded(host, service).map(|excluded| format!("the host {excluded}"));
+    if health.is_none() && stays_active(agent, host, service) {
+        return excluded.map(|why| format!("{why}, but has become active and stays so"));
+    }
+
+    let why = health.or(excluded)?;
+    Some(format!(
+        "{why}; still serving because no other host is available"
+    ))
 }
 
 fn absence_reason(agent: &Agent, host: &HostStatus) -> String {

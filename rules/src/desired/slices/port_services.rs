@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::desired::ranges::overlay;
-use crate::desired::terms::fields::IP4_DADDR;
-use crate::desired::terms::ip::IpTerms;
+use crate::desired::terms::ip::{IpTerms, is_address};
 use crate::desired::terms::sets::fixed;
-use crate::desired::{Plan, Service, goto, is, is_in, rule};
+use crate::desired::{Plan, Service, goto, is_in, rule};
 use crate::model::*;
 
 /// The services that share a port, in configuration order.
@@ -129,11 +128,7 @@ impl Plan<'_> {
         if vips.len() > 1 {
             return Some(is_in(address, service.vips_set(version)));
         }
-        Some(match (first, address) {
-            (IpAddr::V4(vip), Field::IpDaddr) => is(IP4_DADDR, Value::Raw(vip.octets().to_vec())),
-            (IpAddr::V4(vip), _) => is(address, Value::Ipv4(*vip)),
-            (IpAddr::V6(vip), _) => is(address, Value::Ipv6(*vip)),
-        })
+        Some(is_address(address, *first))
     }
 
     /// Returns [`Self::match_service_vip`] for each IP version in which the service has a VIP.

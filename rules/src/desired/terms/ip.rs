@@ -76,6 +76,15 @@ pub(crate) struct IpTerms {
     pub masqueraded: &'static str,
 }
 
+/// Matches an address field against one address. The IPv4 destination is matched as raw bytes.
+pub(crate) fn is_address(field: Field, address: IpAddr) -> Statement {
+    match (address, field) {
+        (IpAddr::V4(v4), Field::IpDaddr) => is(IP4_DADDR, Value::Raw(v4.octets().to_vec())),
+        (IpAddr::V4(v4), _) => is(field, Value::Ipv4(v4)),
+        (IpAddr::V6(v6), _) => is(field, Value::Ipv6(v6)),
+    }
+}
+
 pub(crate) const V4: IpTerms = IpTerms {
     is_v4: true,
     protocol: IP,
