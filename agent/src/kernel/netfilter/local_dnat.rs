@@ -2,48 +2,26 @@
 
 use onemac_rules::netlink::Netfilter;
 
-/// These list the tables of iptables-legacy and ip6tables-legacy, which nftables does not show.
-const LEGACY_TABLE_LISTS: [&str; 2] = [
-    "/proc/thread-self/net/ip_tables_names",
-    "/proc/thread-self/net/ip6_tables_names",
-];
+use super::nat::{LEGACY_TABLES4, lists_nat_table};
 
 #[derive(Default)]
-pub struct LocalDnat {
-    was_found: bool,
-    /// The last generation of the ruleset that had no NAT chain of other software.
+pub(super) struct LocalDnat {
+    /// The last generation of the ruleset that had no such chain.
     searched: Option<u32>,
 }
 
 impl LocalDnat {
-    /// Returns whether any call has found a NAT chain of other software. The answer then stays, so
-    /// that a host with thousands of chains is not searched after every change.
-    pub fn exists(&mut self, rules: &mut Netfilter) -> bool {
-        if !self.was_found {
-            self.was_found = self.search_nftables(rules) || has_legacy_nat_table();
-        }
-        self.was_found
-    }
-
-    /// After an error, the next call searches again.
-    fn search_nftables(&mut self, rules: &mut Netfilter) -> bool {
+    /// Returns whether there is such a NAT chain. After an error, the next call searches again.
+    pub(super) fn exists(&mut self, rules: &mut Netfilter) -> bool {
         let generation = rules.generation().ok();
-        if generation == self.searched {
-            return false;
+        if generation != self.searched {
+            match rules.has_local_dnat() {
+                Ok(true) => return true,
+                Ok(false) => self.searched = generation,
+                Err(error) => tracing::debug!("{error}"),
+            }
         }
 
-        match rules.has_local_dnat() {
-            Ok(true) => return true,
-            Ok(false) => self.searched = generation,
-            Err(error) => tracing::debug!("{error}"),
-        }
-        false
+        lists_nat_table(LEGACY_TABLES4)
     }
-}
-
-fn has_legacy_nat_table() -> bool {
-    LEGACY_TABLE_LISTS
-        .into_iter()
-        .filter_map(|path| std::fs::read_to_string(path).ok())
-        .any(|tables| tables.lines().any(|name| name == "nat"))
 }

@@ -60,11 +60,24 @@ impl Netfilter {
             libc::NF_INET_PRE_ROUTING as u32,
             libc::NF_INET_LOCAL_OUT as u32,
         ];
+        self.has_nat_chain_in(foreign_tables, |hook| dnat_hooks.contains(&hook))
+    }
+
+    /// Whether any table, including ours, has a NAT chain on any hook.
+    pub fn has_nat_chain(&mut self) -> Result<bool, Error> {
+        self.has_nat_chain_in(read::tables, |_| true)
+    }
+
+    fn has_nat_chain_in(
+        &mut self,
+        list_tables: fn(&mut Socket, Family) -> Result<Vec<String>, Error>,
+        is_wanted_hook: impl Fn(u32) -> bool,
+    ) -> Result<bool, Error> {
         for family in [Family::Ip, Family::Inet, Family::Ip6] {
-            for table in &foreign_tables(&mut self.socket, family)? {
+            for table in &list_tables(&mut self.socket, family)? {
                 let chains = read::chains(&mut self.socket, TableId { family, table })?;
                 let mut hooks = chains.into_iter().filter_map(|chain| chain.hook);
-                if hooks.any(|hook| hook.kind == "nat" && dnat_hooks.contains(&hook.number)) {
+                if hooks.any(|hook| hook.kind == "nat" && is_wanted_hook(hook.number)) {
                     return Ok(true);
                 }
             }

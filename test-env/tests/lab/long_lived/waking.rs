@@ -179,32 +179,65 @@ fn clients_of_a_published_port_are_woken_even_on_the_standby() -> Result<()> {
     ensure_one_event(h2, sessions.len())
 }
 
-/// nftables does not show the rule, and the server's sockets do not show the VIP.
-#[test]
-#[ignore = "needs root"]
-fn clients_that_ip6tables_legacy_translates_are_woken() -> Result<()> {
-    const GREETING: u8 = 77;
-    const INNER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 2);
+/// An address of h1 whose sockets do not show the VIP.
+const INNER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 2);
 
-    let lab = start(&plan(2, "unicast", "", STANDBY))?;
+/// Opens connections that h1 must translate to [`INNER`], calls `meanwhile`, and cuts h1's power.
+fn ensure_translated_clients_are_woken(
+    lab: &Lab,
+    meanwhile: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    const GREETING: u8 = 77;
+
     let h1 = lab.host(1).netns();
     h1.ip(&format!("addr add {INNER}/128 dev lo nodad"))?;
     let _server = EchoServer::start(h1, GREETING, &[INNER.into()])?;
 
-    let rule = format!("-t nat -A PREROUTING -p tcp --dport {PORT} -j DNAT --to {INNER}");
-    h1.run("ip6tables-legacy", &Vec::from_iter(rule.split(' ')))?;
-
     let mut sessions = Vec::new();
     for client in client_v6(10) {
-        let session = Session::open(lab.clients(), (client, 0).into())?;
-        ensure!(session.host() == GREETING);
-        sessions.push(session);
+        sessions.push(Session::open(lab.clients(), (client, 0).into())?);
     }
+    ensure!(sessions.iter().all(|session| session.host() == GREETING));
+
+    meanwhile()?;
+    ensure_alive(&mut sessions)?;
     sleep(LISTED_AGE);
 
     lab.host(1).power_off()?;
     ensure_reset(&mut sessions)?;
     ensure_one_event(lab.host(2), sessions.len())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn clients_that_ip6tables_legacy_translates_are_woken() -> Result<()> {
+    let lab = start(&plan(2, "unicast", "", STANDBY))?;
+    let rule = format!("-t nat -A PREROUTING -p tcp --dport {PORT} -j DNAT --to {INNER}");
+    let arguments = Vec::from_iter(rule.split(' '));
+    lab.host(1).netns().run("ip6tables-legacy", &arguments)?;
+
+    ensure_translated_clients_are_woken(&lab, || Ok(()))
+}
+
+/// The restarted agent has never seen the DNAT chain. The other chain keeps the translation going.
+#[test]
+#[ignore = "needs root"]
+fn translated_clients_are_woken_after_their_rule_is_gone() -> Result<()> {
+    let lab = start(&plan(2, "unicast", "", STANDBY))?;
+    let h1 = lab.host(1);
+    let rules = format!(
+        "table ip6 published {{ chain before {{ type nat hook prerouting priority -100; \
+         tcp dport {PORT} dnat to {INNER}; }}; }}; \
+         table ip6 other {{ chain after {{ type nat hook postrouting priority 100; }}; }}"
+    );
+    h1.netns().run("nft", &[&rules])?;
+
+    ensure_translated_clients_are_woken(&lab, || {
+        h1.netns().run("nft", &["delete table ip6 published"])?;
+        run(h1, &["restart"])?;
+        lab.wait_settled()?;
+        Ok(())
+    })
 }
 
 /// The only NAT rules here are onemac's own.

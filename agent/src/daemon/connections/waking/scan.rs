@@ -11,12 +11,12 @@ use onemac_config::{ClusterConfig, Method, Service, Track};
 use onemac_decisions::waking::lasting::Lasting;
 use onemac_decisions::waking::list::{Connection, List};
 use onemac_linux::sock_diag::{self, States, Transport};
+use onemac_rules::netlink;
 use onemac_rules::netlink::TcpState::{CloseWait, Established, FinWait};
-use onemac_rules::netlink::{self, Netfilter};
 
 use crate::config::setup;
 use crate::daemon::connections::conntrack_scan::replication;
-use crate::kernel::netfilter::{LocalDnat, with_kept_socket};
+use crate::kernel::netfilter::{Nat, with_kept_socket};
 use crate::kernel::sysctl;
 use crate::util::addresses;
 
@@ -31,25 +31,8 @@ pub(super) struct Scan {
 #[derive(Default)]
 pub(super) struct ScanState {
     lasting: Lasting,
-    dnat_rules: DnatRules,
+    nat: Nat,
     has_warned: bool,
-}
-
-/// Remembers whether this host has had rules that apply DNAT, because connections can outlast them.
-/// DNAT without a NAT chain, as in Open vSwitch, goes unnoticed.
-#[derive(Default)]
-struct DnatRules {
-    was_director: bool,
-    foreign: LocalDnat,
-}
-
-impl DnatRules {
-    fn have_existed(&mut self, config: &ClusterConfig, netfilter: &mut Netfilter) -> bool {
-        let mut services = config.services.iter();
-        self.was_director |= services.any(|service| service.backends.is_some());
-
-        self.was_director || self.foreign.exists(netfilter)
-    }
 }
 
 /// Where a connection was found.
@@ -69,7 +52,7 @@ impl Scan {
         };
 
         let sockets = visit_sockets(|connection| observe(Source::Socket, connection));
-        let translated = visit_translated(&self.config, &mut state.dnat_rules, |connection| {
+        let translated = visit_translated(&self.config, &mut state.nat, |connection| {
             observe(Source::Dnat, connection);
         });
 
@@ -158,11 +141,16 @@ fn visit_sockets(mut visit: impl FnMut(Connection)) -> Result<(), String> {
 /// Visits the connections whose destination this host translates.
 fn visit_translated(
     config: &ClusterConfig,
-    dnat_rules: &mut DnatRules,
+    nat: &mut Nat,
     mut visit: impl FnMut(Connection),
 ) -> Result<(), String> {
     // A request would load conntrack.
     if sysctl::read(CONNTRACK_COUNT).unwrap_or(0) == 0 {
+        return Ok(());
+    }
+    // A dump visits every bucket of the conntrack table, which takes milliseconds even if all are
+    // empty.
+    if !nat.may_be_in_use() {
         return Ok(());
     }
     // With conntrackd, a gateway's connections outlive it.
@@ -179,13 +167,6 @@ fn visit_translated(
         }
     };
 
-    let outcome = with_kept_socket(|netfilter| {
-        // A dump visits every bucket of the conntrack table, which takes milliseconds even if all
-        // are empty.
-        if !dnat_rules.have_existed(config, netfilter) {
-            return Ok(());
-        }
-        netfilter.visit_dnat_connections(&mut visit_entry)
-    });
-    outcome.map_err(|error| error.to_string())
+    with_kept_socket(|netfilter| netfilter.visit_dnat_connections(&mut visit_entry))
+        .map_err(|error| error.to_string())
 }

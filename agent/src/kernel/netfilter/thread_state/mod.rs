@@ -593,7 +593,8 @@ impl State {
         });
     }
 
-    /// Adds the rules for published ports when they become necessary. They then stay.
+    /// Adds the rules for published ports when they become necessary. They then stay, so that a
+    /// host with thousands of chains is not searched after every change.
     fn check_local_dnat(&mut self) {
         if !self.wanted.has_local_dnat && self.local_dnat.exists(&mut self.rules) {
             self.update_rules(|wanted| wanted.has_local_dnat = true);
