@@ -124,7 +124,7 @@ fn direct_keeps_every_connection_when_a_director_dies() -> Result<()> {
     )?;
     servers.iter().try_for_each(RealServer::assign_vips)?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("web")?;
     wait_healthy(&lab, &[1, 2], 6)?;
 
     let mut visitors = HttpClients::connect(lab.clients(), 60)?;
@@ -363,7 +363,7 @@ fn direct_keeps_every_connection_when_slices_move() -> Result<()> {
         .map(|host| WebServer::start(host, &identity))
         .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("web")?;
     wait_healthy(&lab, &[1, 2], 5)?;
     wait_served_by(&lab, &["h1", "h2", "s1", "s2"])?;
 
@@ -422,7 +422,7 @@ fn nat_translates_ports_and_cleans_up() -> Result<()> {
     let before = read()?;
     lab.allow_ipv6_nat()?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("web")?;
     wait_healthy(&lab, &[1, 2], 4)?;
     let events = lab.host(1).onemac(&["events", "--json"])?.stdout;
     ensure!(
@@ -532,7 +532,7 @@ fn weight_follows_server_load_feedback() -> Result<()> {
         .try_for_each(|server| server.set_load("100"))?;
     lab.allow_ipv6_nat()?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("web")?;
     wait_healthy(&lab, &[1, 2], 4)?;
     let mut visitors = HttpClients::connect(lab.clients(), 60)?;
     ensure!(

@@ -66,7 +66,7 @@ fn packets_between_directors_are_forwarded_once() -> Result<()> {
         .map(|host| host.start_server(PORT))
         .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("web")?;
     wait_healthy(&lab, 1, 2)?;
     wait_healthy(&lab, 2, 2)?;
 

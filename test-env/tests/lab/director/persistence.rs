@@ -80,7 +80,7 @@ fn clients_stay(method: &str) -> Result<()> {
     }
     servers[1].stop_web()?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("web")?;
     wait_servers(&lab, 4, 6)?;
     let clients: Vec<IpAddr> = client_v4(30).into_iter().chain(client_v6(30)).collect();
     let before = servers_for_clients(&lab, &clients, 80)?;

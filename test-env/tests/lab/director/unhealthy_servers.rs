@@ -107,7 +107,8 @@ fn hung_server_gets_no_new_clients() -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
     servers.iter().try_for_each(RealServer::assign_vips)?;
     lab.start_agents()?;
-    lab.wait_settled()?;
+    lab.wait_passing("direct")?;
+    lab.wait_passing("nat")?;
     wait_unhealthy(&lab, &[], || Ok(()))?;
     let come = |port| HttpClients::connect_from_addresses(lab.clients(), client_v4(40), port);
     let mut visitors = [come(80)?, come(8080)?];
